@@ -64,8 +64,8 @@ pub struct Frontend {
     has_transactions: AtomicBool,
     clock: Arc<ClusterClock>,
     leader: LeaderClient,
-    /// The time up to which a read has expired keys, locked by the one that does.
-    expired_until: tokio::sync::Mutex<u64>,
+    /// The start of the last successful purge for a read; locked during a purge.
+    last_purge: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl Frontend {
@@ -79,7 +79,7 @@ impl Frontend {
             proposals: Proposals::default(),
             has_transactions: AtomicBool::new(false),
             clock,
-            expired_until: tokio::sync::Mutex::default(),
+            last_purge: tokio::sync::Mutex::default(),
         }
     }
 
@@ -129,7 +129,7 @@ impl Frontend {
         if operations.iter().any(Operation::needs_version_2) {
             self.require_transactions().await?;
         }
-        let results = self.propose(encode(operations)).await?;
+        let results = self.propose(encode(operations), self.deadline()).await?;
         if results.len() != operations.len() {
             return Err(FrontendError::ResultLost(None));
         }
@@ -145,10 +145,11 @@ impl Frontend {
         conditions: &[Condition],
         operations: &[Operation],
         otherwise: &[Operation],
+        deadline: Instant,
     ) -> Result<Branch, FrontendError> {
         self.require_transactions().await?;
         let command = encode_transaction(conditions, operations, otherwise);
-        let mut results = self.propose(command).await?;
+        let mut results = self.propose(command, deadline).await?;
         if let [OperationResult::Failed(problem)] = &results[..] {
             return Err(FrontendError::TooLarge(problem.clone()));
         }
@@ -174,9 +175,14 @@ impl Frontend {
         Ok(())
     }
 
-    async fn propose(&self, command: Vec<u8>) -> Result<Vec<OperationResult>, FrontendError> {
+    async fn propose(
+        &self,
+        command: Vec<u8>,
+        deadline: Instant,
+    ) -> Result<Vec<OperationResult>, FrontendError> {
         let start = Instant::now();
-        let applied = self.retry(|| self.node.propose(command.clone())).await;
+        let propose = || self.node.propose(command.clone());
+        let applied = self.retry_until(deadline, propose).await;
         match &applied {
             Ok(_) => self.proposals.latencies.observe(start.elapsed()),
             Err(_) => self.proposals.count_failure(),
@@ -195,53 +201,66 @@ impl Frontend {
         R: Send + 'static,
         Q: FnOnce(&Machine) -> R + Send + 'static,
     {
-        let consistency = match self.consistency() {
-            Some(consistency) => consistency,
-            None => return Err(self.not_leader().await),
-        };
+        match self.consistency() {
+            Some(consistency) => self.query_with(consistency, self.deadline(), query).await,
+            None => Err(self.not_leader().await),
+        }
+    }
+
+    /// Reads this node's state machine.
+    ///
+    /// # Errors
+    /// [`FrontendError`].
+    pub async fn query_with<R, Q>(
+        &self,
+        consistency: Consistency,
+        deadline: Instant,
+        query: impl Fn() -> Q,
+    ) -> Result<R, FrontendError>
+    where
+        R: Send + 'static,
+        Q: FnOnce(&Machine) -> R + Send + 'static,
+    {
         let due_keys = match consistency {
             Consistency::Stale => DueKeys::Hidden,
             _ => DueKeys::Shown,
         };
-        let (now, deadline) = (self.clock.now(), self.deadline());
+        let (now, started) = (self.clock.now(), Instant::now());
         let run = async || {
             let result = self.retry_until(deadline, || {
                 let query = query();
                 let query = move |machine: &Machine| machine.query_at(now, due_keys, query);
                 self.node.query(consistency, query)
             });
-            // A read has no effect.
-            result.await.map_err(|e| match e {
-                FrontendError::Request(RequestError::OutcomeUnknown) => {
-                    RequestError::Dropped.into()
-                }
-                e => e,
-            })
+            result.await.map_err(without_effect)
         };
         let (result, has_met_due_key) = run().await?;
         if !has_met_due_key || due_keys == DueKeys::Hidden {
             return Ok(result);
         }
         // All later reads on all nodes must agree that the key has expired, so it expires in the state first.
-        self.expire_until(now, deadline).await?;
+        self.purge_after(started, deadline).await?;
         Ok(run().await?.0)
     }
 
-    /// Makes the state's time reach `now`, unless another request has done so.
-    async fn expire_until(&self, now: u64, deadline: Instant) -> Result<(), FrontendError> {
-        let expired = timeout_at(deadline.into(), self.expired_until.lock()).await;
-        let mut expired = expired.map_err(|_| RequestError::Dropped)?;
-        if *expired >= now {
+    /// Advances the state's time, unless another request has done so after `started`.
+    async fn purge_after(&self, started: Instant, deadline: Instant) -> Result<(), FrontendError> {
+        let last = timeout_at(deadline.into(), self.last_purge.lock()).await;
+        let mut last = last.map_err(|_| RequestError::Dropped)?;
+        if last.is_some_and(|last| last >= started) {
             return Ok(());
         }
-        let purge = encode(&[Operation::Purge]);
-        let purged = self.retry_until(deadline, || self.node.propose(purge.clone()));
-        match purged.await {
-            // The state decides: the key exists as long as no node has seen it expire.
-            Ok(_) | Err(FrontendError::Request(RequestError::OutcomeUnknown)) => {}
-            Err(e) => return Err(e),
-        }
-        *expired = now;
+        let (now, purge) = (Instant::now(), encode(&[Operation::Purge]));
+        let propose = || async {
+            match self.node.propose(purge.clone()).await {
+                // A second purge is harmless.
+                Err(RequestError::OutcomeUnknown) => Err(RequestError::Dropped),
+                result => result,
+            }
+        };
+        let purged = self.retry_until(deadline, propose).await;
+        purged.map_err(without_effect)?;
+        *last = Some(now);
         Ok(())
     }
 
@@ -269,7 +288,8 @@ impl Frontend {
         self.retry_until(self.deadline(), request).await
     }
 
-    fn deadline(&self) -> Instant {
+    /// Returns the deadline of a request that starts now. All steps of a request share it.
+    pub fn deadline(&self) -> Instant {
         Instant::now() + self.settings.limits.request_timeout
     }
 
@@ -281,7 +301,9 @@ impl Frontend {
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        loop {
+        let mut last_error = RequestError::Dropped;
+        // A later attempt would have no time for its result.
+        while Instant::now() < deadline {
             // The client may repeat a command itself when it has waited too long.
             let response = timeout_at((deadline + GRACE).into(), request()).await;
             let error = match response.unwrap_or(Err(RequestError::OutcomeUnknown)) {
@@ -294,12 +316,14 @@ impl Frontend {
                 {
                     return Err(FrontendError::NotLeader(leader));
                 }
-                error if !error.is_retryable() || Instant::now() >= deadline => {
+                error if !error.is_retryable() => {
                     return Err(error.into());
                 }
-                _ => tokio::time::sleep(RETRY_PAUSE).await,
+                error => last_error = error,
             }
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
+        Err(last_error.into())
     }
 
     async fn not_leader(&self) -> FrontendError {
@@ -310,6 +334,14 @@ impl Frontend {
             }
             Err(e) => e.into(),
         }
+    }
+}
+
+/// Converts an error of a read, which has no outcome that could be unknown.
+fn without_effect(error: FrontendError) -> FrontendError {
+    match error {
+        FrontendError::Request(RequestError::OutcomeUnknown) => RequestError::Dropped.into(),
+        error => error,
     }
 }
 

@@ -7,6 +7,8 @@
 
 mod common;
 
+use std::time::Duration;
+
 use common::{Client, Cluster, Connect, until};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
@@ -616,4 +618,67 @@ async fn shared_client_address_does_not_identify_member() {
     client.fails("RAFTREMOVEPEER 127.0.0.1:7481").await;
     client.run::<String>("RAFTREMOVEPEER 2").await;
     cluster.shutdown().await;
+}
+
+/// Regression: each of these commands waited for a leader again, and redis-py repeated the pipeline meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn pipeline_waits_for_a_leader_only_once() {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    const REFUSAL: &str = "-ERR leader not known\r\n";
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| settings.limits.request_timeout = TIMEOUT);
+    cluster.start_all(2).await;
+    cluster.client(2).await.run::<()>("SET n 0").await;
+    until("support for transactions", || async {
+        let mut client = cluster.client(2).await;
+        client.try_run::<Text>("GETDEL none").await.ok()
+    })
+    .await;
+    cluster.kill(1).await;
+    until("the loss of the leader", || async {
+        (cluster.nodes[&2].node().leader().leader == 0).then_some(())
+    })
+    .await;
+    // With a timeout each, the replies would miss the deadline of the test.
+    let count = 2 * (common::DEADLINE.as_secs() / TIMEOUT.as_secs()) as usize;
+    let mut pipelines = Vec::new();
+    for (commands, accepted) in [
+        ("INCR n\nGET n\n", REFUSAL),
+        ("MULTI\nINCR n\nEXEC\n", "+OK\r\n+QUEUED\r\n"),
+        ("WATCH n\n", ""),
+        ("KEYS *\n", ""),
+        ("SCAN 7\n", ""),
+    ] {
+        let mut raw = cluster.raw(2).await;
+        raw.send(commands.repeat(count).as_bytes()).await;
+        pipelines.push((raw, [accepted, REFUSAL].concat().repeat(count)));
+    }
+    for (mut raw, replies) in pipelines {
+        raw.expect(&replies).await;
+    }
+    cluster.start(1).await;
+    let value = until("a read", || async {
+        cluster.client(2).await.try_run::<i64>("GET n").await.ok()
+    });
+    assert_eq!(value.await, 0);
+    cluster.shutdown().await;
+}
+
+/// Regression: the reply asked Redis clients to repeat the command in a session, which they do not have.
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_outcome_is_explained_to_redis_clients() {
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| {
+        // The leader must not notice the loss of its majority before the command arrives.
+        settings.config.tick_ms = 1_000;
+        settings.limits.request_timeout = Duration::from_millis(200);
+    });
+    cluster.start_all(2).await;
+    let mut client = cluster.client(1).await;
+    cluster.kill(2).await;
+    let reply = client.fails("INCR n").await;
+    let expected =
+        "outcome unknown: the request may still take effect; repeat it only if that is safe";
+    assert!(reply.ends_with(expected), "{reply}");
+    cluster.kill(1).await;
 }

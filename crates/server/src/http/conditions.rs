@@ -97,15 +97,16 @@ impl Conditions {
             return execute(served, operation).await;
         }
         let frontend = &served.frontend;
-        let deadline = Instant::now() + frontend.settings().limits.request_timeout;
+        let deadline = frontend.deadline();
         while Instant::now() < deadline {
             // An old version would fail again and again.
             let read = || {
                 let key = key.clone();
-                let read = move |machine: &Machine| machine.get(&key);
-                frontend.node().query(Consistency::Linearizable, read)
+                move |machine: &Machine| machine.get(&key)
             };
-            let found = frontend.retry(read).await?;
+            let found = frontend
+                .query_with(Consistency::Linearizable, deadline, read)
+                .await?;
             let found = found.map_err(|e| ApiError::unreadable_state(&e))?;
             let version = found.map(|entry| entry.version());
             if !self.hold(version) {
@@ -120,7 +121,9 @@ impl Conditions {
                 version,
             };
             let operation = std::slice::from_ref(&operation);
-            let mut branch = frontend.execute_if(&[condition], operation, &[]).await?;
+            let mut branch = frontend
+                .execute_if(&[condition], operation, &[], deadline)
+                .await?;
             if branch.is_taken {
                 // There is one result per operation.
                 return Ok(branch.results.pop().unwrap_or(OperationResult::Done));

@@ -124,7 +124,7 @@ pub async fn execute(
     let operations = operations(&transaction.operations)?;
     let otherwise = self::operations(&transaction.otherwise)?;
     let frontend = &served.frontend;
-    let branch = frontend.execute_if(&conditions, &operations, &otherwise);
+    let branch = frontend.execute_if(&conditions, &operations, &otherwise, frontend.deadline());
     let branch = branch.await?;
     let steps = if branch.is_taken {
         &transaction.operations

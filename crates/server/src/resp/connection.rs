@@ -249,22 +249,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let reply = self.transaction.add(command);
             return self.reply_after_batch(reply).await;
         }
-        let reply = match command {
-            Command::Read(read) => {
-                if let ReadCommand::Scan { cursor, .. } = &read {
-                    data::find_cursor(&self.context, *cursor).await;
-                }
-                return self.add_read(read).await;
+        if !self.joins_batch(&command) {
+            self.run_batch().await?;
+            if self.has_timed_out && self.fail_without_leader(&command) {
+                return self.reply(Reply::error(data::LEADER_UNKNOWN)).await;
             }
+        }
+        let started = Instant::now();
+        let reply = match command {
+            Command::Read(read) => match self.find_cursor(&read).await {
+                Ok(()) => return self.add_read(read).await,
+                Err(error) => error,
+            },
             Command::Write(operation, conversion) => {
                 return self.add_write(operation, conversion).await;
             }
-            Command::Keys(pattern) => {
-                self.run_batch().await?;
-                data::keys(&self.context, pattern, &self.output_share).await
-            }
+            Command::Keys(pattern) => data::keys(&self.context, pattern, &self.output_share).await,
             Command::Control(command) => {
-                self.run_batch().await?;
                 if command == ControlCommand::Reset {
                     self.transaction = Transaction::default();
                     if self.session.login.rights().is_some() {
@@ -274,20 +275,51 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 let reply = control::execute(&self.context, &mut self.session, command).await;
                 self.within_budget(reply)
             }
-            Command::Cluster(command) => {
-                self.run_batch().await?;
-                // Boxed, because its size would add to every idle connection.
-                Box::pin(cluster::execute(&self.context, command)).await
-            }
+            // Boxed, because its size would add to every idle connection.
+            Command::Cluster(command) => Box::pin(cluster::execute(&self.context, command)).await,
             Command::Transaction(command) => {
-                self.run_batch().await?;
                 let share = &self.output_share;
                 let executed =
                     transaction::execute(&self.context, &mut self.transaction, command, share);
                 Box::pin(executed).await
             }
         };
+        if let Reply::Error(_) = reply {
+            self.notice_timeout(started);
+        }
         self.reply(reply).await
+    }
+
+    /// Returns whether a command is added to a batch without a request to the cluster.
+    fn joins_batch(&self, command: &Command) -> bool {
+        match command {
+            Command::Read(read) => self.unknown_cursor(read).is_none(),
+            command => matches!(command, Command::Write(..)),
+        }
+    }
+
+    /// Makes a command fail if it needs a leader, and returns whether it does.
+    fn fail_without_leader(&mut self, command: &Command) -> bool {
+        match command {
+            Command::Transaction(command) => self.transaction.fail_without_leader(command),
+            Command::Read(_) | Command::Write(..) | Command::Keys(_) => true,
+            Command::Control(_) | Command::Cluster(_) => false,
+        }
+    }
+
+    /// Returns the cursor of a SCAN whose key this node does not know.
+    fn unknown_cursor(&self, read: &ReadCommand) -> Option<u64> {
+        let ReadCommand::Scan { cursor, .. } = *read else {
+            return None;
+        };
+        (cursor != 0 && self.context.cursors.get(cursor).is_none()).then_some(cursor)
+    }
+
+    async fn find_cursor(&mut self, read: &ReadCommand) -> Result<(), Reply> {
+        match self.unknown_cursor(read) {
+            Some(cursor) => data::find_cursor(&self.context, cursor).await,
+            None => Ok(()),
+        }
     }
 
     /// Refuses a reply for whose copies there is no memory.
@@ -392,7 +424,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// gets no reply before, and may have a timeout too.
     fn notice_timeout(&mut self, started: Instant) {
         let timeout = self.context.frontend.settings().limits.request_timeout;
-        self.has_timed_out = started.elapsed() >= timeout;
+        self.has_timed_out |= started.elapsed() >= timeout;
     }
 
     async fn reply_after_batch(&mut self, reply: Reply) -> io::Result<()> {

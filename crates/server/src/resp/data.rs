@@ -311,14 +311,11 @@ fn scan(
 }
 
 /// Finds the key of a cursor that another node has returned, or this one long ago.
-pub async fn find_cursor(context: &ClientContext, cursor: u64) {
-    if cursor == 0 || context.cursors.get(cursor).is_some() {
-        return;
-    }
-    // Without the keys, SCAN fails for the same reason.
-    let Ok(keys) = query(context, || Machine::keys).await else {
-        return;
-    };
+///
+/// # Errors
+/// The error reply.
+pub async fn find_cursor(context: &ClientContext, cursor: u64) -> Result<(), Reply> {
+    let keys = query(context, || Machine::keys).await?;
     let cursors = Arc::clone(&context.cursors);
     let found = tokio::task::spawn_blocking(move || {
         keys.scan(None, &mut |key| {
@@ -330,8 +327,9 @@ pub async fn find_cursor(context: &ClientContext, cursor: u64) {
         })
     });
     if let Ok(Err(e)) = found.await {
-        tracing::error!("cannot read the keys: {e}");
+        return Err(read_error(e));
     }
+    Ok(())
 }
 
 /// Returns all matching keys of one state. Scans outside of the state machine, because it can take

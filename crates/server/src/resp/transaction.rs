@@ -107,6 +107,16 @@ impl Transaction {
         queue.is_some_and(|queue| queue.memory > FREE_BYTES)
     }
 
+    /// Makes a command fail if it needs a leader, and returns whether it does.
+    pub fn fail_without_leader(&mut self, command: &TransactionCommand) -> bool {
+        match (command, self.is_open()) {
+            (TransactionCommand::Watch(_), false) => self.has_failed_watch = true,
+            (TransactionCommand::Execute, true) => *self = Transaction::default(),
+            _ => return false,
+        }
+        true
+    }
+
     fn unwatch(&mut self) {
         (self.watches, self.watched_bytes) = (Vec::new(), 0);
         self.has_failed_watch = false;
@@ -322,6 +332,12 @@ async fn run(
         let error = "EXECABORT Transaction discarded because of previous errors.";
         return Reply::Error(error.to_owned());
     }
+    if queue.operations.iter().any(Operation::returns_value)
+        && let Err(error) = data::hold(context, share, RESULT_BYTES_MAX).await
+    {
+        return error;
+    }
+    let deadline = context.frontend.deadline();
     let conditions = match conditions(context, watches).await {
         Ok(Some(conditions)) => conditions,
         Ok(None) => return Reply::NullArray,
@@ -329,13 +345,8 @@ async fn run(
     };
     let mut results = Vec::new();
     if !queue.operations.is_empty() || !conditions.is_empty() {
-        if queue.operations.iter().any(Operation::returns_value)
-            && let Err(error) = data::hold(context, share, RESULT_BYTES_MAX).await
-        {
-            return error;
-        }
         let frontend = &context.frontend;
-        let branch = frontend.execute_if(&conditions, &queue.operations, &[]);
+        let branch = frontend.execute_if(&conditions, &queue.operations, &[], deadline);
         match branch.await {
             Ok(branch) if branch.is_taken => results = branch.results,
             Ok(_) => return Reply::NullArray,
