@@ -335,6 +335,8 @@ pub struct ClientLimits {
     pub connections_max: usize,
     /// Time without a request after which a connection is closed. Default: 1 h.
     pub idle_timeout: Duration,
+    /// Time after which a client that reads no replies is disconnected. Default: 30 s.
+    pub send_timeout: Duration,
     /// How long a request waits for a leader and its result. Default: 4 s.
     pub request_timeout: Duration,
     /// How long the response to a wrong token is delayed. Default: 200 ms.
@@ -349,6 +351,7 @@ impl Default for ClientLimits {
         ClientLimits {
             connections_max: 10_000,
             idle_timeout: Duration::from_secs(3_600),
+            send_timeout: Duration::from_secs(30),
             // Some clients repeat a command after 5 s.
             request_timeout: Duration::from_secs(4),
             // redis-py reports the error only after ten more connections.

@@ -263,3 +263,53 @@ async fn connections_are_limited_and_closed_when_idle() {
     assert_serving(&cluster).await;
     cluster.shutdown().await;
 }
+
+/// Regression: the server waited until the client read, and the client until the server did.
+#[tokio::test(flavor = "multi_thread")]
+async fn pipeline_that_is_sent_before_any_read_is_answered() {
+    let cluster = Cluster::of(1).await;
+    let mut raw = cluster.raw(1).await;
+    large_value(&mut raw).await;
+    let mut raw = Raw::with_small_buffers(cluster.nodes[&1].client_address()).await;
+    // The replies fill the buffers of the kernel in one direction, the later requests in the other.
+    raw.send(&b"GET large\r\n".repeat(20)).await;
+    let absent = format!("*2\r\n$3\r\nGET\r\n$1000\r\n{}\r\n", "k".repeat(1_000));
+    raw.send(absent.repeat(7_000).as_bytes()).await;
+    let value = format!("$1048576\r\n{}\r\n", "v".repeat(1 << 20));
+    raw.expect(&value.repeat(20)).await;
+    raw.expect(&"$-1\r\n".repeat(7_000)).await;
+    cluster.shutdown().await;
+}
+
+/// On one thread, so that the subscriber gets the lines of all connections.
+#[tokio::test]
+async fn client_that_does_not_read_is_disconnected_and_logged() {
+    let mut cluster = Cluster::default();
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap());
+    let _subscribed = tracing::subscriber::set_default(subscriber.finish());
+    cluster.configure =
+        Box::new(|settings| settings.limits.send_timeout = Duration::from_millis(500));
+    cluster.start(1).await;
+    cluster
+        .client(1)
+        .await
+        .run::<()>(&format!("SET large {}", "v".repeat(1 << 20)))
+        .await;
+    let node = &cluster.nodes[&1];
+    let http = "GET /kv/large HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    for (lines, address, request) in [
+        (1, node.client_address(), "GET large\r\n"),
+        (2, node.http_address().unwrap(), http),
+    ] {
+        let mut stalled = Raw::with_small_buffers(address).await;
+        stalled.send(request.repeat(100).as_bytes()).await;
+        common::until("the line in the log", || async {
+            let log = std::fs::read_to_string(log.path()).unwrap();
+            (log.matches("it does not read its replies").count() == lines).then_some(())
+        })
+        .await;
+        assert!(stalled.rest().await.len() < 100 << 20);
+    }
+    cluster.shutdown().await;
+}

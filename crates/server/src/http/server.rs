@@ -1,6 +1,8 @@
 //! The HTTP server.
 
+use std::error::Error as _;
 use std::future::Future;
+use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use raft_rocks_grpc::RateLimitedLog;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_io_timeout::TimeoutStream;
@@ -26,8 +29,6 @@ use crate::config::Settings;
 
 /// Timeout for the headers of the next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Disconnects clients that stop reading.
-const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of a connection's buffers, and limit for the headers of a request.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -36,9 +37,13 @@ const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\n\
                          content-length: 0\r\nconnection: close\r\n\r\n";
 
 /// Serves HTTP for one node.
+#[derive(Clone)]
 pub struct Server {
     router: Router,
     tls: Option<Arc<ClientTls>>,
+    send_timeout: Duration,
+    /// Log of clients that stop reading.
+    stalled: Arc<RateLimitedLog>,
 }
 
 impl Server {
@@ -46,6 +51,8 @@ impl Server {
     pub fn new(slot: NodeSlot, settings: Arc<Settings>) -> Self {
         Server {
             tls: settings.client_tls.clone(),
+            send_timeout: settings.limits.send_timeout,
+            stalled: Arc::default(),
             router: router(AppState::new(slot, settings)),
         }
     }
@@ -56,10 +63,9 @@ impl Server {
             protocol: "HTTP",
             max: CONNECTIONS_MAX,
             refusal: REFUSAL,
-            tls: self.tls,
+            tls: self.tls.clone(),
         };
-        let router = self.router;
-        let serve = move |stream, peer, stop| serve_connection(stream, peer, router.clone(), stop);
+        let serve = move |stream, peer, stop| serve_connection(stream, peer, self.clone(), stop);
         limit.serve_each(listener, shutdown, serve).await;
     }
 }
@@ -67,16 +73,16 @@ impl Server {
 async fn serve_connection(
     stream: ClientStream,
     peer: SocketAddr,
-    router: Router,
+    server: Server,
     mut stop: watch::Receiver<bool>,
 ) {
     let mut stream = TimeoutStream::new(stream);
-    stream.set_write_timeout(Some(SEND_TIMEOUT));
+    stream.set_write_timeout(Some(server.send_timeout));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES);
-    let router = TowerToHyperService::new(router);
+    let router = TowerToHyperService::new(server.router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
         router.call(request)
@@ -94,6 +100,14 @@ async fn serve_connection(
         }
     };
     if let Err(e) = result {
+        let cause = e
+            .source()
+            .and_then(|cause| cause.downcast_ref::<io::Error>());
+        if cause.is_some_and(|cause| cause.kind() == io::ErrorKind::TimedOut) {
+            let line =
+                || format!("closed the connection from {peer}: it does not read its replies");
+            server.stalled.warn(line);
+        }
         tracing::debug!("HTTP connection ended: {e}");
     }
 }

@@ -22,6 +22,7 @@ const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct Budget {
     units: Arc<Semaphore>,
+    bytes: usize,
     timeout: Duration,
 }
 
@@ -36,7 +37,16 @@ impl Budget {
     pub fn new(bytes: usize) -> Self {
         let units = Arc::new(Semaphore::new(bytes / UNIT));
         let timeout = MEMORY_TIMEOUT;
-        Budget { units, timeout }
+        Budget {
+            units,
+            bytes,
+            timeout,
+        }
+    }
+
+    /// Returns whether at least half of the memory is unused.
+    pub fn is_half_free(&self) -> bool {
+        self.units.available_permits() * UNIT >= self.bytes / 2
     }
 
     /// Creates an empty share.

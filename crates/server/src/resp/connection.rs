@@ -1,12 +1,15 @@
 //! One client connection, whose requests are answered in order.
 //!
 //! Pipelined requests are batched: consecutive writes become one command in the log, consecutive
-//! reads one read of the state. Memory is bounded: the input by the limits of a request, the output
-//! because no request is executed until the previous replies are sent.
+//! reads one read of the state. Memory is bounded: the input by the limits of a request and of reading ahead,
+//! the output because no request is executed until the previous replies are sent.
 
+use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -24,13 +27,12 @@ use super::session::{ClientContext, Session};
 use super::table::parse;
 use super::transaction::Transaction;
 use super::{cluster, control, data, transaction};
+use crate::config::ClientLimits;
 use crate::kv::{Operation, OperationResult};
 use crate::tokens::Login;
 
 /// Timeout for the rest of a request after its first byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Disconnects clients that stop reading.
-const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for authentication, if a token is required.
 const AUTHENTICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,6 +44,9 @@ const ARGUMENT_BYTES: usize = 96;
 const IDLE_BYTES: usize = 2 << 10;
 /// Replies are sent once they reach this size.
 const SEND_BYTES: usize = 64 << 10;
+
+/// A connection reads ahead up to this fraction of the memory of all connections: 8 MiB by default.
+const READ_AHEAD_FRACTION: usize = 32;
 
 /// Requests in one batch.
 const BATCH_REQUESTS_MAX: usize = 256;
@@ -146,7 +151,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.send().await?;
             self.output_share.lock().release();
             let NextStep::Receive(needed) = next else {
-                let closed = timeout(SEND_TIMEOUT, self.stream.shutdown());
+                let closed = timeout(self.limits().send_timeout, self.stream.shutdown());
                 return closed.await.map_err(|_| timed_out("closing"))?;
             };
             if !self.receive(needed).await? {
@@ -212,6 +217,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return Ok(NextStep::Close);
             }
         }
+    }
+
+    fn limits(&self) -> &ClientLimits {
+        &self.context.frontend.settings().limits
     }
 
     fn parse(&self, words: Vec<Bytes>) -> Parsed {
@@ -423,7 +432,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// If there was no leader in time, the other commands of a pipeline do not wait for one again: the client
     /// gets no reply before, and may have a timeout too.
     fn notice_timeout(&mut self, started: Instant) {
-        let timeout = self.context.frontend.settings().limits.request_timeout;
+        let timeout = self.limits().request_timeout;
         self.has_timed_out |= started.elapsed() >= timeout;
     }
 
@@ -445,19 +454,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     async fn send(&mut self) -> io::Result<()> {
-        if !self.out.is_empty() {
-            for part in self.out.chunks(SEND_BYTES) {
-                let sent = timeout(SEND_TIMEOUT, async {
-                    self.stream.write_all(part).await?;
-                    // With TLS, a part may still be in its buffer.
-                    self.stream.flush().await
-                });
-                let Ok(sent) = sent.await else {
-                    self.log_closed(&"it does not read its replies");
-                    return Err(timed_out("sending replies"));
-                };
-                sent?;
-            }
+        let (send_timeout, mut sent) = (self.limits().send_timeout, 0);
+        while sent < self.out.len() {
+            let end = self.out.len().min(sent + SEND_BYTES);
+            let client = Arc::clone(&self.session.client);
+            let part = poll_fn(|task| {
+                let result = self.poll_send(task, &mut sent, end);
+                if result.is_pending() {
+                    self.read_ahead(task)?;
+                }
+                result
+            });
+            let result = tokio::select! {
+                biased;
+                result = timeout(send_timeout, part) => result,
+                () = client.killed.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
+            };
+            let Ok(result) = result else {
+                self.log_closed(&"it does not read its replies");
+                return Err(timed_out("sending replies"));
+            };
+            result?;
         }
         if self.out.capacity() > IDLE_BYTES {
             self.out = BytesMut::new();
@@ -465,6 +482,52 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.out.clear();
         }
         Ok(())
+    }
+
+    /// Sends the replies from `sent` to `end`.
+    fn poll_send(
+        &mut self,
+        task: &mut Context<'_>,
+        sent: &mut usize,
+        end: usize,
+    ) -> Poll<io::Result<()>> {
+        while let Some(rest @ [_, ..]) = self.out.get(*sent..end) {
+            match ready!(Pin::new(&mut self.stream).poll_write(task, rest))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => *sent += written,
+            }
+        }
+        // With TLS, a part may still be in its buffer.
+        Pin::new(&mut self.stream).poll_flush(task)
+    }
+
+    /// Buffers the requests that have arrived: many clients read no reply until they have sent a whole pipeline.
+    fn read_ahead(&mut self, task: &mut Context<'_>) -> io::Result<()> {
+        let bytes_max = self.limits().buffer_bytes / READ_AHEAD_FRACTION;
+        let is_served = self.session.login.rights().is_some() && !*self.shutdown.borrow();
+        while is_served && self.input.bytes.len() < bytes_max {
+            // The replies that free this memory need some too.
+            if !self.context.budget.is_half_free()
+                || !self.input_share.try_hold(self.input_memory())
+            {
+                break;
+            }
+            self.input.bytes.reserve(READ_BYTES);
+            let mut bounded = (&mut self.stream).take(READ_BYTES as u64);
+            let read = pin!(bounded.read_buf(&mut self.input.bytes)).poll(task)?;
+            if !matches!(read, Poll::Ready(1..)) {
+                break;
+            }
+            self.has_timed_out = false;
+        }
+        Ok(())
+    }
+
+    /// Returns the memory of the input after the next read. The buffer grows with the received bytes, not with
+    /// declared lengths, and at most to twice their number.
+    fn input_memory(&self) -> usize {
+        let arguments = self.input.arguments_after(READ_BYTES) * ARGUMENT_BYTES;
+        2 * (self.input.bytes.len() + READ_BYTES) + arguments
     }
 
     /// Receives until the input has `needed` bytes. Returns `false` at the end of the connection.
@@ -476,10 +539,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.input_share.release();
         }
         while self.input.bytes.len() < needed {
-            // The buffer grows with the received bytes, not with declared lengths, and at most to
-            // twice their number.
-            let arguments = self.input.arguments_after(READ_BYTES) * ARGUMENT_BYTES;
-            let held = 2 * (self.input.bytes.len() + READ_BYTES) + arguments;
+            let held = self.input_memory();
             if held > FREE_BYTES && !self.input_share.hold(held).await {
                 return Err(timed_out("waiting for memory"));
             }
@@ -510,7 +570,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return now + REQUEST_TIMEOUT;
         }
         if self.input.bytes.is_empty() {
-            return now + self.context.frontend.settings().limits.idle_timeout;
+            return now + self.limits().idle_timeout;
         }
         *self.partial_since.get_or_insert(now) + REQUEST_TIMEOUT
     }

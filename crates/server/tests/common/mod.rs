@@ -120,6 +120,14 @@ impl Client {
 pub struct Raw(TcpStream);
 
 impl Raw {
+    /// Connects with small buffers, which the kernel does not enlarge.
+    pub async fn with_small_buffers(address: std::net::SocketAddr) -> Self {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.set_send_buffer_size(128 << 10).unwrap();
+        socket.set_recv_buffer_size(128 << 10).unwrap();
+        Raw(socket.connect(address).await.unwrap())
+    }
+
     pub async fn send(&mut self, bytes: &[u8]) {
         self.0.write_all(bytes).await.unwrap();
     }
