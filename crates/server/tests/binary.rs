@@ -218,13 +218,12 @@ fn repeated_refusals_are_logged() {
     let mut server = Server::start(&dir.path().join("node"), &[]);
     let mut client = TcpStream::connect(&server.address).unwrap();
     client
-        .write_all(&b"EVALSHA secret 0\r\n".repeat(150))
+        .write_all(&b"EVALSHA secret 0\r\nPING\r\n".repeat(150))
         .unwrap();
-    let log = read_until(&mut server.log, "refused commands in a row");
+    let log = read_until(&mut server.log, "refused commands");
     let own = client.local_addr().unwrap();
-    let expected = format!(
-        "client {own}: 100 refused commands in a row, the last: ERR unknown command 'EVALSHA'\n"
-    );
+    let expected =
+        format!("client {own}: 100 refused commands, the last: ERR unknown command 'EVALSHA'\n");
     assert!(log.ends_with(&expected), "{log}");
     server.end("-TERM");
 }

@@ -561,3 +561,19 @@ async fn watched_key_is_compared_after_change_of_leader() {
     }
     cluster.shutdown().await;
 }
+
+/// Redis 7.0.15 checks only the name and the number of arguments before EXEC.
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_argument_in_transaction_fails_only_its_command() {
+    let cluster = Cluster::of(1).await;
+    let mut raw = cluster.raw(1).await;
+    raw.send(b"SET n 1\nMULTI\nINCRBY n x\nSET n 7 EX 0\nINCR n\nEXEC\n")
+        .await;
+    raw.expect(
+        "+OK\r\n+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n*3\r\n\
+         -ERR value is not an integer or out of range\r\n\
+         -ERR invalid expire time in 'set' command\r\n:2\r\n",
+    )
+    .await;
+    cluster.shutdown().await;
+}

@@ -52,7 +52,7 @@ const READ_AHEAD_FRACTION: usize = 32;
 const BATCH_REQUESTS_MAX: usize = 256;
 /// Size of a batch of writes; a single write may be larger.
 const BATCH_BYTES_MAX: usize = 256 << 10;
-/// Refused commands in a row after which the client is logged.
+/// Refused commands after which the client is logged.
 const REFUSALS_LOGGED: u32 = 100;
 
 /// Consecutive requests of one kind.
@@ -188,10 +188,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     return Ok(NextStep::Close);
                 }
                 Ok(Received::Request(words)) => match self.parse(words) {
-                    Ok(command) => {
-                        self.session.refusals = 0;
-                        self.execute(command).await?;
-                    }
+                    Ok(command) => self.execute(command).await?,
                     Err(error) => {
                         self.count_refusal(&error);
                         self.transaction.invalidate();
@@ -223,7 +220,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         &self.context.frontend.settings().limits
     }
 
-    fn parse(&self, words: Vec<Bytes>) -> Parsed {
+    fn parse(&self, words: Vec<Bytes>) -> Result<Parsed, Reply> {
         let (name, parsed) = parse(self.transaction.own(words), &self.session.login);
         self.session.client.record(name);
         parsed
@@ -239,9 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             // The arguments may be secret.
             let error = error.split(", with args").next().unwrap_or_default();
             self.context.refused.warn(|| {
-                format!(
-                    "client {peer}: {REFUSALS_LOGGED} refused commands in a row, the last: {error}"
-                )
+                format!("client {peer}: {REFUSALS_LOGGED} refused commands, the last: {error}")
             });
         }
     }
@@ -253,11 +248,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             .warn(|| format!("closed the connection from {peer}: {cause}"));
     }
 
-    async fn execute(&mut self, command: Command) -> io::Result<()> {
-        if self.transaction.is_open() && !command.ends_or_checks_transaction() {
+    async fn execute(&mut self, command: Parsed) -> io::Result<()> {
+        if self.transaction.is_open()
+            && !command
+                .as_ref()
+                .is_ok_and(Command::ends_or_checks_transaction)
+        {
             let reply = self.transaction.add(command);
             return self.reply_after_batch(reply).await;
         }
+        let command = match command {
+            Ok(command) => command,
+            Err(error) => return self.reply_after_batch(error).await,
+        };
         if !self.joins_batch(&command) {
             self.run_batch().await?;
             if self.has_timed_out && self.fail_without_leader(&command) {

@@ -24,7 +24,7 @@ pub struct Session {
     pub login: Login,
     /// Wrong tokens that the client has presented.
     pub wrong_tokens: u32,
-    /// Refused commands since the last one that was executed.
+    /// Refused commands of this connection.
     pub refusals: u32,
     pub silence: Silence,
     /// Whether the connection is closed after the next reply.

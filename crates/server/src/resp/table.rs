@@ -305,12 +305,13 @@ pub fn keys_of(words: &[Bytes]) -> Result<Vec<Bytes>, Reply> {
 
 /// Whether these words are a valid command: the parser without a node, for fuzzing.
 pub fn is_command(words: Vec<Bytes>) -> bool {
-    parse(words, &Login::new(None)).1.is_ok()
+    matches!(parse(words, &Login::new(None)).1, Ok(Ok(_)))
 }
 
 /// Parses a request that has at least one word, and refuses what the client may not do. Returns the name of the
-/// command, too.
-pub fn parse(words: Vec<Bytes>, login: &Login) -> (&'static str, Parsed) {
+/// command, too. As in Redis, a refusal (the outer error) aborts a transaction; an invalid argument after a key
+/// fails only its own command.
+pub fn parse(words: Vec<Bytes>, login: &Login) -> (&'static str, Result<Parsed, Reply>) {
     let mut words = words.into_iter();
     let name = words.next().unwrap_or_default();
     let arguments: Vec<Bytes> = words.collect();
@@ -322,7 +323,11 @@ pub fn parse(words: Vec<Bytes>, login: &Login) -> (&'static str, Parsed) {
         return (spec.name, Err(arguments.wrong_number()));
     }
     let allowed = access::check(spec.name, spec.rights, &arguments, login);
-    (spec.name, allowed.and_then(|()| (spec.parse)(&arguments)))
+    let parsed = allowed.and_then(|()| match (spec.parse)(&arguments) {
+        Err(error) if spec.keys.0 != 1 => Err(error),
+        parsed => Ok(parsed),
+    });
+    (spec.name, parsed)
 }
 
 fn unknown_command(name: &[u8], arguments: &[Bytes]) -> Reply {
@@ -342,7 +347,7 @@ mod tests {
 
     fn parsed(line: &str) -> Parsed {
         let words = line.split(' ').map(|word| Bytes::from(word.to_owned()));
-        parse(words.collect(), &Login::new(None)).1
+        parse(words.collect(), &Login::new(None)).1?
     }
 
     #[test]

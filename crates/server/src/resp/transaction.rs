@@ -1,7 +1,7 @@
 //! Transactions: the commands between MULTI and EXEC become one command in the log.
 //!
 //! Invariants:
-//! 1. The commands between MULTI and EXEC are applied together or not at all. After an invalid one, EXEC
+//! 1. The commands between MULTI and EXEC are applied together or not at all. After a refused one, EXEC
 //!    applies none.
 //! 2. No watched key has changed between WATCH and EXEC: this node would have noticed it. When the commands
 //!    are applied, each key has the same value and expiry as at EXEC, which all nodes check. It may have
@@ -15,7 +15,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::budget::{FREE_BYTES, Share};
-use super::command::{Command, ControlCommand, Conversion, ReadCommand, TransactionCommand};
+use super::command::{
+    Command, ControlCommand, Conversion, Parsed, ReadCommand, TransactionCommand,
+};
 use super::data;
 use super::reply::Reply;
 use super::session::ClientContext;
@@ -87,12 +89,16 @@ impl Transaction {
         words
     }
 
-    /// Queues a command between MULTI and EXEC.
-    pub fn add(&mut self, command: Command) -> Reply {
+    /// Queues a command between MULTI and EXEC, or the error of its arguments.
+    pub fn add(&mut self, command: Parsed) -> Reply {
         let Some(queue) = &mut self.queue else {
             return Reply::error("no transaction");
         };
-        match queue.add(command) {
+        let added = match command {
+            Ok(command) => queue.add(command),
+            Err(error) => queue.add_reply(error),
+        };
+        match added {
             Ok(()) => Reply::Status("QUEUED"),
             Err(error) => {
                 queue.invalidate();
