@@ -19,6 +19,7 @@ mod data;
 mod framing;
 mod glob;
 mod parsers;
+mod reference;
 mod reply;
 mod request;
 mod server;

@@ -45,6 +45,11 @@ async fn parts_and_moves(client: &mut Client) {
         ("GETDEL a", Value::Nil),
         ("MSETNX a 1 b 2", Value::Int(1)),
         ("MSETNX b 1 c 2", Value::Int(0)),
+        ("PSETEX e 100000 v", Value::Okay),
+        ("EXPIREAT e 99999999999 XX", Value::Int(1)),
+        ("EXPIRETIME e", Value::Int(99_999_999_999)),
+        ("EXPIRE a 100 XX", Value::Int(0)),
+        ("READWRITE", Value::Okay),
         ("SETEX e 100 v", Value::Okay),
         ("TTL e", Value::Int(100)),
         ("GETEX e PERSIST", text("v")),
@@ -103,6 +108,12 @@ async fn transactions(client: &mut Client, other: &mut Client) {
     client.run::<()>(&format!("MSET{}", words(" v"))).await;
     client.run::<()>(&format!("WATCH{}", words(""))).await;
     client.run::<()>("UNWATCH").await;
+    let values: Vec<String> = client.run(&format!("MGET{}", words(""))).await;
+    assert_eq!(values, ["v"; 2_000]);
+    assert_eq!(
+        client.run::<i64>(&format!("EXISTS{}", words(""))).await,
+        2_000
+    );
     assert_eq!(client.run::<i64>(&format!("DEL{}", words(""))).await, 2_000);
     client.run::<()>("MSET a 1 b text").await;
     client.run::<()>("EXPIRE b 100").await;
@@ -382,8 +393,14 @@ async fn commands_of_connecting_clients_are_answered() {
         assert_eq!(client.run::<String>("ECHO hello").await, "hello");
         let commands: Vec<Value> = client.run("COMMAND").await;
         assert_eq!(client.run::<usize>("COMMAND COUNT").await, commands.len());
-        let docs: BTreeMap<String, Value> = client.run("COMMAND DOCS get").await;
-        assert!(docs.is_empty());
+        type Docs = BTreeMap<String, BTreeMap<String, String>>;
+        let docs: Docs = client.run("COMMAND DOCS").await;
+        let names: Vec<String> = client.run("COMMAND LIST").await;
+        assert_eq!(Vec::from_iter(docs.into_keys()), names, "docs/commands.md");
+        let docs: Docs = client.run("COMMAND DOCS Get none").await;
+        assert_eq!(docs.len(), 1);
+        assert_eq!(docs["get"]["summary"], "Returns a value.");
+        assert_eq!(docs["get"]["group"], "string");
         let config: BTreeMap<String, String> = client.run("CONFIG GET save appendonly").await;
         assert_eq!(config["save"], "");
         assert_eq!(config["appendonly"], "yes");

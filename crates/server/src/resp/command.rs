@@ -110,8 +110,7 @@ pub enum ControlCommand {
     /// The names that match a pattern.
     CommandList(Option<Bytes>),
     CommandKeys(Vec<Bytes>),
-    /// Returns no documentation, which clients accept.
-    CommandDocs,
+    CommandDocs(Vec<Bytes>),
     ConfigGet(Vec<Bytes>),
     ClientId,
     ClientInfo,

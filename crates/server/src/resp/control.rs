@@ -13,6 +13,7 @@ use super::clients::{Client, Silence};
 use super::cluster::{connected_replicas, host_and_port};
 use super::command::{ControlCommand, Credentials, escape, to_keyword};
 use super::glob;
+use super::reference;
 use super::reply::{Protocol, Reply};
 use super::session::{ClientContext, NAME_BYTES_MAX, Session};
 use super::table::{Spec, TABLE, find, keys_of};
@@ -92,7 +93,7 @@ pub async fn execute(
             Ok(keys) => Reply::Array(keys.into_iter().map(Reply::Bulk).collect()),
             Err(error) => error,
         },
-        ControlCommand::CommandDocs => Reply::Map(Vec::new()),
+        ControlCommand::CommandDocs(names) => reference::describe(&names),
         ControlCommand::ConfigGet(patterns) => config_get(&patterns),
         ControlCommand::ClientId => Reply::count(session.client.id),
         ControlCommand::ClientInfo => describe(&[Arc::clone(&session.client)]),

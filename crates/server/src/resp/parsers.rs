@@ -332,7 +332,7 @@ pub fn command(of: &Arguments) -> Parsed {
     let about = match (&of.keyword(0)[..], of.len()) {
         (_, 0) => ControlCommand::Commands,
         ("COUNT", 1) => ControlCommand::CommandCount,
-        ("DOCS", _) => ControlCommand::CommandDocs,
+        ("DOCS", _) => ControlCommand::CommandDocs(of.from(1)),
         ("INFO", 1) => ControlCommand::Commands,
         ("INFO", _) => ControlCommand::CommandInfo(of.from(1)),
         ("LIST", 1) => ControlCommand::CommandList(None),

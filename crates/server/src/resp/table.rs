@@ -380,15 +380,6 @@ mod tests {
     }
 
     #[test]
-    fn page_lists_all_commands() {
-        let page = include_str!("../../../../docs/redis.md");
-        for spec in TABLE {
-            let name = format!("`{}`", spec.name.to_uppercase());
-            assert!(page.contains(&name), "docs/redis.md lacks {name}");
-        }
-    }
-
-    #[test]
     fn parse_distinguishes_options_of_set() {
         let set = |expiry, only_if, return_old| {
             write(Operation::Set {
