@@ -110,3 +110,12 @@ groups:
           summary: "{{ $labels.instance }}: the clock is {{ $value }} s ahead of the other members"
           description: Correct the clock with NTP. A restart is not necessary.
           runbook: docs/operations.md#clocks
+
+      - alert: RaftRocksClocksDisagree
+        expr: raft_rocks_server_clocks_disagree != 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: no majority of the members agrees on the time"
+          description: Correct the clocks of all nodes with NTP. Until then, keys may expire early or late.
+          runbook: docs/operations.md#clocks

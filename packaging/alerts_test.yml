@@ -21,6 +21,7 @@ tests:
       - { series: 'raft_rocks_server_store_damaged{job="raft-rocks", instance="a"}', values: 0x10 1x2 0x33 }
       - { series: 'raft_rocks_server_differing_members{job="raft-rocks", instance="a"}', values: 0x10 1x9 0x26 }
       - { series: 'raft_rocks_server_clock_ahead_seconds{job="raft-rocks", instance="a"}', values: 0x10 2x3 0x32 }
+      - { series: 'raft_rocks_server_clocks_disagree{job="raft-rocks", instance="a"}', values: 0x10 1 0x34 }
     promql_expr_test:
       - expr: max_over_time(ALERTS{alertstate="firing"}[45m])
         eval_time: 45m
@@ -43,6 +44,7 @@ tests:
       - { series: 'raft_rocks_server_store_damaged{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_differing_members{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_clock_ahead_seconds{job="raft-rocks", instance="a"}', values: -1x20 }
+      - { series: 'raft_rocks_server_clocks_disagree{job="raft-rocks", instance="a"}', values: 1x20 }
     promql_expr_test:
       - expr: group by (alertname, instance, peer) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -59,3 +61,4 @@ tests:
           - { labels: '{alertname="RaftRocksStoreDamaged", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksNodesDiffer", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksClockWrong", instance="a"}', value: 1 }
+          - { labels: '{alertname="RaftRocksClocksDisagree", instance="a"}', value: 1 }

@@ -45,14 +45,17 @@ fn machine() -> Machine {
 
 /// Returns the valid commands in the input.
 fn commands(mut bytes: &[u8], machine: &Machine) -> Vec<Vec<u8>> {
+    // As the only member, it needs no other clock.
+    machine.clock().compare(&[], 1);
     let preprocess = machine.preprocessor().unwrap();
     let (mut commands, mut time) = (Vec::new(), 1_000_u64);
     while let [len, seconds, rest @ ..] = bytes {
         let (branches, rest) = rest.split_at(rest.len().min(usize::from(*len)));
         bytes = rest;
         let command = [&[VERSION], &[0; 8][..], branches].concat();
+        let stamped = preprocess(command).inspect_err(|e| assert!(!e.is_retryable(), "{e}"));
         // The leader refuses the others.
-        if let Ok(mut command) = preprocess(command) {
+        if let Ok(mut command) = stamped {
             time += u64::from(*seconds) * 1_000;
             command[1..9].copy_from_slice(&time.to_le_bytes());
             commands.push(command);

@@ -4,6 +4,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use super::log_store::Writes;
+use super::request::RequestError;
 
 /// Where the state of a machine survives a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,9 +34,10 @@ pub struct Command<'a> {
 pub type SnapshotSource = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// Called on the leader before a command is proposed, to change or reject it: for instance to
-/// add a timestamp on which all nodes then agree. An error is returned to the proposer. It runs in
-/// a task and must not block.
-pub type Preprocessor = Arc<dyn Fn(Vec<u8>) -> Result<Vec<u8>, String> + Send + Sync>;
+/// add a timestamp on which all nodes then agree. The proposer gets the error:
+/// [`RequestError::Rejected`] for an invalid command, [`RequestError::Dropped`] if a retry may succeed.
+/// It runs in a task and must not block.
+pub type Preprocessor = Arc<dyn Fn(Vec<u8>) -> Result<Vec<u8>, RequestError> + Send + Sync>;
 
 /// A deterministic state machine: its state depends only on the commands and their order. Three
 /// methods are required.

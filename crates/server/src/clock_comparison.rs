@@ -1,4 +1,4 @@
-//! Compares this node's clock with those of the other members.
+//! Compares this node's clock with those of the other members. A leader with a wrong clock hands over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,6 +18,8 @@ const FIRST_PERIOD: Duration = Duration::from_millis(200);
 const FIRST_COMPARISONS: u32 = 10;
 /// Timeout for the answer of a member. A slow answer says little about its clock.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// A leader whose clock is wrong by so many milliseconds hands over.
+const LEADER_ERROR_MS_MAX: u64 = 5_000;
 
 /// Compares clocks over connections that it keeps.
 pub struct ClockComparison {
@@ -48,14 +50,38 @@ impl ClockComparison {
         for number in 1_u32.. {
             let is_first = number <= FIRST_COMPARISONS || !self.clock.is_certain();
             sleep(if is_first { FIRST_PERIOD } else { PERIOD }).await;
-            self.compare().await;
+            let right = self.compare().await;
+            if self.clock.is_certain()
+                && self.clock.ahead_ms().unsigned_abs() >= LEADER_ERROR_MS_MAX
+            {
+                self.hand_over(&right).await;
+            }
         }
     }
 
-    /// Compares the clocks once.
-    pub async fn compare(&mut self) {
-        let Ok(status) = self.node.status().await else {
+    /// Transfers this node's leadership to one of these members. Without a voter that has caught up, the node
+    /// continues to lead with the cluster's time.
+    async fn hand_over(&self, members: &[u64]) {
+        let Ok(raft) = self.node.status().await.map(|status| status.raft) else {
             return;
+        };
+        let successor = raft.progress.iter().find(|of| {
+            let is_voter = raft.conf_state.get_voters().contains(&of.id);
+            is_voter && members.contains(&of.id) && of.matched >= raft.commit
+        });
+        let Some(to) = successor.filter(|_| raft.leader == raft.id).map(|of| of.id) else {
+            return;
+        };
+        match self.node.transfer_leader(to).await {
+            Ok(()) => tracing::warn!("this node's clock is wrong, so node {to} leads now"),
+            Err(e) => tracing::warn!("this node's clock is wrong, but node {to} cannot lead: {e}"),
+        }
+    }
+
+    /// Compares the clocks once, and returns the other members whose clocks are right.
+    pub async fn compare(&mut self) -> Vec<u64> {
+        let Ok(status) = self.node.status().await else {
+            return Vec::new();
         };
         let members = status.raft.membership.nodes;
         let mut clients = std::mem::take(&mut self.clients);
@@ -69,14 +95,18 @@ impl ClockComparison {
                 Some((ahead, member.id, client))
             });
         }
-        let mut ahead_of = Vec::new();
+        let (mut ids, mut ahead_of) = (Vec::new(), Vec::new());
         for (ahead, id, client) in answers.join_all().await.into_iter().flatten() {
+            ids.push(id);
             ahead_of.push(ahead);
             self.clients.insert(id, client);
         }
         // Learners may be down for long.
         let voters = status.raft.conf_state.get_voters().len();
         self.clock.compare(&ahead_of, voters);
+        let compared = ids.into_iter().zip(ahead_of);
+        let right = compared.filter(|(_, ahead)| self.clock.is_right(*ahead));
+        right.map(|(id, _)| id).collect()
     }
 }
 

@@ -165,6 +165,8 @@ pub struct NodeMetrics<'a> {
     pub connections: usize,
     /// Milliseconds by which the node's clock is ahead of the other members.
     pub clock_ahead_ms: i64,
+    /// Whether no majority of the members agrees on the time.
+    pub clocks_disagree: bool,
 }
 
 /// Renders all metrics in Prometheus' text format.
@@ -241,6 +243,11 @@ fn gauges(node: &NodeMetrics<'_>) {
     describe_gauge!(ahead, Unit::Seconds, help);
     gauge!(ahead).set(node.clock_ahead_ms as f64 / 1_000.0);
     for (name, value, help) in [
+        (
+            "raft_rocks_server_clocks_disagree",
+            flag(node.clocks_disagree),
+            "1 if no majority of the members agrees on the time, otherwise 0.",
+        ),
         (
             "raft_rocks_server_has_leader",
             flag(raft.leader != 0),

@@ -216,8 +216,12 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
     cluster.until_voter(wrong).await;
     let mut client = cluster.client(wrong).await;
     client.run::<()>("SET stays v EX 3600").await;
-    transfer_leadership(&cluster, wrong).await;
-    client.run::<()>("SET goes v PX 100").await;
+    until("a write before the node hands over", || async {
+        transfer_leadership(&cluster, wrong).await;
+        client.clone().run::<()>("SET goes v PX 100").await;
+        (cluster.leader().await == wrong).then_some(())
+    })
+    .await;
     let client = tokio::sync::Mutex::new(client);
     until("the expiry", || async {
         let exists: i64 = client.lock().await.run("EXISTS goes").await;
@@ -230,7 +234,36 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
     let url = cluster.url(wrong, "/metrics");
     let metrics = reqwest::get(url).await.unwrap().text().await.unwrap();
     assert!(metrics.contains("clock_ahead_seconds 86"), "{metrics}");
+    let view = reqwest::get(cluster.url(wrong, "/cluster")).await.unwrap();
+    let view: serde_json::Value = view.json().await.unwrap();
+    assert!(
+        view["node"]["clock_ahead_s"].as_f64() > Some(86_000.0),
+        "{view}"
+    );
+    until("a leader with the right time", || async {
+        (cluster.leader().await != wrong).then_some(())
+    })
+    .await;
     drop(client);
+    cluster.shutdown().await;
+}
+
+/// Regression: neither node noticed a difference, because each believed its own clock.
+#[tokio::test(flavor = "multi_thread")]
+async fn two_clocks_that_differ_raise_an_alarm_and_keep_the_leader() {
+    let mut cluster = Cluster::of(1).await;
+    cluster.configure = Box::new(|settings| settings.clock_error_ms = 86_400_000);
+    cluster.start_all(2).await;
+    transfer_leadership(&cluster, 2).await;
+    until("the alarm", || async {
+        let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
+        let metrics = metrics.text().await.unwrap();
+        metrics
+            .contains("\nraft_rocks_server_clocks_disagree 1")
+            .then_some(())
+    })
+    .await;
+    cluster.client(2).await.run::<()>("SET k v").await;
     cluster.shutdown().await;
 }
 
@@ -262,6 +295,13 @@ async fn expired_key_is_not_read_without_leader() {
     assert_eq!(client.run::<Option<String>>("GET k").await, None);
     assert_eq!(client.run::<i64>("EXISTS k").await, 0);
     assert_eq!(client.run::<Vec<String>>("KEYS *").await, [""; 0]);
+    assert_eq!(
+        client.run::<(u64, Vec<String>)>("SCAN 0").await,
+        (0, vec![])
+    );
+    assert_eq!(client.run::<Vec<Text>>("MGET k k").await, [None, None]);
+    let response = reqwest::get(cluster.url(follower, "/kv/k")).await.unwrap();
+    assert_eq!(response.status(), reqwest::StatusCode::NOT_FOUND);
     drop(client);
     cluster.shutdown().await;
 }

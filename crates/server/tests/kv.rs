@@ -725,8 +725,18 @@ fn command_of_later_version_stops_node() {
         .unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
     let preprocessor = bench.machine().preprocessor().unwrap();
-    preprocessor(vec![9; 20]).unwrap_err();
-    preprocessor(b"nonsense".to_vec()).unwrap_err();
+    for invalid in [vec![9; 20], b"nonsense".to_vec()] {
+        assert!(!preprocessor(invalid).unwrap_err().is_retryable());
+    }
+}
+
+/// Regression: a node that was elected before its first comparison put its wrong time into the log.
+#[test]
+fn commands_wait_for_the_comparison_of_clocks_but_not_forever() {
+    let preprocessor = Bench::memory().machine().preprocessor().unwrap();
+    let stamp = || preprocessor(encode(&[Operation::Purge]));
+    assert!(stamp().unwrap_err().is_retryable());
+    raft_rocks_testkit::until_blocking("a time stamp", || stamp().ok());
 }
 
 #[test]

@@ -83,7 +83,7 @@ impl<S: LogStore, M> RaftTask<S, M> {
         let Some(preprocessor) = preprocessor.filter(|_| self.peer.is_leader()) else {
             return Ok(command);
         };
-        let command = preprocessor(command).map_err(RequestError::Rejected)?;
+        let command = preprocessor(command)?;
         let (bytes, max) = (command.len(), PROCESSED_BYTES_MAX);
         if bytes > max {
             return Err(RequestError::TooLarge { bytes, max });

@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver::{Command, Durability, Preprocessor, SnapshotSource, StateMachine, Writes};
+use raft_rocks_driver::{
+    Command, Durability, Preprocessor, RequestError, SnapshotSource, StateMachine, Writes,
+};
 
 /// Keeps every command in order. The output is the position of the command.
 #[derive(Clone, Debug, Default)]
@@ -65,7 +67,7 @@ impl StateMachine for Journal {
     fn preprocessor(&self) -> Option<Preprocessor> {
         let stamp = self.stamp?;
         Some(Arc::new(move |command| match command.is_empty() {
-            true => Err("an empty command".to_owned()),
+            true => Err(RequestError::Rejected("an empty command".to_owned())),
             false => Ok([&[stamp][..], &command].concat()),
         }))
     }

@@ -65,6 +65,10 @@ pub struct ThisNode {
     removed: bool,
     /// Seconds for which the oldest unfinished write has been waiting for the disk.
     disk_stall_s: f64,
+    /// Seconds by which the node's clock is ahead of the other members; 0 if the difference is small.
+    clock_ahead_s: f64,
+    /// Whether no majority of the members agrees on the time.
+    clocks_disagree: bool,
     /// Ids of the members whose state has differed from that of this node since its start.
     differing_members: Vec<u64>,
     /// Requests in progress.
@@ -182,6 +186,8 @@ fn this_node(served: &ServedNode, status: &NodeStatus, keys: Option<u64>) -> Thi
         uptime_s: served.frontend.uptime().as_secs_f64(),
         removed: status.removed,
         disk_stall_s: status.disk_stall.as_secs_f64(),
+        clock_ahead_s: served.frontend.clock().ahead_ms() as f64 / 1_000.0,
+        clocks_disagree: served.frontend.clock().is_disputed(),
         differing_members: status.differing_members.clone(),
         requests: status.requests,
         connections: served.clients.connections(),

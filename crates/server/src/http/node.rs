@@ -88,6 +88,7 @@ pub async fn metrics(Started(node): Started) -> Result<impl IntoResponse, ApiErr
         commands: node.clients.commands(),
         connections: node.clients.connections(),
         clock_ahead_ms: node.frontend.clock().ahead_ms(),
+        clocks_disagree: node.frontend.clock().is_disputed(),
     });
     let format = "text/plain; version=0.0.4; charset=utf-8";
     Ok(([(CONTENT_TYPE, format)], text))

@@ -1,11 +1,14 @@
 //! The time for expiry: the median of the clocks of the cluster's members, so that one wrong clock expires no key
 //! and stops no expiry.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Smaller differences are ignored, in milliseconds: the network can cause them.
 const TOLERANCE_MS: i64 = 500;
+/// How long a leader waits for its first comparison: two rounds with a member that does not respond.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns this node's clock in milliseconds since the epoch.
 pub fn now() -> u64 {
@@ -20,6 +23,7 @@ pub fn now() -> u64 {
 /// Invariants:
 /// 1. A step of this node's clock has no effect before the clocks are compared.
 /// 2. A minority of wrong clocks has no effect on a node that has compared them once.
+/// 3. A leader waits for its first comparison, but not forever: members of earlier versions report no time.
 #[derive(Debug)]
 pub struct ClusterClock {
     started: Instant,
@@ -28,6 +32,8 @@ pub struct ClusterClock {
     /// Milliseconds by which this node's clock is ahead of the cluster.
     ahead_ms: AtomicI64,
     is_compared: AtomicBool,
+    /// When a command first waited for a comparison.
+    awaited_since: OnceLock<Instant>,
     /// Whether a majority of the compared clocks agreed.
     is_certain: AtomicBool,
     /// The time of the last command before the start, in milliseconds since the epoch, for the first comparison;
@@ -44,6 +50,7 @@ impl Default for ClusterClock {
             origin_ms: AtomicI64::new(0),
             ahead_ms: AtomicI64::new(0),
             is_compared: AtomicBool::new(false),
+            awaited_since: OnceLock::new(),
             is_certain: AtomicBool::new(false),
             last_command_ms: AtomicI64::new(0),
             error_ms: AtomicI64::new(0),
@@ -75,9 +82,20 @@ impl ClusterClock {
         self.ahead_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the clocks of a majority of the members were compared.
-    pub(crate) fn is_compared(&self) -> bool {
-        self.is_compared.load(Ordering::Relaxed)
+    /// Returns whether a leader may put the time into the log. The first call starts the wait for a comparison.
+    pub(crate) fn is_usable(&self) -> bool {
+        self.is_compared.load(Ordering::Acquire)
+            || self.awaited_since.get_or_init(Instant::now).elapsed() >= COMPARISON_TIMEOUT
+    }
+
+    /// Returns whether the last comparison found no majority with the same time.
+    pub fn is_disputed(&self) -> bool {
+        self.is_compared.load(Ordering::Acquire) && !self.is_certain()
+    }
+
+    /// Returns whether a member has the cluster's time if this node's clock is ahead of it by these milliseconds.
+    pub(crate) fn is_right(&self, ahead_of: i64) -> bool {
+        (ahead_of - self.ahead_ms()).abs() < TOLERANCE_MS
     }
 
     /// Returns whether the clocks of a majority of the members agreed at the last comparison.
@@ -106,13 +124,13 @@ impl ClusterClock {
 
     /// Compares this node's clock with those of other members. `ahead_of` has the milliseconds by which it is ahead
     /// of each. Without a majority of this many voters, nothing changes.
-    pub(crate) fn compare(&self, ahead_of: &[i64], voters: usize) {
-        let mut ahead = [ahead_of, &[0]].concat();
-        if 2 * ahead.len() <= voters {
+    pub fn compare(&self, ahead_of: &[i64], voters: usize) {
+        let mut clocks = [ahead_of, &[0]].concat();
+        if 2 * clocks.len() <= voters {
             return;
         }
-        ahead.sort_unstable();
-        let middle = [(ahead.len() - 1) / 2, ahead.len() / 2].map(|at| ahead.get(at).copied());
+        clocks.sort_unstable();
+        let middle = [(clocks.len() - 1) / 2, clocks.len() / 2].map(|at| clocks.get(at).copied());
         let [Some(fast), Some(slow)] = middle else {
             return;
         };
@@ -132,12 +150,21 @@ impl ClusterClock {
                 }
             }
         };
+        let agreeing = clocks
+            .iter()
+            .filter(|clock| (*clock - ahead).abs() < TOLERANCE_MS);
+        let is_certain = 2 * agreeing.count() > voters.max(clocks.len());
+        if !is_certain && !self.is_disputed() {
+            tracing::warn!(
+                "no majority of the members agrees on the time, so keys may expire early or late; check \
+                 the time synchronisation of all nodes"
+            );
+        }
         let ahead = if ahead.abs() < TOLERANCE_MS { 0 } else { ahead };
         let before = self.ahead_ms();
         self.set_ahead_ms(ahead);
-        self.is_compared.store(true, Ordering::Relaxed);
-        self.is_certain
-            .store(slow - fast < TOLERANCE_MS, Ordering::Relaxed);
+        self.is_certain.store(is_certain, Ordering::Relaxed);
+        self.is_compared.store(true, Ordering::Release);
         if (ahead == 0) != (before == 0) {
             let seconds = ahead as f64 / 1_000.0;
             if ahead == 0 {
@@ -173,7 +200,6 @@ mod tests {
             let clock = ClusterClock::default();
             clock.compare(ahead_of, members);
             assert_eq!(clock.ahead_ms(), expected, "{ahead_of:?}");
-            assert_eq!(clock.is_certain(), ahead_of.len() != 1, "{ahead_of:?}");
         }
         let clock = ClusterClock::default();
         clock.compare(&[DAY, DAY], 3);
@@ -185,6 +211,28 @@ mod tests {
             DAY,
             "the other one confirms the time so far"
         );
+    }
+
+    #[test]
+    fn time_without_majority_is_disputed_but_usable() {
+        const DAY: i64 = 86_400_000;
+        let clock = ClusterClock::default();
+        assert!(!clock.is_disputed());
+        for (ahead_of, voters, is_disputed) in [
+            (&[DAY][..], 3, true),
+            (&[3], 3, false),
+            (&[DAY, -DAY], 3, true),
+            (&[DAY, 3], 3, false),
+            (&[DAY, 0, -DAY, DAY], 5, true),
+            (&[DAY, DAY + 3], 3, false),
+            // With a learner.
+            (&[0, DAY, DAY], 3, true),
+            (&[], 1, false),
+        ] {
+            clock.compare(ahead_of, voters);
+            assert_eq!(clock.is_disputed(), is_disputed, "{ahead_of:?}");
+            assert!(clock.is_usable());
+        }
     }
 
     #[test]

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use raft_rocks_driver::{Command, Durability, Preprocessor, SnapshotSource, StateMachine, Writes};
+use raft_rocks_driver::{
+    Command, Durability, Preprocessor, RequestError, SnapshotSource, StateMachine, Writes,
+};
 
 use super::clock::ClusterClock;
 use super::command::{CommandError, decode, encode_results, stamp};
@@ -385,7 +387,10 @@ impl StateMachine for Machine {
     fn preprocessor(&self) -> Option<Preprocessor> {
         let clock = Arc::clone(&self.clock);
         Some(Arc::new(move |command| {
-            stamp(command, clock.now()).map_err(|e| e.to_string())
+            let is_usable = clock.is_usable();
+            let command = stamp(command, clock.now());
+            let command = command.map_err(|e| RequestError::Rejected(e.to_string()))?;
+            is_usable.then_some(command).ok_or(RequestError::Dropped)
         }))
     }
 }
