@@ -65,6 +65,14 @@ pub fn etag(version: Version) -> Option<ETag> {
     format!("\"{version}\"").parse().ok()
 }
 
+fn failed(version: Option<Version>) -> ApiError {
+    let message = match version {
+        Some(version) => format!("the key has another ETag: \"{version}\""),
+        None => "the key does not exist".to_owned(),
+    };
+    ApiError::new(StatusCode::PRECONDITION_FAILED, message)
+}
+
 impl Conditions {
     /// Returns whether the client has this version already.
     pub fn knows(&self, version: Version) -> bool {
@@ -72,18 +80,16 @@ impl Conditions {
         conditions.is_some_and(|(known, etag)| !known.precondition_passes(&etag))
     }
 
-    fn hold(&self, version: Option<Version>) -> bool {
-        let etag = version.and_then(etag);
+    /// Checks `If-Match`.
+    pub fn check_match(&self, version: Option<Version>) -> Result<(), ApiError> {
         let matches = |expected: &IfMatch| {
-            etag.as_ref()
-                .is_some_and(|etag| expected.precondition_passes(etag))
+            let etag = version.and_then(etag);
+            etag.is_some_and(|etag| expected.precondition_passes(&etag))
         };
-        let differs = |others: &IfNoneMatch| {
-            etag.as_ref()
-                .is_none_or(|etag| others.precondition_passes(etag))
-        };
-        self.if_match.as_ref().is_none_or(matches)
-            && self.if_none_match.as_ref().is_none_or(differs)
+        if self.if_match.as_ref().is_none_or(matches) {
+            return Ok(());
+        }
+        Err(failed(version))
     }
 
     /// Applies an operation on a key if the conditions hold.
@@ -109,12 +115,9 @@ impl Conditions {
                 .await?;
             let found = found.map_err(|e| ApiError::unreadable_state(&e))?;
             let version = found.map(|entry| entry.version());
-            if !self.hold(version) {
-                let message = match version {
-                    Some(version) => format!("the key has another ETag: \"{version}\""),
-                    None => "the key does not exist".to_owned(),
-                };
-                return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, message));
+            self.check_match(version)?;
+            if version.is_some_and(|version| self.knows(version)) {
+                return Err(failed(version));
             }
             let condition = Condition {
                 key: key.clone(),

@@ -64,12 +64,14 @@ pub async fn bound_memory(
     security(("token" = ["read"])),
     params(
         ("key" = String, Path, description = "One or more bytes, percent-encoded.", min_length = 1),
+        ("If-Match" = Option<String>, Header, description = "Returns only a value with one of these ETags; *: any."),
         ("If-None-Match" = Option<String>, Header, description = "ETags that the value must not have; *: any."),
     ),
     responses(
         (status = 200, description = "The value.", content_type = "application/octet-stream", body = Binary,
             headers(("ETag" = String, description = "Identifies the value and its expiry."))),
         (status = 304, description = "The value has one of the given ETags."),
+        (status = 412, description = "The key has another version.", body = Problem),
         Failures,
     )
 )]
@@ -86,6 +88,7 @@ pub async fn get(
     let found: Option<Entry> = found.map_err(|e| ApiError::unreadable_state(&e))?;
     let entry = found.ok_or_else(unknown_key)?;
     let version = entry.version();
+    conditions.check_match(Some(version))?;
     let mut response = if conditions.knows(version) {
         StatusCode::NOT_MODIFIED.into_response()
     } else {

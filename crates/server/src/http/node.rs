@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use axum::extract;
-use axum::http::StatusCode;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, IntoResponse, Response};
 use raft_rocks_driver::RaftStatus;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::error::{ApiError, Failures};
+use super::error::{ApiError, Failures, Problem};
 use super::extract::QueryParams;
 use super::state::{AppState, ServedNode, Started};
 use crate::leader_view::LeaderView;
@@ -22,10 +22,21 @@ const LAG_MAX: u64 = 1_000;
 /// Status page
 #[utoipa::path(
     get, operation_id = "get_page", path = "/", tag = "node", security(()),
-    responses((status = 200, description = "A page for browsers.", content_type = "text/html", body = String))
+    responses(
+        (status = 200, description = "A page for browsers.", content_type = "text/html", body = String),
+        (status = 406, description = "The client expects data.", body = Problem),
+    )
 )]
-pub async fn page() -> Html<&'static str> {
-    Html(include_str!("page.html"))
+pub async fn page(headers: HeaderMap) -> Result<Html<&'static str>, ApiError> {
+    // fetch and aiohttp turn `/kv/%2e%2e` into `/`; a client that asks for data must not get the page.
+    let accepted = headers.get(ACCEPT).and_then(|types| types.to_str().ok());
+    if accepted.is_some_and(|types| types.contains("application/") && !types.contains("text/html"))
+    {
+        let message =
+            "this is the status page; GET /cluster returns its data, /kv?key={key} a value";
+        return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, message));
+    }
+    Ok(Html(include_str!("page.html")))
 }
 
 /// Liveness probe

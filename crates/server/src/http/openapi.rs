@@ -1,8 +1,9 @@
 //! The OpenAPI document.
 
 use axum::{Json, extract};
-use utoipa::openapi::Server;
+use utoipa::openapi::path::ParameterIn;
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::{RefOr, Server};
 use utoipa::{Modify, OpenApi};
 
 use super::error::Failures;
@@ -39,7 +40,7 @@ const TOKEN: &str = "token";
         eosc::delete_node,
         eosc::peer_list,
     ),
-    modifiers(&TokenScheme),
+    modifiers(&TokenScheme, &KeyInQuery),
 )]
 struct Api;
 
@@ -56,6 +57,32 @@ impl Modify for TokenScheme {
             ));
         let components = api.components.get_or_insert_default();
         components.add_security_scheme(TOKEN, SecurityScheme::Http(scheme.build()));
+    }
+}
+
+/// Adds the operations of `/kv/{key}` again as `/kv?key=`.
+struct KeyInQuery;
+
+impl Modify for KeyInQuery {
+    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
+        let Some(mut path) = api.paths.paths.get("/kv/{key}").cloned() else {
+            return;
+        };
+        let operations = [&mut path.get, &mut path.put, &mut path.delete];
+        for operation in operations.into_iter().flatten() {
+            operation
+                .operation_id
+                .get_or_insert_default()
+                .push_str("_by_query");
+            for parameter in operation.parameters.iter_mut().flatten() {
+                if let RefOr::T(key) = parameter
+                    && key.name == "key"
+                {
+                    key.parameter_in = ParameterIn::Query;
+                }
+            }
+        }
+        api.paths.paths.insert("/kv".to_owned(), path);
     }
 }
 

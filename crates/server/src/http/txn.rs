@@ -48,7 +48,9 @@ pub struct Transaction {
 pub struct Comparison {
     key: Data,
     /// The ETag of the value, without quotes; null: the key does not exist.
-    #[schema(pattern = "^[0-9a-fA-F]{32}$")]
+    #[schema(pattern = "^[0-9a-fA-F]{32}$", required)]
+    // An omitted version must not mean that the key does not exist.
+    #[serde(deserialize_with = "Option::deserialize")]
     version: Option<String>,
 }
 

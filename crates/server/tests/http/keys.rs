@@ -259,3 +259,32 @@ async fn transaction_compares_and_applies_together() {
     }
     cluster.shutdown().await;
 }
+
+/// Regression: each of these requests got 200.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_would_be_misread_are_refused() {
+    let cluster = Cluster::of(1).await;
+    put(&cluster.url(1, "/kv/k"), "v").await;
+    for (path, header, value, status) in [
+        // The client removes the dots.
+        (
+            "/kv/%2e%2e",
+            "accept",
+            "application/json",
+            StatusCode::NOT_ACCEPTABLE,
+        ),
+        (
+            "/kv/k",
+            "if-match",
+            "\"other\"",
+            StatusCode::PRECONDITION_FAILED,
+        ),
+    ] {
+        let request = Client::new().get(cluster.url(1, path));
+        refused(request.header(header, value).send().await.unwrap(), status).await;
+    }
+    let without_version = json!({ "if": [{ "key": "k" }] });
+    let response = ask(Method::POST, &cluster.url(1, "/txn"), Some(without_version)).await;
+    assert!(response.status().is_client_error());
+    cluster.shutdown().await;
+}

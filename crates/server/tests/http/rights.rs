@@ -70,6 +70,9 @@ async fn operations_need_rights() {
         post /cluster/members: admin
         delete /cluster/members/{id}: admin
         post /cluster/transfer: admin
+        delete /kv: write
+        get /kv: read
+        put /kv: write
         delete /kv/{key}: write
         get /kv/{key}: read
         put /kv/{key}: write
@@ -85,18 +88,6 @@ async fn operations_need_rights() {
         post /txn: write
     "#]]
     .assert_eq(&report);
-
-    // The same paths with the key in the query.
-    for (method, allowed) in [("get", 0), ("put", 1), ("delete", 1)] {
-        for (level, token) in RIGHTS.iter().enumerate() {
-            let status = ask(method, "/kv?key=k", Some(token)).await.status();
-            assert_eq!(
-                status == StatusCode::FORBIDDEN,
-                level < allowed,
-                "{method} {token}"
-            );
-        }
-    }
 
     tokens.replace("a read other\n").unwrap();
     let removed = ask("get", "/cluster", Some("read")).await;

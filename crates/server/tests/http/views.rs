@@ -149,6 +149,10 @@ async fn learner_is_ready_only_for_those_who_ask() {
     })
     .await;
     assert_eq!(cluster.nodes[&2].node().leader().leader, 0);
+    let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
+    assert!(metrics.text().await.unwrap().contains("_has_leader 0"));
+    let leader: Option<String> = cluster.client(2).await.run("RAFTLEADER").await;
+    assert_eq!(leader, None);
     cluster.kill(2).await;
 }
 
@@ -247,6 +251,9 @@ async fn page_and_openapi_document_are_served() {
     assert!(page.text().await.unwrap().contains("</html>"));
     let document = json(&cluster.url(1, "/openapi.json")).await;
     let paths = document["paths"].as_object().unwrap();
+    for status in ["421", "503"] {
+        assert!(paths["/kv"]["put"]["responses"][status].is_object());
+    }
     // Without tokens.
     assert_eq!(paths["/backup"]["get"]["security"], value!([{}]));
     let operations = paths.values().flat_map(|path| path.as_object().unwrap());
@@ -269,6 +276,7 @@ async fn page_and_openapi_document_are_served() {
         "/cluster/members",
         "/cluster/members/{id}",
         "/cluster/transfer",
+        "/kv",
         "/kv/{key}",
         "/livez",
         "/metrics",
