@@ -43,6 +43,7 @@ test: setup ## Runs what CI runs: format, lints, all tests with both codecs, doc
 	@$(STAGE) "tests" cargo test --workspace $(FEATURES)
 	@$(STAGE) "tests, prost codec" cargo test $(PROST) $(PROST_TESTS)
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(FEATURES) -- --test
+	@scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES)
 	@$(STAGE) "package" cargo package --package raft-rocks --allow-dirty $(LOCKED)
