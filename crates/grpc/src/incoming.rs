@@ -20,13 +20,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Sleep, timeout};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
 use crate::rate_limited_log::RateLimitedLog;
+use crate::tls::Tls;
 
 /// Minimum length of what an HTTP/2 client sends first, with or without TLS.
 const PREFACE_BYTES: usize = 24;
@@ -117,16 +117,16 @@ impl Stream for BoundedIncoming {
 /// Connections with a verified certificate. Handshakes run concurrently and count as connections.
 pub(crate) struct TlsIncoming {
     connections: BoundedIncoming,
-    acceptor: TlsAcceptor,
+    tls: Tls,
     handshakes: JoinSet<Option<TlsStream<BoundedStream>>>,
     refused: Arc<RateLimitedLog>,
 }
 
 impl TlsIncoming {
-    pub(crate) fn new(connections: BoundedIncoming, acceptor: TlsAcceptor) -> Self {
+    pub(crate) fn new(connections: BoundedIncoming, tls: Tls) -> Self {
         TlsIncoming {
             connections,
-            acceptor,
+            tls,
             handshakes: JoinSet::new(),
             refused: Arc::default(),
         }
@@ -134,7 +134,7 @@ impl TlsIncoming {
 
     fn start_handshake(&mut self, connection: BoundedStream) {
         let from = connection.connect_info().remote_addr();
-        let handshake = self.acceptor.accept(connection);
+        let handshake = self.tls.acceptor().accept(connection);
         let refused = Arc::clone(&self.refused);
         self.handshakes.spawn(async move {
             match timeout(HANDSHAKE_TIMEOUT, handshake).await {

@@ -24,9 +24,10 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::call::{AddVersion, MESSAGE_BYTES_MAX};
-use crate::connector::connector;
+use crate::connector::{connector, with_pings};
 use crate::proto::Frame;
 use crate::proto::peer_client::PeerClient;
+use crate::tls::Tls;
 
 /// Idle timeout of a stream to a node without an id, which gets one response.
 const RESPONSE_IDLE: Duration = Duration::from_secs(5);
@@ -73,9 +74,27 @@ impl Default for TransportOptions {
 /// State of a transport that all its links use.
 pub(crate) struct LinkContext {
     pub options: TransportOptions,
+    pub tls: Option<Tls>,
     pub runtime: Handle,
     /// The node that is notified of unreachable receivers.
     pub handle: OnceLock<TransportHandle>,
+}
+
+impl LinkContext {
+    /// Returns a channel that connects at its first use, with the current certificates.
+    fn channel(&self, address: &str, to: u64) -> Result<Channel, tonic::transport::Error> {
+        let options = &self.options;
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?;
+        let mut endpoint = with_pings(endpoint, options.keep_alive);
+        if let Some(tls) = &self.tls {
+            // tonic's handshake has no timeout.
+            let config = tls.client_config(to).timeout(options.connect_timeout);
+            endpoint = endpoint.tls_config(config)?;
+        }
+        let connector = connector(options.connect_timeout, options.keep_alive);
+        Ok(endpoint.connect_with_connector_lazy(connector))
+    }
 }
 
 type Queue = mpsc::Receiver<Vec<u8>>;
@@ -95,27 +114,24 @@ impl Link {
     /// Spawns the task of a link.
     pub(crate) fn start(
         context: &Arc<LinkContext>,
-        endpoint: Endpoint,
+        address: &str,
         to: u64,
         lane: Lane,
-    ) -> Self {
+    ) -> Result<Self, tonic::transport::Error> {
         let (queue, queued) = mpsc::channel(context.options.packets_max);
         let state = Arc::<LinkState>::default();
         // The driver's threads do not belong to the runtime.
         let _entered = context.runtime.enter();
         let task = Task {
             context: Arc::clone(context),
-            channel: endpoint.connect_with_connector_lazy(connector(
-                context.options.connect_timeout,
-                context.options.keep_alive,
-            )),
+            channel: context.channel(address, to)?,
             state: Arc::clone(&state),
-            address: endpoint.uri().to_string(),
+            address: address.to_owned(),
             to,
             lane,
         };
         context.runtime.spawn(task.run(queued));
-        Link { queue, state }
+        Ok(Link { queue, state })
     }
 
     /// Whether the task has ended because the link was idle.
@@ -161,7 +177,7 @@ struct Task {
 }
 
 impl Task {
-    async fn run(self, mut queued: Queue) {
+    async fn run(mut self, mut queued: Queue) {
         let options = &self.context.options;
         let mut pause = options.reconnect_min;
         let idle = match self.to {
@@ -190,6 +206,11 @@ impl Task {
             }
             self.pause_after(&cause, pause, &mut queued).await;
             pause = (pause * 2).min(options.reconnect_max);
+            // The certificates may have been renewed.
+            match self.context.channel(&self.address, self.to) {
+                Ok(channel) => self.channel = channel,
+                Err(e) => log::warn!("cannot use the new certificates for node {}: {e}", self.to),
+            }
         }
     }
 

@@ -150,7 +150,7 @@ impl Server {
                     .await
             }
             Some(tls) => {
-                let connections = TlsIncoming::new(connections, tls.acceptor());
+                let connections = TlsIncoming::new(connections, tls.clone());
                 router
                     .serve_with_incoming_shutdown(connections, shutdown)
                     .await

@@ -5,16 +5,18 @@
 //! 2. A client expects the receiver's node name in the certificate, so that rustls itself refuses
 //!    the certificate of another node.
 //! 3. The certificate alone decides which sender's packets are accepted.
+//! 4. A renewal changes neither the cluster nor the party.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use raft_rocks_driver::node_number;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig, version};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
@@ -48,6 +50,14 @@ pub enum TlsError {
     /// Certificate, key and authority do not match, or are malformed.
     #[error("cannot use the certificates: {0}; give PEM files with a matching certificate and key")]
     Mismatch(String),
+    /// A renewed certificate names another cluster or party than the one in use.
+    #[error("the new certificate belongs to another node or cluster; install that of this node")]
+    OtherParty,
+    /// A renewed certificate has expired, or its authority has not signed it.
+    #[error(
+        "other nodes would refuse the new certificate: {0}; check its validity and its authority"
+    )]
+    Untrusted(String),
 }
 
 /// The party that a certificate names.
@@ -59,14 +69,22 @@ pub enum Party {
     Client,
 }
 
-/// The certificate and key of one party, with the certificate of its authority.
+/// The certificate and key of one party, with the certificate of its authority. Clones share
+/// [renewals](Tls::renew).
 #[derive(Clone)]
 pub struct Tls {
-    authority: Certificate,
-    identity: Identity,
-    server: Arc<ServerConfig>,
+    credentials: Arc<Mutex<Credentials>>,
     cluster: String,
     party: Party,
+}
+
+#[derive(Clone)]
+struct Credentials {
+    /// The authority, the certificate and the key.
+    pem: [String; 3],
+    server: Arc<ServerConfig>,
+    /// Whether the authority accepted the certificate when it was read.
+    verified: Result<(), String>,
 }
 
 impl Tls {
@@ -92,15 +110,30 @@ impl Tls {
         let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes())
             .map_err(|e| TlsError::Name(e.to_string()))?;
         let (cluster, party) = party_in(&pem.contents).map_err(TlsError::Name)?;
+        let credentials = credentials(authority, certificate, key).map_err(TlsError::Mismatch)?;
         Ok(Tls {
-            authority: Certificate::from_pem(authority),
-            identity: Identity::from_pem(certificate, key),
-            server: Arc::new(
-                server_config(authority, certificate, key).map_err(TlsError::Mismatch)?,
-            ),
+            credentials: Arc::new(Mutex::new(credentials)),
             cluster,
             party,
         })
+    }
+
+    /// Uses the certificates of `new` for all later connections, and returns whether they have changed.
+    ///
+    /// # Errors
+    /// [`TlsError::OtherParty`], [`TlsError::Untrusted`]: the old certificates stay in use.
+    pub fn renew(&self, new: &Tls) -> Result<bool, TlsError> {
+        if (&new.cluster, &new.party) != (&self.cluster, &self.party) {
+            return Err(TlsError::OtherParty);
+        }
+        let new = new.credentials.lock().clone();
+        let mut credentials = self.credentials.lock();
+        let has_changed = credentials.pem != new.pem;
+        if has_changed {
+            new.verified.clone().map_err(TlsError::Untrusted)?;
+            *credentials = new;
+        }
+        Ok(has_changed)
     }
 
     /// Returns the name of the cluster.
@@ -115,14 +148,15 @@ impl Tls {
 
     /// Returns the acceptor of a server, which refuses clients without a certificate.
     pub(crate) fn acceptor(&self) -> TlsAcceptor {
-        Arc::clone(&self.server).into()
+        Arc::clone(&self.credentials.lock().server).into()
     }
 
     /// Returns the configuration of a client for node `to`; 0: for any node of the cluster.
     pub fn client_config(&self, to: u64) -> ClientTlsConfig {
+        let [authority, certificate, key] = self.credentials.lock().pem.clone();
         ClientTlsConfig::new()
-            .identity(self.identity.clone())
-            .ca_certificate(self.authority.clone())
+            .identity(Identity::from_pem(certificate, key))
+            .ca_certificate(Certificate::from_pem(authority))
             .domain_name(match to {
                 0 => member_name(&self.cluster),
                 to => node_name(&self.cluster, node_number(to)),
@@ -140,7 +174,8 @@ impl Tls {
     }
 }
 
-fn server_config(authority: &str, certificate: &str, key: &str) -> Result<ServerConfig, String> {
+fn credentials(authority: &str, certificate: &str, key: &str) -> Result<Credentials, String> {
+    let pem = [authority, certificate, key].map(str::to_owned);
     let text = |e: &dyn ToString| e.to_string();
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(authority.as_bytes()) {
@@ -152,14 +187,22 @@ fn server_config(authority: &str, certificate: &str, key: &str) -> Result<Server
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|e| text(&e))?;
     let provider = Arc::new(ring::default_provider());
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let clients = clients.build().map_err(|e| text(&e))?;
+    let own = own.map_err(|e| text(&e))?;
+    let (first, chain) = own.split_first().ok_or("no certificate")?;
+    let verified = clients.verify_client_cert(first, chain, UnixTime::now());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|e| text(&e))?
-        .with_client_cert_verifier(clients.build().map_err(|e| text(&e))?)
-        .with_single_cert(own.map_err(|e| text(&e))?, key)
+        .with_client_cert_verifier(clients)
+        .with_single_cert(own, key)
         .map_err(|e| text(&e))?;
     config.alpn_protocols.push(HTTP_2.to_vec());
-    Ok(config)
+    Ok(Credentials {
+        pem,
+        server: Arc::new(config),
+        verified: verified.map(drop).map_err(|e| text(&e)),
+    })
 }
 
 /// Returns the DNS name of a node.

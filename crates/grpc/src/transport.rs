@@ -6,9 +6,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use raft_rocks_driver::{Lane, NodeInfo, Packet, SendError, Transport, TransportHandle};
 use tokio::runtime::Handle;
-use tonic::transport::Endpoint;
 
-use crate::connector::with_pings;
 use crate::link::{Link, LinkContext, TransportOptions};
 use crate::tls::{Party, Tls, TlsError};
 
@@ -18,7 +16,6 @@ const LINKS_MAX: usize = 1024;
 /// Sends packets to other nodes, at the `host:port` of their [`NodeInfo`].
 pub struct GrpcTransport {
     context: Arc<LinkContext>,
-    tls: Option<Tls>,
     links: Mutex<HashMap<Receiver, Link>>,
 }
 
@@ -47,12 +44,12 @@ impl GrpcTransport {
         }
         let context = Arc::new(LinkContext {
             options,
+            tls,
             runtime: Handle::current(),
             handle: OnceLock::new(),
         });
         Ok(GrpcTransport {
             context,
-            tls,
             links: Mutex::default(),
         })
     }
@@ -60,21 +57,6 @@ impl GrpcTransport {
     /// Sets the node that is notified of unreachable receivers. Only the first call has an effect.
     pub fn report_to(&self, handle: TransportHandle) {
         let _ = self.context.handle.set(handle);
-    }
-
-    fn endpoint(&self, receiver: &Receiver) -> Result<Endpoint, tonic::transport::Error> {
-        let options = &self.context.options;
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let uri = format!("{scheme}://{}", receiver.address);
-        let endpoint = with_pings(Endpoint::from_shared(uri)?, options.keep_alive);
-        match &self.tls {
-            Some(tls) => {
-                // tonic's handshake has no timeout.
-                let config = tls.client_config(receiver.id);
-                endpoint.tls_config(config.timeout(options.connect_timeout))
-            }
-            None => Ok(endpoint),
-        }
     }
 }
 
@@ -108,11 +90,10 @@ impl Transport for GrpcTransport {
             );
             return Err(SendError::Unreachable);
         }
-        let endpoint = self.endpoint(&receiver).map_err(|e| {
+        let link = Link::start(&self.context, &to.address, to.id, receiver.lane).map_err(|e| {
             log::warn!("invalid address {:?} of node {}: {e}", to.address, to.id);
             SendError::Unreachable
         })?;
-        let link = Link::start(&self.context, endpoint, receiver.id, receiver.lane);
         let sent = link.send(bytes, bytes_max);
         links.insert(receiver, link);
         sent

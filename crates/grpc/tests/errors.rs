@@ -16,7 +16,7 @@ fn error_types() {
         address: address(),
         problem: problem(),
     };
-    let errors: [&dyn std::error::Error; 18] = [
+    let errors: [&dyn std::error::Error; 20] = [
         &ClientError::Address("nonsense".to_owned()),
         &unreachable(),
         &ClientError::Certificate {
@@ -65,6 +65,8 @@ fn error_types() {
         },
         &TlsError::Name(problem()),
         &TlsError::Mismatch(problem()),
+        &TlsError::OtherParty,
+        &TlsError::Untrusted(problem()),
         &CertsError::Cluster("Blue".to_owned()),
     ];
     let report: String = errors.iter().map(|error| format!("{error}\n")).collect();

@@ -133,7 +133,8 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     // Only a process without files to reload ends with its terminal. A service must survive its reload.
-    let has_files = settings.client_tls.is_some() || settings.tokens.is_some();
+    let has_files =
+        settings.tls.is_some() || settings.client_tls.is_some() || settings.tokens.is_some();
     if has_files || !std::io::stdin().is_terminal() {
         let hangup = signal(SignalKind::hangup())?;
         tokio::spawn(reload::repeat(settings.clone(), hangup));

@@ -2,11 +2,10 @@
 //!
 //! Invariant: certificate and key fit each other. New files that do not are reported, and the old ones stay.
 
-use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -31,8 +30,8 @@ pub struct ClientTls {
 #[derive(Clone, Debug)]
 struct Loaded {
     config: Arc<ServerConfig>,
-    /// Modification times of both files.
-    modified: [SystemTime; 2],
+    /// Identifies the files better than their times, which some installers fix.
+    chain: Vec<CertificateDer<'static>>,
 }
 
 impl ClientTls {
@@ -58,34 +57,22 @@ impl ClientTls {
         timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await?
     }
 
-    /// Reads the files if they have changed.
+    /// Reads the files again.
     ///
     /// # Errors
     /// Returns why the files cannot be used; the certificate has not changed.
     pub fn reload_now(&self) -> Result<(), String> {
-        let modified = modified(&self.certificate, &self.key);
-        if modified.as_ref() == Ok(&self.current.lock().modified) {
-            return Ok(());
-        }
         let loaded = load(&self.certificate, &self.key);
-        *self.current.lock() =
-            loaded.map_err(|e| format!("{e}; clients get the previous certificate"))?;
-        tracing::info!("clients get the new certificate");
+        let loaded = loaded.map_err(|e| format!("{e}; clients get the previous certificate"))?;
+        if loaded.chain != self.current.lock().chain {
+            *self.current.lock() = loaded;
+            tracing::info!("clients get the new certificate");
+        }
         Ok(())
     }
 }
 
-fn modified(certificate: &PathBuf, key: &PathBuf) -> Result<[SystemTime; 2], String> {
-    let modified = |path: &PathBuf| {
-        let modified = fs::metadata(path).and_then(|file| file.modified());
-        modified.map_err(|e| format!("cannot read {}: {e}", path.display()))
-    };
-    Ok([modified(certificate)?, modified(key)?])
-}
-
 fn load(certificate: &PathBuf, key: &PathBuf) -> Result<Loaded, String> {
-    // Before the contents: a change in between is noticed at the next check.
-    let modified = modified(certificate, key)?;
     let invalid = |path: &PathBuf, e: &dyn std::fmt::Display| {
         format!("cannot use {}: {e}; give a PEM file", path.display())
     };
@@ -95,9 +82,13 @@ fn load(certificate: &PathBuf, key: &PathBuf) -> Result<Loaded, String> {
     let own = PrivateKeyDer::from_pem_file(key).map_err(|e| invalid(key, &e))?;
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .and_then(|config| config.with_no_client_auth().with_single_cert(chain, own));
+        .and_then(|config| {
+            config
+                .with_no_client_auth()
+                .with_single_cert(chain.clone(), own)
+        });
     Ok(Loaded {
         config: Arc::new(config.map_err(|e| invalid(certificate, &e))?),
-        modified,
+        chain,
     })
 }

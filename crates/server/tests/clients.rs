@@ -257,6 +257,10 @@ async fn clients_use_tls_and_new_certificates() {
         fs::write(&key, own.key).unwrap();
         fs::write(&cert, own.certificate).unwrap();
         fs::write(&ca, &authority.pem().certificate).unwrap();
+        // As Nix and reproducible images install files.
+        for file in [&key, &cert].map(fs::File::open) {
+            file.unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
     };
     renew();
     let mut cluster = Cluster::default();

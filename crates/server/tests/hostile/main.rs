@@ -14,6 +14,8 @@ use std::net::TcpStream;
 
 use process::{Cluster, DEADLINE, Process, free_address, program, until};
 use proxy::Proxy;
+use raft_rocks_grpc::Party;
+use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::Frame;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
 use raft_rocks_grpc::{PROTOCOL, PROTOCOL_KEY};
@@ -261,4 +263,37 @@ fn http_request_executes_no_commands() {
     assert_eq!(reply, "");
     assert_eq!(first.ask("GET kept").unwrap(), "$1\r\n1\r\n");
     first.logs("HTTP request");
+}
+
+#[test]
+fn nodes_renew_certificates_and_refuse_wrong_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = |id: u64, kind: &str| format!("{}/{id}.{kind}", dir.path().display());
+    let install = |authority: &Authority, id: u64, named: u64| {
+        let own = authority.issue(&Party::Node(named)).unwrap();
+        fs::write(file(id, "cert"), own.certificate).unwrap();
+        fs::write(file(id, "key"), own.key).unwrap();
+        fs::write(file(id, "ca"), &authority.pem().certificate).unwrap();
+    };
+    let flags = |id| ["ca", "cert", "key"].map(|kind| format!("--tls-{kind}={}", file(id, kind)));
+    let [old, new] = [(); 2].map(|()| Authority::new("blue").unwrap());
+    (1..=3).for_each(|id| install(&old, id, id));
+    let mut cluster = Cluster::with(&[], |id| flags(id).into());
+
+    install(&old, 1, 2);
+    fs::write(file(2, "key"), "broken").unwrap();
+    fs::write(file(3, "ca"), &new.pem().certificate).unwrap();
+    cluster.nodes[2].logs("would refuse the new certificate");
+    cluster.nodes[0].logs("belongs to another node");
+    cluster.nodes[1].logs("the previous files stay in use");
+    cluster.assert_serving();
+
+    (1..=3).for_each(|id| install(&new, id, id));
+    // Its connections in both directions need the new certificates of the running nodes.
+    let node = &mut cluster.nodes[2];
+    node.kill();
+    let flags = flags(3);
+    let flags = flags.each_ref().map(String::as_str);
+    *node = Process::start(&node.dir, &node.clients, &node.peers, &flags);
+    cluster.assert_serving();
 }
