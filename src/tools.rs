@@ -252,6 +252,10 @@ impl Locked {
     /// # Errors
     /// [`Error::Locked`]: the store is in use. [`Error::Io`]: there is no store.
     pub fn take(dir: &Path) -> Result<Locked> {
+        // The original of a copy may be using the logs. The view reports their other problems.
+        if let Err(e @ Error::Locked { .. }) = wal_dir::lock(dir) {
+            return Err(e);
+        }
         Ok(Locked {
             lock: salvage::lock(dir)?,
             dir: dir.to_path_buf(),

@@ -51,6 +51,13 @@ impl Lock {
         Ok(Lock(file))
     }
 
+    /// Locks an existing directory.
+    pub(crate) fn directory(path: &Path) -> Result<Lock> {
+        let file = File::open(path).map_err(|e| Error::io("open", path, e))?;
+        Lock::check(path, file.try_lock())?;
+        Ok(Lock(file))
+    }
+
     /// Shares the lock with other readers; `None` if there is no file.
     #[cfg(feature = "tools")]
     pub(crate) fn shared(path: &Path) -> Result<Option<Lock>> {

@@ -13,18 +13,19 @@
 //!    them: it would take the last writes from the original.
 //! 4. While the file exists, the sync marker has a version that older releases refuse: they would not find
 //!    the logs.
+//! 5. Both files end with a checksum, so that damage is not mistaken for a missing device or a copy.
 
 use std::ffi::OsStr;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{
-    DATABASE_DIR, list_if_present, make_dir, remove_dir, remove_file, sync_dir, write_whole,
+    DATABASE_DIR, Lock, list_if_present, make_dir, remove_dir, remove_file, sync_dir, write_whole,
 };
 use crate::files::sync_marker::{self, slot::Record};
 
@@ -51,22 +52,31 @@ pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// Locks the logs if they are outside of the store's directory, whose lock a copy does not share.
+///
+/// # Errors
+/// [`Error::Locked`]; otherwise as [`find`].
+pub(crate) fn lock(dir: &Path) -> Result<Option<Lock>> {
+    outside(dir)?
+        .map(|_| Lock::directory(&find(dir)?))
+        .transpose()
+}
+
 /// Returns the directory of the logs if it is not that of the database. It may be missing.
 ///
 /// # Errors
 /// [`Error::Corruption`]: the file does not name such a directory. [`Error::Io`].
 pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     let file = dir.join(FILE);
-    let text = match fs::read(&file) {
-        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|e| Error::io("read", &file, e))?,
+    let expected = "the directory of the write-ahead logs";
+    let Some(text) = read_checked(&file, expected)? else {
+        return Ok(None);
     };
-    let path = PathBuf::from(OsStr::from_bytes(text.trim_ascii_end()));
+    let path = PathBuf::from(OsStr::from_bytes(&text));
     let name = path.file_name().and_then(OsStr::to_str);
     let id = name.and_then(|name| name.strip_prefix(PREFIX));
     let is_id = |id: &str| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !path.is_absolute() || !id.is_some_and(is_id) {
-        let expected = "the directory of the write-ahead logs";
         return Err(damaged(&file, expected, &text));
     }
     Ok(Some(path))
@@ -94,15 +104,15 @@ pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<Pa
         write(dir, &absolute(&moved)?)?;
         return Ok(None);
     }
+    if let Some(path) = &outside {
+        Owner::of(dir)?.claim(path)?;
+    }
     make_dir(wanted)?;
     let wanted = absolute(wanted)?;
-    let is_there = match &outside {
+    // A part of the stored path may have become a symbolic link.
+    let is_there = match outside.as_deref().map(absolute).transpose()? {
         // Also if `wanted` names the subdirectory itself.
-        Some(path) if path.parent() == Some(&wanted) || wanted.starts_with(path) => {
-            Owner::of(dir)?.claim(path)?;
-            true
-        }
-        Some(_) => false,
+        Some(path) => path.parent() == Some(&wanted) || wanted.starts_with(path),
         None => is_database(dir, &wanted)?,
     };
     Ok((!is_there).then_some(wanted))
@@ -124,8 +134,18 @@ pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
         let mut id = [0; 16];
         getrandom::getrandom(&mut id).map_err(|e| Error::RandomSource { source: e.into() })?;
         let path = to.join(format!("{PREFIX}{:032x}", u128::from_be_bytes(id)));
-        make_dir(&path)?;
-        Owner::of(dir)?.write(&path)?;
+        // The permissions of the store's directory do not protect this one.
+        let created = fs::DirBuilder::new().mode(0o700).create(&path);
+        created.map_err(|e| Error::io("create", &path, e))?;
+        sync_dir(to)?;
+        let owner = Owner::of(dir)?;
+        if fs::metadata(to).is_ok_and(|to| to.dev() == owner.device) {
+            log::warn!(
+                "{} is on the file system of the store; check that its device is mounted",
+                to.display()
+            );
+        }
+        owner.write(&path)?;
         let marker = Record {
             has_wal_dir: true,
             ..*marker
@@ -154,7 +174,8 @@ pub(crate) fn delete(dir: &Path) -> Result<()> {
         found => found?,
     };
     let is_own = |logs: &PathBuf| Owner::of(dir).and_then(|owner| owner.check(logs)).is_ok();
-    let logs = logs.filter(is_own);
+    // Locked logs are in use by the original of this store.
+    let logs = logs.filter(|logs| is_own(logs) && Lock::directory(logs).is_ok());
     // First, so that a crash does not leave a store that waits for its logs.
     remove_file(&dir.join(FILE))?;
     sync_dir(dir)?;
@@ -165,57 +186,66 @@ pub(crate) fn delete(dir: &Path) -> Result<()> {
 struct Owner {
     /// The inode and the time of its creation, where the file system has one.
     id: String,
+    /// Distinguishes snapshots of a file system, which keep the id. Not stored: it can change at a reboot.
+    device: u64,
     path: PathBuf,
 }
 
 impl Owner {
     fn of(dir: &Path) -> Result<Owner> {
         let database = dir.join(DATABASE_DIR);
-        let found = fs::metadata(&database).map_err(|e| Error::io("find", &database, e))?;
+        let found = fs::metadata(&database).map_err(|e| match e.kind() {
+            ErrorKind::NotFound => damaged(&database, "the database of the write-ahead logs", b""),
+            _ => Error::io("find", &database, e),
+        })?;
         let created = found.created().ok();
         let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let created = created.unwrap_or_default().as_nanos();
         Ok(Owner {
             id: format!("{} {created}", found.ino()),
+            device: found.dev(),
             path: absolute(dir)?,
         })
     }
 
     fn write(&self, logs: &Path) -> Result<()> {
         let text = [self.id.as_bytes(), b"\n", self.path.as_os_str().as_bytes()].concat();
-        write_whole(&logs.join(OWNER_FILE), ".tmp", &text)
+        write_checked(&logs.join(OWNER_FILE), &text)
     }
 
-    /// Checks that the logs belong to this store, and names it if they name none.
+    /// Checks that the logs belong to this store, and records its present path.
     fn claim(&self, logs: &Path) -> Result<()> {
-        self.check(logs)?;
-        if logs.join(OWNER_FILE).exists() {
+        if self.check(logs)?.as_ref() == Some(&self.path) {
             return Ok(());
         }
+        let _unused = Lock::directory(logs)?;
         self.write(logs)
     }
 
-    /// Checks that the logs belong to no other store. The operator can delete the file to give them to another.
-    fn check(&self, logs: &Path) -> Result<()> {
+    /// Checks that the logs belong to no other store, and returns the recorded path. The operator can delete the
+    /// file to give them to another store.
+    fn check(&self, logs: &Path) -> Result<Option<PathBuf>> {
         let file = logs.join(OWNER_FILE);
-        let text = match fs::read(&file) {
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
-            read => read.map_err(|e| Error::io("read", &file, e))?,
+        let expected = "the store of these logs; delete the file if no other store uses them";
+        let Some(text) = read_checked(&file, expected)? else {
+            return Ok(None);
         };
-        let known = String::from_utf8_lossy(&text);
-        let Some((id, path)) = known.split_once('\n') else {
-            let expected = "the store of these logs; delete the file if no other store uses them";
+        let mut lines = text.splitn(2, |byte| *byte == b'\n');
+        let (Some(id), Some(path)) = (lines.next(), lines.next()) else {
             return Err(damaged(&file, expected, &text));
         };
-        if id == self.id {
-            return Ok(());
+        let path = PathBuf::from(OsStr::from_bytes(path));
+        let is_original = |other: Owner| other.id == self.id && other.device != self.device;
+        if id == self.id.as_bytes() && !Owner::of(&path).is_ok_and(is_original) {
+            return Ok(Some(path));
         }
         Err(Error::InvalidOptions {
             field: "wal_dir",
             reason: format!(
-                "the write-ahead logs in {} belong to the store in {path}, and this is a copy; copy stores \
+                "the write-ahead logs in {} belong to the store in {}, and this is a copy; copy stores \
                  with raft-rocks-ctl, or delete {} if the original no longer exists",
                 logs.display(),
+                path.display(),
                 file.display()
             ),
         })
@@ -241,8 +271,29 @@ fn not_named(dir: &Path, path: &Path) -> Error {
 }
 
 fn write(dir: &Path, path: &Path) -> Result<()> {
-    let text = [path.as_os_str().as_bytes(), b"\n"].concat();
-    write_whole(&dir.join(FILE), ".tmp", &text)
+    write_checked(&dir.join(FILE), path.as_os_str().as_bytes())
+}
+
+/// Returns the end of a file with this text: a line with its CRC-32C.
+fn checksum_line(text: &[u8]) -> Vec<u8> {
+    format!("\n{:08x}\n", crc32c::crc32c(text)).into_bytes()
+}
+
+fn write_checked(file: &Path, text: &[u8]) -> Result<()> {
+    write_whole(file, ".tmp", &[text, &checksum_line(text)].concat())
+}
+
+/// Returns the text of a file without its checksum, `None` if the file does not exist.
+fn read_checked(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
+    let bytes = match fs::read(file) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|e| Error::io("read", file, e))?,
+    };
+    let (text, end) = bytes.split_at(bytes.len().saturating_sub(checksum_line(b"").len()));
+    if end != checksum_line(text) {
+        return Err(damaged(file, expected, &bytes));
+    }
+    Ok(Some(text.to_vec()))
 }
 
 fn remove_logs(path: &Path) -> Result<()> {

@@ -78,6 +78,8 @@ pub(crate) struct Db {
     compress_bytes_min: Option<usize>,
     /// `Some` for a caller's database.
     claim: Option<FamilyClaim>,
+    /// Protects logs in another directory from a copy of the store that was not recognised as one.
+    _logs_lock: Option<Lock>,
     /// `None` for a caller's database. The last field, so that RocksDB closes before the directory
     /// is unlocked.
     _lock: Option<Lock>,
@@ -213,6 +215,7 @@ impl Db {
             statistics,
             compress_bytes_min: None,
             claim: None,
+            _logs_lock: None,
             _lock: None,
         })
     }

@@ -126,9 +126,11 @@ pub fn mount_logs(root: &Path) {
     let file = root.join("store/wal-dir");
     if let Ok(text) = std::fs::read_to_string(&file) {
         // The last two parts are names in the root.
-        let parts: Vec<&str> = text.trim_end().rsplitn(3, '/').collect();
+        let parts: Vec<&str> = text.lines().next().unwrap().rsplitn(3, '/').collect();
         let path = root.join(parts[1]).join(parts[0]);
-        std::fs::write(file, path.to_str().unwrap()).unwrap();
+        let text = path.to_str().unwrap();
+        let checksum = crc32c::crc32c(text.as_bytes());
+        std::fs::write(file, format!("{text}\n{checksum:08x}\n")).unwrap();
         let _ = std::fs::remove_file(path.join("owner"));
     }
 }

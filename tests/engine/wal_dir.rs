@@ -1,6 +1,7 @@
 //! Write-ahead logs in a directory of their own.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::common::{copy_store, entries, hard_state, unsynced, wal_files, witness_file};
@@ -154,10 +155,10 @@ fn copy_of_the_store_cannot_use_its_logs() {
     let devices = Devices::new();
     copy_store(&devices.path("store"), &devices.path("copy"));
     for wal_dir in ["wal", "other"] {
-        std::fs::create_dir_all(devices.path(wal_dir)).unwrap();
         let error = devices.refusal_of("copy", Some(wal_dir));
         assert!(error.to_string().contains("this is a copy"), "{error}");
     }
+    assert!(!devices.path("other").exists());
     raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     check(&devices.open(Some("wal")));
     // A renamed store is the same.
@@ -196,6 +197,57 @@ fn damaged_name_of_the_store_is_refused() {
     let devices = Devices::new();
     std::fs::write(devices.log_dirs("wal")[0].join("owner"), "").unwrap();
     assert!(devices.refusal(Some("wal")).is_damage());
+}
+
+/// Regression: the errors named a missing device or a copy, so a server did not replace its store.
+#[test]
+fn changed_bit_and_lost_database_are_damage() {
+    let devices = Devices::new();
+    for file in [
+        devices.path("store/wal-dir"),
+        devices.log_dirs("wal")[0].join("owner"),
+    ] {
+        let intact = std::fs::read(&file).unwrap();
+        for at in 0..intact.len() {
+            let mut bytes = intact.clone();
+            bytes[at] ^= 1;
+            std::fs::write(&file, bytes).unwrap();
+            assert!(devices.refusal(Some("wal")).is_damage(), "{file:?}, {at}");
+        }
+        std::fs::write(&file, intact).unwrap();
+    }
+    std::fs::remove_dir_all(devices.path("store/db")).unwrap();
+    assert!(devices.refusal(Some("wal")).is_damage());
+}
+
+#[test]
+fn logs_in_use_are_private_and_locked() {
+    let devices = Devices::new();
+    let logs = &devices.log_dirs("wal")[0];
+    assert_eq!(logs.metadata().unwrap().mode() & 0o077, 0);
+    copy_store(&devices.path("store"), &devices.path("copy"));
+    let original = devices.open(Some("wal"));
+    std::fs::remove_file(logs.join("owner")).unwrap();
+    let copy = RaftMachineStorage::open(devices.path("copy"), devices.options(Some("wal")));
+    assert!(matches!(copy, Err(Error::Locked { path }) if path == *logs));
+    assert!(matches!(
+        Locked::take(&devices.path("copy")),
+        Err(Error::Locked { .. })
+    ));
+    raft_rocks::tools::delete(&devices.path("copy")).unwrap();
+    drop(original);
+    check(&devices.open(Some("wal")));
+}
+
+/// Regression: the logs moved into a subdirectory of their own, which was deleted with them.
+#[test]
+fn logs_stay_when_their_path_becomes_a_link() {
+    let devices = Devices::new();
+    let logs = devices.log_dirs("wal");
+    std::fs::rename(devices.path("wal"), devices.path("moved")).unwrap();
+    std::os::unix::fs::symlink("moved", devices.path("wal")).unwrap();
+    check(&devices.open(logs[0].to_str()));
+    assert_eq!(devices.log_dirs("wal"), logs);
 }
 
 #[test]

@@ -67,8 +67,6 @@ fn named(error: &Error) -> End {
             op: RocksOp::Open, ..
         } => "Rocks",
         Error::Io { .. } => "Io",
-        // The directory's name has no checksum.
-        Error::WalDirMissing { .. } => "WalDirMissing",
         // Any other error would mislead the operator.
         _ => return End::Silent,
     })

@@ -149,6 +149,17 @@ impl Disk {
         Ok(disk)
     }
 
+    /// Mounts a copy of the image, as a snapshot of a volume would be.
+    pub fn snapshot(&mut self) -> Result<Disk, String> {
+        let mut copy = Disk::unmounted()?;
+        copy.system = self.system;
+        self.unmount()?;
+        std::fs::copy(self.image(), copy.image()).map_err(|e| e.to_string())?;
+        self.mount()?;
+        copy.mount()?;
+        Ok(copy)
+    }
+
     fn unmounted() -> Result<Disk, String> {
         let memory = Path::new("/dev/shm");
         let dir = if memory.is_dir() {

@@ -19,5 +19,6 @@ mod crash;
 mod crash_groups;
 mod damage;
 mod disk_full;
+mod disk_snapshot;
 mod io_faults;
 mod power_cut;

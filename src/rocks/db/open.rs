@@ -65,6 +65,7 @@ impl Db {
 
     fn open_with_reserves(dir: &Path, options: &StoreOptions) -> Result<Db> {
         let (path, logs) = (dir.join(DATABASE_DIR), wal_dir::find(dir)?);
+        let logs_lock = wal_dir::lock(dir)?;
         // First of all: everything below may need the space.
         let bytes = options.reserve_bytes;
         let mut reserves = vec![Reserve::make_room(dir, logs_len(&logs)?, bytes)?];
@@ -78,6 +79,7 @@ impl Db {
         let mut db = open_with_room(&reserves, &open)?;
         reserves.iter().for_each(Reserve::refill);
         db.reserves = reserves;
+        db._logs_lock = logs_lock;
         Ok(db)
     }
 

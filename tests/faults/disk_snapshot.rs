@@ -1,0 +1,26 @@
+//! Snapshots of a whole file system, which keep its inodes. Needs root and loop devices.
+
+use raft_rocks::{Error, RaftMachineStorage, tools};
+use raft_rocks_testkit::{scratch, small_files};
+
+use crate::common::entries;
+use crate::common::environment::skip;
+use crate::disk::{Disk, FileSystem};
+
+/// Regression: the snapshot recovered the last writes of the original, and deleted their log.
+#[test]
+fn snapshot_of_a_disk_cannot_use_the_logs() {
+    let mut disk = match Disk::new(FileSystem::Ext4, 32 << 20) {
+        Ok(disk) => disk,
+        Err(error) => return skip("a snapshot needs root and loop devices", &error),
+    };
+    let logs = scratch().unwrap();
+    let options = small_files().with_wal_dir(logs.path());
+    let open = |disk: &Disk| RaftMachineStorage::open(disk.store(), options.clone());
+    open(&disk).unwrap().append(&entries(1..6, 1)).unwrap();
+    let snapshot = disk.snapshot().unwrap();
+    let error = open(&snapshot).unwrap_err();
+    assert!(matches!(error, Error::InvalidOptions { .. }), "{error}");
+    tools::delete(&snapshot.store()).unwrap();
+    assert_eq!(open(&disk).unwrap().log_range(), 1..6);
+}
