@@ -76,7 +76,7 @@ groups:
           runbook: docs/operations.md#sizing
 
       - alert: RaftRocksDiskAlmostFull
-        expr: raft_rocks_server_disk_free_bytes < 1e9
+        expr: raft_rocks_server_disk_free_bytes < 1e9 or raft_rocks_server_wal_disk_free_bytes < 2e8
         for: 1m
         labels: { severity: critical }
         annotations:

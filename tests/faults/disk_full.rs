@@ -100,6 +100,15 @@ fn vote_and_compact(storage: &RaftMachineStorage) {
     assert_eq!(storage.hard_state(), vote);
 }
 
+/// Checks that each group has its acknowledged writes, and can vote and compact.
+fn check_vote_and_compact(store: &RaftStore, seed: u64, acknowledged: Vec<u64>) {
+    for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
+        let place = group.check(store, acknowledged, 1).unwrap().unwrap();
+        assert!(place.done >= acknowledged, "group {}: lost", group.id);
+        vote_and_compact(&store.group(group.id).unwrap());
+    }
+}
+
 fn contents(store: &RaftStore) -> Vec<Expected> {
     let found = |id| Expected::found_in(&store.group(id).unwrap());
     (0..GROUPS).map(found).collect()
@@ -129,11 +138,7 @@ fn live(disk: &Disk, seed: u64) {
         reserved(disk) == 0 || disk.has_quota(),
         "the open kept the reserve"
     );
-    for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
-        let place = group.check(&store, acknowledged, 1).unwrap().unwrap();
-        assert!(place.done >= acknowledged, "group {}: lost", group.id);
-        vote_and_compact(&store.group(group.id).unwrap());
-    }
+    check_vote_and_compact(&store, seed, acknowledged);
     let before = contents(&store);
     drop(store);
 
@@ -267,4 +272,33 @@ fn nearly_full_disk_gets_no_reserve() {
     };
     on("tmpfs", || Disk::tmpfs(disk_bytes()), check);
     on_quota(check);
+}
+
+#[test]
+fn store_recovers_from_a_full_disk_of_its_logs() {
+    let check = |disk: &Disk, seed| {
+        let dir = raft_rocks_testkit::scratch().unwrap();
+        let options = options(1 << 20).with_wal_dir(disk.store());
+        let open = || RaftStore::open(dir.path(), options.clone()).unwrap();
+        let store = open();
+        let reserve = raft_rocks::tools::wal_dir(dir.path())
+            .unwrap()
+            .join("reserve");
+        disk.fill();
+        let acknowledged = write_until_full(&store, seed);
+        drop(store);
+
+        disk.fill();
+        assert!(reserve.exists());
+        let store = open();
+        assert!(!reserve.exists() && dir.path().join("reserve").exists());
+        check_vote_and_compact(&store, seed, acknowledged);
+        let before = contents(&store);
+        drop(store);
+
+        disk.make_room(0);
+        assert_eq!(contents(&open()), before);
+        assert!(reserve.exists(), "the reserve was not restored");
+    };
+    on("logs", || Disk::new(FileSystem::Ext4, disk_bytes()), check);
 }

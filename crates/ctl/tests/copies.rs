@@ -230,3 +230,37 @@ fn commands_refuse_store_in_use() {
     drop(store);
     assert_eq!(on(&places.store, &["verify"]).code, 0);
 }
+
+/// Regression: `backup` asked for an option that it does not have.
+#[test]
+fn commands_find_logs_on_another_device() {
+    let places = Places::new();
+    make_store(&places.store);
+    let options =
+        raft_rocks_testkit::small_files().with_wal_dir(places.store.with_file_name("wal"));
+    let store = RaftStore::open(&places.store, options).unwrap();
+    store.group(7).unwrap().append(&entries(6..9, 1)).unwrap();
+    store.close().unwrap();
+    fs::remove_file(places.store.join("db/CURRENT")).unwrap();
+    for command in [
+        &["repair", "--yes"][..],
+        &["doctor"],
+        &["verify"],
+        &["inspect"],
+        &["dump"],
+    ] {
+        let output = on(&places.store, command);
+        assert_eq!(output.code, 0, "{command:?}: {output}");
+    }
+    for output in [places.backup(), places.restore()] {
+        assert_eq!(output.code, 0, "{output}");
+    }
+    assert_eq!(
+        open(&places.restored)
+            .group(7)
+            .unwrap()
+            .last_index()
+            .unwrap(),
+        8
+    );
+}

@@ -1,4 +1,4 @@
-//! Measures the data directory and the free space on its disk, for `/metrics`.
+//! Measures the data directory and the free space on its disks, for `/metrics`.
 
 use std::collections::HashSet;
 use std::fs;
@@ -15,29 +15,36 @@ use tokio::time::interval;
 const INTERVAL: Duration = Duration::from_secs(10);
 const DATA: &str = "raft_rocks_server_data_bytes";
 const FREE: &str = "raft_rocks_server_disk_free_bytes";
+const WAL_FREE: &str = "raft_rocks_server_wal_disk_free_bytes";
 /// The unit of `st_blocks`, whatever the file system.
 const STAT_BLOCK_LEN: u64 = 512;
 
 /// Measures again and again, until the future is dropped.
-pub async fn measure(dir: PathBuf) {
+pub async fn measure(dir: PathBuf, wal_dir: Option<PathBuf>) {
     describe_gauge!(DATA, Unit::Bytes, "Disk space of the data directory.");
     describe_gauge!(
         FREE,
         Unit::Bytes,
         "Free space on the disk of the data directory."
     );
+    describe_gauge!(
+        WAL_FREE,
+        Unit::Bytes,
+        "Free space on the disk of the write-ahead logs."
+    );
     let mut period = interval(INTERVAL);
     loop {
         period.tick().await;
-        let dir = dir.clone();
+        let (dir, wal_dir) = (dir.clone(), wal_dir.clone());
         // A hanging disk must not block a thread of the runtime.
         let measured = spawn_blocking(move || {
             let data = size(&dir, &mut HashSet::new())?;
-            io::Result::Ok((data, free(&dir)?))
+            io::Result::Ok((data, free(&dir)?, free(&wal_dir.unwrap_or(dir))?))
         });
         // After an error the previous values stay.
-        if let Ok(Ok((data, free))) = measured.await {
+        if let Ok(Ok((data, free, wal_free))) = measured.await {
             gauge!(DATA).set(data as f64);
+            gauge!(WAL_FREE).set(wal_free as f64);
             gauge!(FREE).set(free as f64);
         }
     }

@@ -165,7 +165,7 @@ impl Instance {
                 .inspect(|address| warn_if_exposed("--http-listen", *address));
         }
         let (node, dir) = (member.node, settings.config.dir.clone());
-        let tls = settings.tls.clone();
+        let (tls, wal_dir) = (settings.tls.clone(), settings.config.wal_dir.clone());
         let scheme = settings.http_scheme();
         let frontend = Arc::new(Frontend::new(node.clone(), settings, member.clocks.clock()));
         let server = resp::Server::new(Arc::clone(&frontend));
@@ -187,7 +187,7 @@ impl Instance {
         let record = replacement::keep_record(node.clone(), dir.clone(), tls);
         let sample = Arc::clone(&served).sample();
         let background = vec![
-            tokio::spawn(disk_usage::measure(dir)),
+            tokio::spawn(disk_usage::measure(dir, wal_dir)),
             tokio::spawn(purge),
             tokio::spawn(member.clocks.repeat()),
             tokio::spawn(sample),

@@ -17,6 +17,7 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     }
     let mut options = StoreOptions::default();
     options.snapshot_dir.clone_from(&common.snapshots);
+    options.wal_dir = Some(tools::wal_dir(&args.from).context("opening the store")?);
     let store = RaftStore::open(&args.from, options).context("opening the store")?;
     for group in store.groups()? {
         store.group(group).context("checking the store")?;

@@ -79,7 +79,7 @@ const DASHBOARD: &str = include_str!("../../../../packaging/grafana.json");
 
 /// Words of PromQL, and names that Prometheus adds.
 const PROMQL: &str =
-    "avg by changes histogram_quantile increase instance job label_values max rate sum up";
+    "avg by changes histogram_quantile increase instance job label_values max or rate sum up";
 
 /// Returns the names of metrics and labels and the words of PromQL in a query.
 fn names(query: &str) -> impl Iterator<Item = &str> {
