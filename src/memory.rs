@@ -39,7 +39,7 @@ struct Shared {
     block_cache: Cache,
     /// The part of `memtable_bytes` for each store.
     share: AtomicU64,
-    /// The size of the memtables of each open store, at its last switch.
+    /// The size of the memtables of each open store, when it last counted them.
     stores: Mutex<Vec<Weak<AtomicU64>>>,
 }
 
@@ -49,7 +49,7 @@ struct Shared {
 pub struct MemoryUsage {
     /// The number of open stores.
     pub stores: usize,
-    /// Bytes of the memtables of all stores. Each store counts them when it begins new ones.
+    /// Bytes of the memtables of all stores. Each store counts them after each eighth of its share.
     pub memtable_bytes: u64,
     /// Bytes in the block cache.
     pub block_cache_bytes: u64,
@@ -75,16 +75,20 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the memory in use.
+    /// Returns the memory in use, and updates its metrics. Writes update them too, but reads do not. With several
+    /// budgets in a process, the metrics show the one that was updated last.
     pub fn usage(&self) -> MemoryUsage {
         let stores = self.shared.stores.lock();
         let sizes = stores.iter().filter_map(Weak::upgrade);
         let sizes: Vec<u64> = sizes.map(|size| size.load(Ordering::Relaxed)).collect();
-        MemoryUsage {
+        drop(stores);
+        let usage = MemoryUsage {
             stores: sizes.len(),
             memtable_bytes: sizes.iter().sum(),
             block_cache_bytes: self.shared.block_cache.get_usage() as u64,
-        }
+        };
+        metrics::memory(usage.memtable_bytes, usage.block_cache_bytes);
+        usage
     }
 
     pub(crate) fn block_cache(&self) -> &Cache {
@@ -107,6 +111,8 @@ impl MemoryBudget {
         let share = self.shared.memtable_bytes / stores.len().max(1) as u64;
         let share = share.max(Self::SHARE_MIN);
         self.shared.share.store(share, Ordering::Relaxed);
+        drop(stores);
+        self.usage();
     }
 }
 
@@ -134,8 +140,7 @@ impl MemoryShare {
     /// Records the size of this store's memtables.
     pub(crate) fn record(&self, memtable_bytes: u64) {
         self.size.store(memtable_bytes, Ordering::Relaxed);
-        let usage = self.budget.usage();
-        metrics::memory(usage.memtable_bytes, usage.block_cache_bytes);
+        self.budget.usage();
     }
 }
 

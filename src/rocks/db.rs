@@ -112,15 +112,23 @@ impl WalSwitch {
         }
     }
 
-    fn is_due(&self) -> bool {
+    fn limit(&self) -> u64 {
         let memory = self.memory.as_ref();
-        let share = memory.map_or(u64::MAX, MemoryShare::memtable_bytes);
-        self.bytes.load(Ordering::Relaxed) >= self.bytes_max.min(share)
+        self.bytes_max
+            .min(memory.map_or(u64::MAX, MemoryShare::memtable_bytes))
     }
 
-    fn add(&self, batch: &WriteBatch) {
-        let bytes = batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES;
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    fn is_due(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= self.limit()
+    }
+
+    /// Counts a batch. Returns the share of a budget if it is time to record the size of the memtables there.
+    fn add(&self, batch: &WriteBatch) -> Option<&MemoryShare> {
+        let bytes = (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
+        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let memory = self.memory.as_ref()?;
+        let step = (self.limit() / 8).max(1);
+        (before % step + bytes >= step).then_some(memory)
     }
 
     fn add_range_deletion(&self) {
@@ -376,7 +384,9 @@ impl Db {
             if switch.is_due() {
                 self.switch_wal(switch)?;
             }
-            switch.add(&batch);
+            if let Some(memory) = switch.add(&batch) {
+                memory.record(self.memtable_bytes(&switch.families));
+            }
         }
         let mut written = self.rocks.write_opt(batch, &WriteOptions::default());
         if self.claim.is_some() {
@@ -414,9 +424,6 @@ impl Db {
             }
         }
         switch.bytes.store(0, Ordering::Relaxed);
-        if let Some(memory) = &switch.memory {
-            memory.record(self.memtable_bytes(&switch.families));
-        }
         Ok(())
     }
 

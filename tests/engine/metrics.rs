@@ -225,18 +225,23 @@ fn memory(recorded: &Recorded) {
             storage.append(&entries).unwrap();
         }
     };
+    let newest_log = || crate::common::wal_files(dir.path()).pop();
+    let first = newest_log();
     write(1..300);
-    assert!(!recorded.take().contains_key("raft_rocks_memtable_bytes"));
+    assert_eq!(newest_log(), first);
+    let used = gauge(&recorded.take(), "raft_rocks_memtable_bytes");
+    assert!(used > 200_000.0, "{used}");
     // A second store halves the share.
     let second = RaftMachineStorage::open(other.path(), options).unwrap();
     assert_eq!(budget.usage().stores, 2);
     write(300..301);
-    let used = gauge(&recorded.take(), "raft_rocks_memtable_bytes");
-    assert!(used > 0.0 && used < 600_000.0, "{used}");
+    let next = newest_log();
+    assert!(next > first);
     drop(second);
     assert_eq!(budget.usage().stores, 1);
     write(301..600);
-    // The recorder has no newer value.
+    assert_eq!(newest_log(), next);
+    drop(storage);
     assert_eq!(gauge(&recorded.take(), "raft_rocks_memtable_bytes"), 0.0);
 }
 
