@@ -173,6 +173,11 @@ impl AsyncStoreUnderTest for Rocks {
         Ok(self.storage().submit_ready(ready, on_durable)?)
     }
 
+    fn submit_applied(&mut self, applied: u64) -> Option<Step> {
+        let batch = self.storage().batch().applied_index(applied);
+        Some(batch.submit(drop).map_err(Into::into))
+    }
+
     fn persisted_index(&self) -> Result<u64, StepError> {
         Ok(self.storage().persisted_index())
     }

@@ -110,6 +110,8 @@ macro_rules! __async_conformance_catalogue {
                 "the leader sends on as soon as the snapshot is accepted.";
             rule_07_votes_and_commits_are_readable_before_they_are_durable, 7,
                 "initial_state() and the log would disagree about one and the same Ready.";
+            rule_07_entries_can_be_applied_before_they_are_durable, 7,
+                "a leader with a slow disk applies entries that a majority of the others has stored.";
             rule_08_acknowledgements_come_once_and_in_order, 8,
                 "on_persist_ready(n) acknowledges every Ready up to n.";
             rule_08_nothing_is_acknowledged_after_a_failure, 8,
@@ -131,6 +133,8 @@ macro_rules! __async_conformance_catalogue {
                 "raft-rs would respond from a log that is gone after a restart.";
             rule_19_failed_entries_never_count_as_persisted, 19,
                 "the persisted index is a promise.";
+            rule_19_an_applied_index_never_survives_without_its_entries, 19,
+                "the node would start with an applied index and a commit beyond its log.";
             rule_19_acknowledged_writes_survive_a_failure, 19,
                 "a failure may lose writes in progress, but no acknowledged ones.";
         }

@@ -6,22 +6,9 @@
 //!
 //! # Later revisions of raft-rs
 //!
-//! Some applications replace raft 0.7.0 with a revision from its repository:
-//!
-//! ```toml
-//! [patch.crates-io]
-//! raft = { git = "https://github.com/tikv/raft-rs", rev = "aafb07c" }
-//! raft-proto = { git = "https://github.com/tikv/raft-rs", rev = "aafb07c" }
-//! ```
-//!
-//! With this revision, of March 2026, all 759 tests of the crates for embedders pass under each codec.
-//!
-//! The driver then also has the feature `unreleased-raft`, with `PeerOptions::apply_unpersisted_max`: a leader
-//! applies entries as soon as a majority of the others has stored them, even if its own disk is slow. In a
-//! cluster whose leader took 50 ms longer for each sync, 99 % of the writes took less than 17 ms instead of 100.
-//!
-//! The other new options of raft-rs need no support: followers do not forward proposals through raft
-//! (`disable_proposal_forwarding`), because the driver forwards them itself and finds their results.
+//! The driver also compiles with later revisions from the repository of raft-rs. Its feature `unreleased-raft` then
+//! adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader does not delay writes.
+//! `docs/raft-revisions.md` names the tested revision and the rules that change.
 
 mod applier;
 mod apply_queue;

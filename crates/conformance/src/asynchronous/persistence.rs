@@ -494,3 +494,62 @@ pub(super) fn rule_19_acknowledged_writes_survive_a_failure<S: AsyncStoreUnderTe
         ]))
     })
 }
+
+/// Holds the writes, submits the entries 11 to 13, applies 12, and submits entry 14. Returns the numbers of both
+/// Readies, or `None` if the store does not support early applies.
+fn apply_early<S: AsyncStoreUnderTest>(
+    case: &mut Case<S>,
+    node: &mut Node<S>,
+) -> Checked<Option<[u64; 2]>> {
+    case.hold()?;
+    let first = node.take(case, append(LEADER, (10, 1), &run(11..=13, 2), 13))?;
+    let Some(submitted) = case.store.submit_applied(12) else {
+        return case.release().map(|()| None);
+    };
+    must("submit_applied", submitted)?;
+    let second = node.take(case, append(LEADER, (13, 2), &run(14..=14, 2), 13))?;
+    Ok(Some([first.number, second.number]))
+}
+
+pub(super) fn rule_07_entries_can_be_applied_before_they_are_durable<S: AsyncStoreUnderTest>()
+-> Checked {
+    let mut case = follower::<S>()?;
+    let mut node = follow(&mut case)?;
+    let Some(numbers) = apply_early(&mut case, &mut node)? else {
+        return Ok(());
+    };
+    case.expect_persisted(10)?;
+    case.release()?;
+    for number in numbers {
+        node.persisted(number)?;
+    }
+    drop(node);
+    case.now_and_reopened(|case| case.expect_applied(12))
+}
+
+pub(super) fn rule_19_an_applied_index_never_survives_without_its_entries<
+    S: AsyncStoreUnderTest,
+>() -> Checked {
+    let mut case = follower::<S>()?;
+    let mut node = follow(&mut case)?;
+    let Some(numbers) = apply_early(&mut case, &mut node)? else {
+        return Ok(());
+    };
+    case.break_disk()?;
+    case.release()?;
+    for _ in numbers {
+        node.report()?;
+    }
+    drop(node);
+    case.reopen()?;
+    let applied = case
+        .store
+        .applied()
+        .map_err(|error| said("applied()", &error))?;
+    let last = case.last_index()?;
+    ensure!(
+        applied <= last,
+        "the applied index is {applied} after a failure, but the log ends at {last}"
+    );
+    Ok(())
+}

@@ -35,6 +35,8 @@ pub enum Fault {
     SubmittedSnapshotIsInvisible,
     SubmittedHardStateIsInvisible,
     SubmittedIsPersisted,
+    AppliesOnlyDurableEntries,
+    AppliedIndexOvertakes,
     // Acknowledging.
     AcknowledgesAtOnce,
     AcknowledgesInReverse,
@@ -83,6 +85,8 @@ struct State {
     memory: Data,
     /// The state after a restart.
     disk: Data,
+    /// An applied index that is stored apart from the log.
+    applied_apart: Option<u64>,
     submitted: VecDeque<Submitted>,
     /// The lowest index above which a write failed.
     lost_above: Option<u64>,
@@ -379,7 +383,8 @@ impl StoreUnderTest for FaultyAsync {
     }
 
     fn applied(&self) -> Result<u64, StepError> {
-        Ok(self.0.lock().memory.applied())
+        let state = self.0.lock();
+        Ok(state.applied_apart.unwrap_or(state.memory.applied()))
     }
 
     fn append(&mut self, entries: &[Entry]) -> Step {
@@ -429,6 +434,7 @@ impl StoreUnderTest for FaultyAsync {
         *self.0.lock() = State {
             memory: found.clone(),
             disk: found,
+            applied_apart: state.applied_apart,
             failed,
             ..State::default()
         };
@@ -439,6 +445,16 @@ impl StoreUnderTest for FaultyAsync {
 impl AsyncStoreUnderTest for FaultyAsync {
     fn submit_ready(&mut self, ready: &mut Ready, on_durable: OnDurable) -> Step {
         self.0.lock().submit(ready, on_durable)
+    }
+
+    /// The next Ready takes it to the disk.
+    fn submit_applied(&mut self, applied: u64) -> Option<Step> {
+        let mut state = self.0.lock();
+        if has(Fault::AppliesOnlyDurableEntries) {
+            return Some(state.disk.set_applied(applied));
+        }
+        state.applied_apart = has(Fault::AppliedIndexOvertakes).then_some(applied);
+        Some(state.memory.set_applied(applied))
     }
 
     fn persisted_index(&self) -> Result<u64, StepError> {
@@ -578,6 +594,14 @@ pub const NOTICED_BY: &[(Fault, &[&str])] = &[
             "rule_07_a_snapshot_is_in_place_before_it_is_durable",
             "rule_07_entries_follow_a_snapshot_that_is_not_durable",
         ],
+    ),
+    (
+        Fault::AppliesOnlyDurableEntries,
+        &["rule_07_entries_can_be_applied_before_they_are_durable"],
+    ),
+    (
+        Fault::AppliedIndexOvertakes,
+        &["rule_19_an_applied_index_never_survives_without_its_entries"],
     ),
     (
         Fault::AcknowledgesAtOnce,

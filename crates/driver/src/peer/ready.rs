@@ -33,8 +33,9 @@ impl<S: LogStore> Peer<S> {
     fn handle_ready(&mut self) -> Result<()> {
         #[cfg(feature = "unreleased-raft")]
         if self.is_leader() {
-            // raft-rs forgets the limit whenever the node becomes a follower, also at its start.
-            let limit = self.options.apply_unpersisted_max;
+            // raft-rs aafb07c resets the limit in `become_follower`, also at its start. It adds the limit to an
+            // index, so the sum must fit.
+            let limit = self.options.apply_unpersisted_max.min(u32::MAX.into());
             self.raw.raft.set_max_apply_unpersisted_log_limit(limit);
         }
         let mut ready = self.raw.ready();

@@ -23,6 +23,8 @@ pub struct Journal {
     pub jammed: Arc<AtomicBool>,
     /// Added to the outputs, as if the state of this node were wrong.
     pub shift: Cell<u64>,
+    /// The applied index at the start, if the machine has its own storage.
+    pub stored: Option<u64>,
 }
 
 /// The command at which the machine panics.
@@ -62,6 +64,10 @@ impl StateMachine for Journal {
             rest = behind;
         }
         Ok(())
+    }
+
+    fn applied_index(&self) -> Option<u64> {
+        self.stored
     }
 
     fn preprocessor(&self) -> Option<Preprocessor> {

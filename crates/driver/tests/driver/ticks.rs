@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver::{NodeInfo, Packet, SendError, Transport};
+use raft_rocks_driver::{NodeInfo, Packet, PeerOptions, SendError, Transport};
 
-use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, status_when, until};
+use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
 use crate::slow_store::SlowStore;
 
 /// Long enough for a loaded machine, and short enough to notice a tick that waits for a sync.
@@ -40,9 +40,14 @@ struct Watched {
 
 /// Starts a cluster whose leader, node 1, has a slow disk and reads all entries from it.
 async fn watched() -> Watched {
+    watched_with(|_| {}).await
+}
+
+async fn watched_with(adapt: fn(&mut PeerOptions)) -> Watched {
     let mut cluster = Cluster::empty();
     cluster.store_options.entry_cache_bytes = 0;
-    cluster.adapt = Box::new(|options| {
+    cluster.adapt = Box::new(move |options| {
+        adapt(&mut options.peer);
         options.tick = TICK;
         options.peer.heartbeat_ticks = 1;
     });
@@ -148,6 +153,37 @@ async fn leader_with_a_hanging_disk_hands_over() {
     // Through the node with the hanging disk as well.
     watched.leader.propose("forwarded").await.unwrap();
     stuck.abort();
+}
+
+#[cfg(feature = "unreleased-raft")]
+#[tokio::test]
+async fn leader_applies_entries_before_its_disk_has_them() {
+    let watched =
+        watched_with(|peer| (peer.apply_unpersisted_max, peer.stall_ticks) = (1_000, 0)).await;
+    watched.store.delay_ms.store(600_000, Ordering::SeqCst);
+    propose_some(&watched.leader, 10).await;
+    assert_eq!(watched.leader.leader().leader, 1);
+}
+
+/// A leader that applies entries early is in this state after a power cut.
+#[tokio::test]
+async fn machine_that_is_ahead_of_its_log_applies_nothing_twice() {
+    let mut cluster = Cluster::of(&[1, 2, 3]).await;
+    cluster.propose("durable").await;
+    cluster.agreed(1).await;
+    let ahead = cluster.follower().await.id();
+    cluster.halt(ahead).await;
+    let early = || async { cluster.leader().await.propose("early").await };
+    let index = retried("a proposal", early).await.index;
+    assert!(cluster.store(ahead).log_range().end <= index);
+    cluster.machine.commands = cluster.agreed(2).await;
+    cluster.machine.stored = Some(index);
+    cluster.reopen(ahead);
+    cluster.propose("later").await;
+    assert_eq!(
+        cluster.agreed(3).await,
+        ["durable", "early", "later"].map(Vec::from)
+    );
 }
 
 #[tokio::test]
