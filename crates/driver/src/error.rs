@@ -31,6 +31,16 @@ pub enum Error {
         /// The first index of the log.
         first: u64,
     },
+    /// The cluster uses features that this version would ignore. The store is intact.
+    #[error(
+        "the cluster uses protocol level {level}, but this version supports {supported}; run the later version again"
+    )]
+    UnsupportedLevel {
+        /// The protocol level in force.
+        level: u32,
+        /// The level of this version.
+        supported: u32,
+    },
     /// The log lacks entries that this node has acknowledged to the leader: the store is an older copy,
     /// or has lost synced writes. It may lack votes too.
     #[error(
@@ -91,6 +101,7 @@ impl Error {
             Error::AcknowledgedEntriesLost { .. } | Error::StateDiverged { .. } => true,
             Error::Raft(_)
             | Error::MissingState { .. }
+            | Error::UnsupportedLevel { .. }
             | Error::Thread { .. }
             | Error::Random(_)
             | Error::Format { .. } => false,

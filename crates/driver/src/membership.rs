@@ -8,7 +8,7 @@
 //! 3. An id names one store forever: a node that lost its disk has forgotten its votes and would
 //!    vote twice under its old id. Ids of removed nodes are kept and never assigned again.
 //! 4. Every member supports the protocol level in force. It never falls, and nodes that do not support
-//!    it cannot join.
+//!    it can neither join nor restart.
 
 use std::collections::BTreeSet;
 use std::iter::successors;

@@ -167,8 +167,18 @@ impl<S: LogStore> Peer<S> {
             lost: None,
             fault_hook: None,
         };
+        peer.check_level()?;
         peer.assign_commit_zones();
         Ok(peer)
+    }
+
+    /// Stops a downgraded node. It may find the level in force only when it reads its log again.
+    fn check_level(&self) -> Result<()> {
+        let (level, supported) = (self.membership.level, self.options.level);
+        if level > supported {
+            return Err(Error::UnsupportedLevel { level, supported });
+        }
+        Ok(())
     }
 
     /// Injects faults.

@@ -23,6 +23,7 @@ impl<S: LogStore> Peer<S> {
         }
         loop {
             self.release_persisted()?;
+            self.check_level()?;
             if !self.raw.has_ready() {
                 return Ok(());
             }

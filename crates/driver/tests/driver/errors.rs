@@ -40,6 +40,10 @@ fn error_texts_match_the_golden_file() {
                 operation: "apply commands",
                 source: io(),
             },
+            Error::UnsupportedLevel {
+                level: 5,
+                supported: 4,
+            },
             Error::MissingState {
                 applied: 1,
                 first: 50,

@@ -479,3 +479,31 @@ async fn transfer_to_the_leader_calls_off_another() {
     assert_eq!(leader.leader().leader, leader.id());
     assert!(transfer.await.unwrap().is_err());
 }
+
+/// As the leader it would ignore the condition of a membership change.
+#[tokio::test]
+async fn downgraded_member_does_not_start() {
+    let earlier = |options: &mut raft_rocks_driver::NodeOptions| options.peer.level = 0;
+    let mut cluster = Cluster::empty();
+    cluster.adapt = Box::new(earlier);
+    let mut cluster = cluster.start(&[1]).await;
+    cluster.halt(1).await;
+    cluster.adapt = Box::new(|_| {});
+    status_when(&cluster.reopen(1), "a level is in force", |status| {
+        status.raft.membership.level > 0
+    })
+    .await;
+    cluster.propose("before").await;
+    cluster.halt(1).await;
+
+    // The level is in the log, but in no snapshot.
+    cluster.adapt = Box::new(earlier);
+    let node = cluster.reopen(1);
+    let refusal = until("the stop", || async { node.status().await.err() }).await;
+    assert!(refusal.to_string().contains("protocol level"), "{refusal}");
+    drop(node);
+    cluster.halt(1).await;
+    cluster.adapt = Box::new(|_| {});
+    cluster.reopen(1);
+    assert_eq!(cluster.agreed(1).await, [b"before"]);
+}
