@@ -250,7 +250,7 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
 
 /// Regression: neither node noticed a difference, because each believed its own clock.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_clocks_that_differ_raise_an_alarm_and_keep_the_leader() {
+async fn two_clocks_that_differ_raise_an_alarm_and_accept_writes() {
     let mut cluster = Cluster::of(1).await;
     cluster.configure = Box::new(|settings| settings.clock_error_ms = 86_400_000);
     cluster.start_all(2).await;
