@@ -394,7 +394,10 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         let level = self.shared.options.peer.level;
         let applier = load(self.store, self.machine, &identity, level)?;
         let running = Arc::new(runtime::start(&self.shared, identity, applier)?);
-        Ok(Node { running })
+        Ok(Node {
+            always_forwards: false,
+            running,
+        })
     }
 
     fn check_empty(&self) -> Result<(), StartError> {

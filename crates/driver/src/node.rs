@@ -58,18 +58,31 @@ pub struct NodeStatus {
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.
 pub struct Node<M: StateMachine> {
     pub(crate) running: Arc<Running<M>>,
+    /// Whether this handle forwards requests regardless of the options.
+    pub(crate) always_forwards: bool,
 }
 
 impl<M: StateMachine> Clone for Node<M> {
     fn clone(&self) -> Self {
         let running = Arc::clone(&self.running);
-        Node { running }
+        Node { running, ..*self }
     }
 }
 
 impl<M: StateMachine> Node<M> {
     fn shared(&self) -> &Shared {
         &self.running.shared
+    }
+
+    /// Returns a handle that forwards requests to the leader even without
+    /// [`NodeOptions::forward_requests`](crate::NodeOptions::forward_requests): for the node's own requests, which have
+    /// no client to redirect.
+    #[must_use]
+    pub fn with_forwarding(&self) -> Self {
+        Node {
+            always_forwards: true,
+            ..self.clone()
+        }
     }
 
     /// Returns the node's id.
@@ -149,7 +162,7 @@ impl<M: StateMachine> Node<M> {
     /// Sends a request to the leader, and follows redirections if the options allow that.
     async fn request_with(&self, request: Request, permit: Permit) -> RequestResult {
         let (shared, id) = (self.shared(), self.id());
-        let forwards = shared.options.forward_requests;
+        let forwards = self.always_forwards || shared.options.forward_requests;
         let Leadership { mut term, leader } = self.leader();
         let mut target = (forwards && leader != id)
             .then(|| shared.network.node(leader))

@@ -87,7 +87,7 @@ async fn store(node: &Node<Machine>, info: NodeInfo) -> Result<(), RequestError>
     } else {
         MemberChange::Learner(info)
     };
-    node.change_membership(vec![change]).await
+    node.with_forwarding().change_membership(vec![change]).await
 }
 
 impl Published {

@@ -62,7 +62,10 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         applier.begin_anew(&conf_state, membership)?;
         identity::save(applier.store(), &identity)?;
         let running = Arc::new(runtime::start(&self.shared, identity, applier)?);
-        Ok(Node { running })
+        Ok(Node {
+            always_forwards: false,
+            running,
+        })
     }
 }
 
