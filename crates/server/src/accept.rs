@@ -61,6 +61,11 @@ impl ConnectionLimit {
     ) {
         let protocol = self.protocol;
         let max = affordable(self.max);
+        if max < self.max {
+            tracing::warn!(
+                "the limit of open files allows only {max} {protocol} connections; raise it"
+            );
+        }
         let stop = watch::Sender::new(false);
         let permits = Arc::new(Semaphore::new(max));
         let refused = RateLimitedLog::default();

@@ -330,3 +330,29 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
     let expected = "OK\nblue\nblue{\"cluster_id\":";
     assert!(text.contains(expected), "{text}");
 }
+
+/// The flag that docs/operations.md names: without it, curl sends no token to another node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn curl_keeps_its_token_at_a_redirect() {
+    let tokens = common::TokenFile::new("secret");
+    let (mut cluster, with_tokens) = (Cluster::default(), tokens.configure());
+    cluster.configure = Box::new(move |settings| {
+        with_tokens(settings);
+        settings.config.redirect = raft_rocks_server::config::Redirect::Try;
+    });
+    cluster.start_all(2).await;
+    common::until("a write after one redirect", || async {
+        let url = cluster.url(cluster.follower().await, "/kv/k");
+        let (token, format) = (
+            "-HAuthorization: Bearer secret",
+            "-w%{num_redirects} %{http_code}",
+        );
+        let put = ["-sXPUT", "-dv", "--location-trusted", token, format, &url];
+        run("curl", &put)
+            .await
+            .is_none_or(|text| text == "1 204")
+            .then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}

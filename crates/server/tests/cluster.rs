@@ -306,6 +306,29 @@ async fn expired_key_is_not_read_without_leader() {
     cluster.shutdown().await;
 }
 
+/// Regression: the reply named the leader's port for other nodes.
+#[tokio::test(flavor = "multi_thread")]
+async fn redirects_name_the_new_ports_of_a_moved_leader() {
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| settings.config.redirect = Redirect::Try);
+    cluster.start_all(3).await;
+    cluster.kill(3).await;
+    start_elsewhere(&mut cluster, 3).await;
+    let expected = format!("-TRY {}\r\n+OK\r\n", cluster.client_address(3));
+    until("a redirect to the new address", || async {
+        let leader = cluster.nodes[&cluster.leader().await].node();
+        leader.transfer_leader(3).await.ok()?;
+        let mut raw = cluster.raw(2).await;
+        raw.send(b"SET k v\r\nQUIT\r\n").await;
+        let reply = raw.rest().await;
+        assert!(!reply.contains(&cluster.peer_address(3)), "{reply}");
+        let followed = reqwest::get(cluster.url(2, "/kv/k")).await.ok()?;
+        (reply == expected && followed.url().as_str() == cluster.url(3, "/kv/k")).then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}
+
 /// Clients choose their nodes by these.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_agree_on_roles() {
