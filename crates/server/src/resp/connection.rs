@@ -477,6 +477,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.log_closed(&"it does not read its replies");
                 return Err(timed_out("sending replies"));
             };
+            if result.is_err() && self.input.bytes.len() >= self.read_ahead_bytes_max() {
+                self.log_closed(
+                    &"it sent too long a pipeline before it read a reply; split the pipeline",
+                );
+            }
             result?;
         }
         if self.out.capacity() > IDLE_BYTES {
@@ -504,9 +509,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Pin::new(&mut self.stream).poll_flush(task)
     }
 
+    fn read_ahead_bytes_max(&self) -> usize {
+        self.limits().buffer_bytes / READ_AHEAD_FRACTION
+    }
+
     /// Buffers the requests that have arrived: many clients read no reply until they have sent a whole pipeline.
     fn read_ahead(&mut self, task: &mut Context<'_>) -> io::Result<()> {
-        let bytes_max = self.limits().buffer_bytes / READ_AHEAD_FRACTION;
+        let bytes_max = self.read_ahead_bytes_max();
         let is_served = self.session.login.rights().is_some() && !*self.shutdown.borrow();
         while is_served && self.input.bytes.len() < bytes_max {
             // The replies that free this memory need some too.
