@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 /// The clocks of two nodes may differ by half a second unnoticed.
 const TOLERANCE: Duration = Duration::from_secs(1);
-/// Clients read only the keys that were written last.
+/// Half of the reads are for the keys that were written last, so that several fall around each expiry.
 const KEYS_IN_USE: usize = 8;
 
 /// The keys and their reads. Times are nanoseconds of the history's clock.
@@ -44,10 +44,12 @@ impl ExpiringKeys {
         });
     }
 
-    /// Returns one of the last keys, and its number.
+    /// Returns a key to read, and its number.
     pub fn choose(&self, rng: &mut Rng) -> Option<(usize, String)> {
         let keys = self.0.lock();
-        let number = rng.usize(keys.len().saturating_sub(KEYS_IN_USE)..keys.len().max(1));
+        // The last keys are seldom old enough to be overdue.
+        let count = if rng.bool() { KEYS_IN_USE } else { keys.len() };
+        let number = rng.usize(keys.len().saturating_sub(count)..keys.len().max(1));
         keys.get(number).map(|key| (number, key.name.clone()))
     }
 

@@ -193,7 +193,7 @@ impl Client {
         let (prefix, number) = (&self.plan.prefix, self.number);
         let name = format!("{prefix}:expiring:{number}:{}", self.unique_writes);
         let lives = match self.rng.bool() {
-            true => Duration::from_millis(self.rng.u64(100..3_000)),
+            true => Duration::from_millis(self.rng.u64(50..100) << self.rng.u8(..6)),
             false => Duration::from_secs(86_400),
         };
         let invoked = self.recorder.now();
