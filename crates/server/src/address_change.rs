@@ -15,6 +15,8 @@ use crate::kv::Machine;
 
 /// Pause between two attempts, and between two checks of the result.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Attempts after which the operator is told about `--join`.
+const ATTEMPTS_LOGGED: u64 = 15;
 
 /// The addresses with which this node was started.
 #[derive(Clone, Debug)]
@@ -32,15 +34,20 @@ pub async fn publish(
     seeds: Vec<String>,
     tls: Option<Tls>,
 ) {
-    let mut has_logged = false;
+    let mut attempts = 0;
     while let Ok(status) = node.status().await {
         let Some(info) = published.update(&status.raft.membership, node.id()) else {
             return;
         };
-        if !has_logged {
+        attempts += 1;
+        if attempts == 1 {
             let address = &published.address;
             tracing::info!("telling the other members the new addresses of this node, {address}");
-            has_logged = true;
+        } else if attempts == ATTEMPTS_LOGGED {
+            tracing::warn!(
+                "the new addresses are not stored yet; if the other members have moved too, name one of \
+                 their new peer addresses in --join"
+            );
         }
         if status.raft.leader == 0 {
             let members = node.membership().nodes.into_iter();

@@ -117,6 +117,17 @@ async fn start_elsewhere(cluster: &mut Cluster, id: u64) {
     );
     let moved = Instance::start(settings).await.unwrap();
     cluster.nodes.insert(id, moved);
+    until("readiness", || async {
+        let ready = reqwest::get(cluster.url(id, "/readyz")).await.unwrap();
+        ready.status().is_success().then_some(())
+    })
+    .await;
+    let membership = status(cluster, id).await.membership;
+    assert_eq!(
+        membership.node(id).unwrap().address,
+        peers,
+        "ready too early"
+    );
     until("the new addresses at all nodes", || async {
         for node in cluster.nodes.values() {
             let membership = node.node().membership();
