@@ -1,6 +1,7 @@
 //! TLS for Redis and HTTP clients. A changed certificate is used for new connections without a restart.
 //!
-//! Invariant: certificate and key fit each other. New files that do not are reported, and the old ones stay.
+//! Invariant: certificate and key fit each other. New files that do not, or have expired, are reported, and the
+//! old ones stay.
 
 use std::io;
 use std::path::PathBuf;
@@ -34,6 +35,16 @@ struct Loaded {
     chain: Vec<CertificateDer<'static>>,
 }
 
+impl Loaded {
+    fn is_valid_now(&self) -> bool {
+        let parsed = self
+            .chain
+            .first()
+            .map(|own| x509_parser::parse_x509_certificate(own));
+        matches!(parsed, Some(Ok((_, own))) if own.validity().is_valid())
+    }
+}
+
 impl ClientTls {
     /// Reads PEM files: a certificate with its chain, and its key.
     ///
@@ -62,7 +73,15 @@ impl ClientTls {
     /// # Errors
     /// Returns why the files cannot be used; the certificate has not changed.
     pub fn reload_now(&self) -> Result<(), String> {
-        let loaded = load(&self.certificate, &self.key);
+        let loaded = load(&self.certificate, &self.key).and_then(|loaded| {
+            let problem = || {
+                format!(
+                    "{} has expired or is not valid yet",
+                    self.certificate.display()
+                )
+            };
+            loaded.is_valid_now().then_some(loaded).ok_or_else(problem)
+        });
         let loaded = loaded.map_err(|e| format!("{e}; clients get the previous certificate"))?;
         if loaded.chain != self.current.lock().chain {
             *self.current.lock() = loaded;
@@ -74,11 +93,17 @@ impl ClientTls {
 
 fn load(certificate: &PathBuf, key: &PathBuf) -> Result<Loaded, String> {
     let invalid = |path: &PathBuf, e: &dyn std::fmt::Display| {
-        format!("cannot use {}: {e}; give a PEM file", path.display())
+        format!(
+            "cannot use {}: {e}; give PEM files with a certificate and its key",
+            path.display()
+        )
     };
     let chain: Result<Vec<_>, _> =
         CertificateDer::pem_file_iter(certificate).and_then(|certificates| certificates.collect());
     let chain = chain.map_err(|e| invalid(certificate, &e))?;
+    if chain.is_empty() {
+        return Err(invalid(certificate, &"no certificate found"));
+    }
     let own = PrivateKeyDer::from_pem_file(key).map_err(|e| invalid(key, &e))?;
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()

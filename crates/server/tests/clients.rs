@@ -294,6 +294,13 @@ async fn clients_use_tls_and_new_certificates() {
     let error = reloaded.reload_now().unwrap_err();
     assert!(error.contains("cert.pem"), "{error}");
     assert_eq!(run("redis-cli", &ping).await.unwrap().trim(), "PONG");
+    let mut expired = rcgen::CertificateParams::default();
+    expired.not_after = rcgen::date_time_ymd(2000, 1, 1);
+    let pair = rcgen::KeyPair::generate().unwrap();
+    fs::write(&cert, expired.self_signed(&pair).unwrap().pem()).unwrap();
+    fs::write(&key, pair.serialize_pem()).unwrap();
+    let error = reloaded.reload_now().unwrap_err();
+    assert!(error.contains("has expired"), "{error}");
     // The client knows only the authority of the new certificate.
     renew();
     reloaded.reload_now().unwrap();
