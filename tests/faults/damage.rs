@@ -304,7 +304,10 @@ fn damage_is_refused_or_harmless() {
     let cases = var("RAFT_ROCKS_DAMAGE_CASES").unwrap_or(1_000);
     let only = var::<u64>("RAFT_ROCKS_DAMAGE_CASE");
     let wanted = |number: u64| only.is_none_or(|only| only == number);
-    let any = |number: u64| Base::new(seed.wrapping_add(number), number.is_multiple_of(2));
+    let any = |number: u64| match number {
+        1 => Base::with_snapshot_file(seed),
+        _ => Base::new(seed.wrapping_add(number), number.is_multiple_of(2)),
+    };
     let damaged = run(seed, (cases, CASES_PER_BASE), any, |base, number, seen| {
         if wanted(number) {
             damage_case(base, number, seen);

@@ -67,7 +67,8 @@ impl Base {
         let options = Options {
             memtable_bytes: [64 << 10, 1 << 20][random.usize(..2)],
             recycle_wal: random.bool(),
-            wal_dir: random.bool(),
+            // Not random: each run needs stores of both kinds.
+            wal_dir: seed.is_multiple_of(3),
             fsync: FsyncPolicy::Always,
         };
         let end = if open { "crashed" } else { "closed" };
@@ -109,6 +110,16 @@ impl Base {
     /// Opens a copy.
     pub fn open(&self, root: &Path) -> Result<RaftStore> {
         self.options.open(root)
+    }
+
+    /// Returns a closed store with a snapshot file, which only one in four random ones has.
+    pub fn with_snapshot_file(seed: u64) -> Base {
+        let has_file = |base: &Base| {
+            let files = base.dir.path().join("store/snapshots").read_dir();
+            files.is_ok_and(|mut files| files.next().is_some())
+        };
+        let mut bases = (0..1_000).map(|number| Base::new(seed.wrapping_sub(number), false));
+        bases.find(has_file).unwrap()
     }
 
     /// Returns a crashed store with unsynced writes.

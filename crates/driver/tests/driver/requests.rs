@@ -69,7 +69,13 @@ async fn request_ends_when_its_node_is_unreachable() {
 
 /// Returns the leader and the two followers. The leader cannot respond to the first one.
 async fn with_silent_leader(cluster: &Cluster) -> (TestNode, TestNode, TestNode) {
-    let leader = cluster.leader().await;
+    // A follower that has not heard of the leader before the cut would forward nothing.
+    let leader = until("a leader that all nodes know", || async {
+        let leader = cluster.leader().await;
+        let knows = |node: &TestNode| node.leader() == leader.leader();
+        cluster.nodes.values().all(knows).then_some(leader)
+    })
+    .await;
     let id = leader.id();
     let (asking, other) = (cluster.node(id % 3 + 1), cluster.node((id + 1) % 3 + 1));
     cluster.network.cut(&address(id), &address(asking.id()));
