@@ -21,7 +21,8 @@ pub async fn purge_periodically(
     let purge = encode(&[Operation::Purge]);
     loop {
         period.tick().await;
-        if node.leader().leader != node.id() || !next_purge.is_due(clock.now()) {
+        let may_purge = node.leader().leader == node.id() && clock.is_compared();
+        if !may_purge || !next_purge.is_due(clock.now()) {
             continue;
         }
         // After an error the next leader proposes it again.

@@ -82,15 +82,20 @@ impl ClusterClock {
         self.ahead_ms.load(Ordering::Relaxed)
     }
 
+    /// Returns whether the clocks of a majority of the members were compared.
+    pub(crate) fn is_compared(&self) -> bool {
+        self.is_compared.load(Ordering::Acquire)
+    }
+
     /// Returns whether a leader may put the time into the log. The first call starts the wait for a comparison.
     pub(crate) fn is_usable(&self) -> bool {
-        self.is_compared.load(Ordering::Acquire)
+        self.is_compared()
             || self.awaited_since.get_or_init(Instant::now).elapsed() >= COMPARISON_TIMEOUT
     }
 
     /// Returns whether the last comparison found no majority with the same time.
     pub fn is_disputed(&self) -> bool {
-        self.is_compared.load(Ordering::Acquire) && !self.is_certain()
+        self.is_compared() && !self.is_certain()
     }
 
     /// Returns whether a member has the cluster's time if this node's clock is ahead of it by these milliseconds.
@@ -200,6 +205,8 @@ mod tests {
             let clock = ClusterClock::default();
             clock.compare(ahead_of, members);
             assert_eq!(clock.ahead_ms(), expected, "{ahead_of:?}");
+            let has_majority = ahead_of.len() != 1 && members != 5;
+            assert_eq!(clock.is_certain(), has_majority, "{ahead_of:?}");
         }
         let clock = ClusterClock::default();
         clock.compare(&[DAY, DAY], 3);
