@@ -299,7 +299,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if let Reply::Error(_) = reply {
             self.notice_timeout(started);
         }
-        self.reply(reply).await
+        // A batch is still waiting if the cursor of a SCAN was evicted after `joins_batch`.
+        self.reply_after_batch(reply).await
     }
 
     /// Returns whether a command is added to a batch without a request to the cluster.
