@@ -68,7 +68,7 @@ impl Base {
             memtable_bytes: [64 << 10, 1 << 20][random.usize(..2)],
             recycle_wal: random.bool(),
             // Not random: each run needs stores of both kinds.
-            wal_dir: seed.is_multiple_of(3),
+            wal_dir: seed % 6 < 3,
             fsync: FsyncPolicy::Always,
         };
         let end = if open { "crashed" } else { "closed" };
