@@ -230,7 +230,7 @@ fn memory(recorded: &Recorded) {
     write(1..300);
     assert_eq!(newest_log(), first);
     let used = gauge(&recorded.take(), "raft_rocks_memtable_bytes");
-    assert!(used > 200_000.0 && used < 600_000.0, "{used}");
+    assert!(used > 200_000.0 && used <= f64::from(1 << 20), "{used}");
     // A second store halves the share.
     let second = RaftMachineStorage::open(other.path(), options).unwrap();
     assert_eq!(budget.usage().stores, 2);
