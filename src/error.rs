@@ -448,8 +448,10 @@ impl fmt::Display for RocksOp {
 pub enum CorruptionKind {
     /// An entry of the log.
     Entry,
-    /// A group's bounds, hard state, configuration or snapshot record.
+    /// A group's bounds, hard state, configuration, creation id or snapshot record.
     StateRecord,
+    /// A metadata record of a group.
+    Metadata,
     /// The records of a group contradict each other.
     Group,
     /// A snapshot's file.
@@ -475,6 +477,7 @@ impl fmt::Display for CorruptionKind {
         f.write_str(match self {
             CorruptionKind::Entry => "entry",
             CorruptionKind::StateRecord => "state record",
+            CorruptionKind::Metadata => "metadata record",
             CorruptionKind::Group => "group",
             CorruptionKind::SnapshotFile => "snapshot file",
             CorruptionKind::FormatRecord => "format record",

@@ -5,6 +5,7 @@ pub(crate) mod batch;
 pub(crate) mod entry_cache;
 pub(crate) mod group_commit;
 pub(crate) mod group_state;
+pub(crate) mod metadata;
 pub(crate) mod raft_log;
 pub(crate) mod recovery;
 pub(crate) mod term_index;

@@ -3,7 +3,7 @@
 mod check;
 pub(crate) mod db;
 mod foreign;
-mod format_record;
+pub(crate) mod format_record;
 mod live_logs;
 mod manifest;
 pub(crate) mod options;

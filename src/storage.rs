@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod builder;
+mod metadata;
 mod reads;
 #[cfg(feature = "tools")]
 pub(crate) mod supply;
@@ -168,6 +169,10 @@ impl RaftStore {
     /// Deletes all records and files of a group, durably under every fsync policy. Works for a
     /// damaged group that cannot be opened, and does nothing for a missing one. Open handles of
     /// the group refuse every later write.
+    ///
+    /// One atomic write deletes log, states, [metadata](RaftMachineStorage::metadata) and
+    /// [creation id](RaftMachineStorage::creation_id). Keys in the application's column families
+    /// remain. The node forgets its vote, so it must not return to its group under the same id.
     ///
     /// # Errors
     /// [`Error::Rocks`], [`Error::Poisoned`]: the outcome is unknown until the store is reopened.

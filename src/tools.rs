@@ -22,7 +22,7 @@ use crate::files::sync_marker;
 use crate::files::wal_dir;
 use crate::format::record::SnapshotRecord;
 use crate::format::write_batch::BatchEncoder;
-use crate::log::recovery;
+use crate::log::{metadata, recovery};
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::tools::salvage;
@@ -203,6 +203,22 @@ impl View {
         DatabaseReader::new(self.db()?).get(family, key)
     }
 
+    /// Returns the value of a metadata record of a group.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`], [`Error::Corruption`]: it cannot be read.
+    pub fn metadata(&self, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        metadata::get(self.db()?, group, name)
+    }
+
+    /// Checks all metadata records of a group.
+    ///
+    /// # Errors
+    /// As [`View::metadata`].
+    pub fn check_metadata(&self, group: u64) -> Result<()> {
+        metadata::scan(self.db()?, group, b"", |_, _| {})
+    }
+
     /// Checks the complete file of a snapshot, if the snapshot has one.
     ///
     /// # Errors
@@ -346,6 +362,14 @@ impl Editor {
     /// As [`View::application_value`].
     pub fn application_value(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
         DatabaseReader::new(&self.db).get(family, key)
+    }
+
+    /// Returns the value of a metadata record of a group.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`], [`Error::Corruption`]: it cannot be read.
+    pub fn metadata(&self, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        metadata::get(&self.db, group, name)
     }
 
     /// Returns the damaged and missing entries of a group in ascending order, none if the group is

@@ -38,11 +38,12 @@ fn check_any_key(bytes: &[u8]) {
     );
 }
 
-fn spell(key: Key) -> Vec<u8> {
+fn spell(key: Key<'_>) -> Vec<u8> {
     match key {
         Key::Format => keys::FORMAT.to_vec(),
         Key::Meta(group, meta) => keys::meta(group, meta),
         Key::Entry(group, index) => keys::entry(group, index),
+        Key::Metadata(group, name) => keys::metadata(group, name),
     }
 }
 

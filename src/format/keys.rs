@@ -6,6 +6,7 @@
 //! /format                                  format version and store id
 //! /raft/first_index                        group 0
 //! /raft/entry/<index: 8 bytes, big-endian>
+//! /raft/metadata/<name>
 //! /group/<id: 8 bytes, big-endian>/raft/first_index
 //! /group/<id: 8 bytes, big-endian>/raft/entry/<index: 8 bytes, big-endian>
 //! ```
@@ -15,7 +16,7 @@
 //! 2. Entry keys of a group sort by index, because the index is big-endian and last.
 //! 3. No other key of the group sorts between two of its entry keys.
 
-use std::ops::{Deref, DerefMut};
+use std::ops::{Deref, DerefMut, Range};
 
 use byteorder::{BigEndian, ByteOrder};
 
@@ -27,6 +28,7 @@ pub(crate) const GROUP_ZERO: &[u8] = b"/raft/";
 
 const GROUP: &[u8] = b"/group/";
 const ENTRY: &[u8] = b"/raft/entry/";
+const METADATA: &[u8] = b"/raft/metadata/";
 const INDEX_LEN: usize = 8;
 
 /// The kinds of state records. A group has at most one record of each kind.
@@ -44,17 +46,20 @@ pub enum Meta {
     UncommitIndex,
     /// The newest snapshot.
     Snapshot,
+    /// The id that the group got with its first write.
+    CreationId,
 }
 
 impl Meta {
     /// All kinds, in the order of `docs/format.md`.
-    pub const ALL: [Meta; 6] = [
+    pub const ALL: [Meta; 7] = [
         Meta::FirstIndex,
         Meta::LastIndex,
         Meta::HardState,
         Meta::ConfState,
         Meta::UncommitIndex,
         Meta::Snapshot,
+        Meta::CreationId,
     ];
 
     /// Returns the key of this record in group 0.
@@ -66,11 +71,12 @@ impl Meta {
             Meta::ConfState => b"/raft/conf_state",
             Meta::UncommitIndex => b"/raft/uncommit_index",
             Meta::Snapshot => b"/raft/snapshot",
+            Meta::CreationId => b"/raft/creation_id",
         }
     }
 }
 
-/// The length of the longest key, in bytes: that of an entry in a group other than 0.
+/// The length of the longest key without a name, in bytes: that of an entry in a group other than 0.
 pub const KEY_LEN_MAX: usize = GROUP.len() + 8 + ENTRY.len() + INDEX_LEN;
 const _: () = assert!(KEY_LEN_MAX == 35);
 
@@ -170,7 +176,32 @@ pub fn entries_end(group: u64) -> Vec<u8> {
     key
 }
 
-/// Returns a lower bound of the keys of all groups from `id` on, which must not be 0.
+/// Returns the key of a metadata record.
+pub fn metadata(group: u64, name: &[u8]) -> Vec<u8> {
+    [&group_floor(group), METADATA, name].concat()
+}
+
+/// Returns the range of a group's metadata records whose names begin with `prefix`.
+pub fn metadata_range(group: u64, prefix: &[u8]) -> Range<Vec<u8>> {
+    prefix_range(metadata(group, prefix))
+}
+
+/// Returns the range of all keys of a group.
+pub(crate) fn group_range(group: u64) -> Range<Vec<u8>> {
+    prefix_range([&group_floor(group), GROUP_ZERO].concat())
+}
+
+/// Returns the range of the keys that begin with `prefix`, which begins with a slash.
+fn prefix_range(prefix: Vec<u8>) -> Range<Vec<u8>> {
+    let mut end = prefix.clone();
+    while end.pop_if(|last| *last == u8::MAX).is_some() {}
+    if let Some(last) = end.last_mut() {
+        *last += 1;
+    }
+    prefix..end
+}
+
+/// Returns the prefix of a group, a lower bound of the keys of all groups from `id` on.
 pub fn group_floor(id: u64) -> Vec<u8> {
     let mut key = KeyBuf::new();
     put_prefix(&mut key, id);
@@ -179,17 +210,19 @@ pub fn group_floor(id: u64) -> Vec<u8> {
 
 /// A parsed key of the raft column family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Key {
+pub enum Key<'a> {
     /// The key of the store's format record.
     Format,
     /// The key of a state record: the group's id and the kind.
     Meta(u64, Meta),
     /// The key of an entry: the group's id and the index.
     Entry(u64, u64),
+    /// The key of a metadata record: the group's id and the name.
+    Metadata(u64, &'a [u8]),
 }
 
 /// Parses a key. Returns `None` if the store writes no such key.
-pub fn parse(key: &[u8]) -> Option<Key> {
+pub fn parse(key: &[u8]) -> Option<Key<'_>> {
     if key == FORMAT {
         return Some(Key::Format);
     }
@@ -203,6 +236,9 @@ pub fn parse(key: &[u8]) -> Option<Key> {
     };
     if let Some(index) = rest.strip_prefix(ENTRY) {
         return (index.len() == INDEX_LEN).then(|| Key::Entry(group, BigEndian::read_u64(index)));
+    }
+    if let Some(name) = rest.strip_prefix(METADATA) {
+        return Some(Key::Metadata(group, name));
     }
     Meta::ALL
         .into_iter()
@@ -226,7 +262,10 @@ pub fn display(key: &[u8]) -> String {
         Some(Key::Entry(group, index)) => format!("/group/{group}/raft/entry/{index}"),
         Some(Key::Meta(0, m)) => m.key().escape_ascii().to_string(),
         Some(Key::Meta(group, m)) => format!("/group/{group}{}", m.key().escape_ascii()),
-        Some(Key::Format) | None => key.escape_ascii().to_string(),
+        Some(Key::Metadata(group @ 1.., name)) => {
+            format!("/group/{group}{}", metadata(0, name).escape_ascii())
+        }
+        Some(Key::Format | Key::Metadata(..)) | None => key.escape_ascii().to_string(),
     }
 }
 

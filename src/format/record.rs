@@ -16,8 +16,9 @@
 //! ```
 //!
 //! Invariants:
-//! 1. The checksum covers format, kind and flags, the group id, the index (0 for records that are
-//!    not entries) and the payload. A record under the key of another is therefore refused.
+//! 1. The checksum covers format, kind and flags, the group id, the index (0 for state records, the
+//!    checksum of the name for metadata) and the payload.
+//!    A record under the key of another is therefore refused.
 //! 2. Every flipped bit is detected: CRC-32C detects all single-bit errors at any length.
 //! 3. Decoding never panics, for any input.
 //! 4. `decode(encode(x)) == x`. The index of an entry is stored in its key only.
@@ -37,12 +38,9 @@ use crate::format::keys::Meta;
 /// The version of the envelope and of entries.
 pub const FORMAT_VERSION: u8 = 1;
 
-/// The version of new stores. In version 1, only the hard state has the commit index. An open
-/// upgrades a store before its first write, because older versions would miss newer commits.
-pub const STORE_VERSION: u32 = 2;
-
-/// The version of stores with compressed entries, which version 2 would take for damaged ones.
-pub const STORE_VERSION_WITH_COMPRESSION: u32 = 3;
+/// The version of stores. An open upgrades an older store before its first write, because older
+/// versions would misread the new records (`docs/format.md`).
+pub const STORE_VERSION: u32 = 4;
 
 /// The length of the envelope before a payload, in bytes.
 pub const ENVELOPE_LEN: usize = 8;
@@ -55,6 +53,7 @@ const CRC_OFFSET: usize = 4;
 const FLAG_SYNC_LOG: u16 = 1;
 const FLAG_COMPRESSED: u16 = 2;
 const KIND_FORMAT: u8 = 0x07;
+const KIND_METADATA: u8 = 0x09;
 const KIND_ENTRY: u8 = 0x10;
 
 /// A mismatch between stored bytes and the expected record.
@@ -196,6 +195,29 @@ pub struct SnapshotFile {
     pub data_crc: u32,
 }
 
+/// The payload of `/raft/creation_id`.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct CreationId {
+    /// The first 8 of 16 random bytes.
+    #[prost(fixed64, tag = "1")]
+    pub high: u64,
+    /// The other 8 bytes.
+    #[prost(fixed64, tag = "2")]
+    pub low: u64,
+}
+
+impl CreationId {
+    pub(crate) fn from_bytes(bytes: [u8; 16]) -> Self {
+        let id = u128::from_be_bytes(bytes);
+        let (high, low) = ((id >> 64) as u64, id as u64);
+        CreationId { high, low }
+    }
+
+    pub(crate) fn to_bytes(self) -> [u8; 16] {
+        ((u128::from(self.high) << 64) | u128::from(self.low)).to_be_bytes()
+    }
+}
+
 /// The payload of `/format`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StoreFormat {
@@ -263,6 +285,7 @@ const fn kind_of(meta: Meta) -> u8 {
         Meta::ConfState => 0x04,
         Meta::UncommitIndex => 0x05,
         Meta::Snapshot => 0x06,
+        Meta::CreationId => 0x08,
     }
 }
 
@@ -329,8 +352,9 @@ fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Dam
     })
 }
 
-fn decode_envelope<M: Message + Default>(bytes: &[u8], kind: u8, group: u64) -> Result<M, Damage> {
-    let opened = open_envelope(bytes, group, 0)?;
+/// Returns the payload of a record of this kind without flags.
+fn open_kind(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Damage> {
+    let opened = open_envelope(bytes, group, index)?;
     if (opened.kind, opened.flags) != (kind, 0) {
         let found = format!("kind {:#04x}, flags {:#06x}", opened.kind, opened.flags);
         return Err(Damage::new(
@@ -338,7 +362,12 @@ fn decode_envelope<M: Message + Default>(bytes: &[u8], kind: u8, group: u64) -> 
             found,
         ));
     }
-    M::decode(opened.payload).map_err(|e| Damage::new("a protobuf message", e.to_string()))
+    Ok(opened.payload)
+}
+
+fn decode_envelope<M: Message + Default>(bytes: &[u8], kind: u8, group: u64) -> Result<M, Damage> {
+    let payload = open_kind(bytes, kind, group, 0)?;
+    M::decode(payload).map_err(|e| Damage::new("a protobuf message", e.to_string()))
 }
 
 /// The payload of a state record, of which a group has at most one per kind.
@@ -361,6 +390,7 @@ meta_records! {
     AppliedConfState => ConfState,
     UncommitIndex => UncommitIndex,
     SnapshotRecord => Snapshot,
+    CreationId => CreationId,
 }
 
 /// Encodes a state record of a group.
@@ -385,6 +415,21 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
 /// [`Damage`] if `bytes` are not a valid record of this kind and group.
 pub fn decode_meta<R: MetaRecord>(group: u64, bytes: &[u8]) -> Result<R, Damage> {
     decode_envelope(bytes, kind_of(R::META), group)
+}
+
+/// Encodes a metadata record of a group.
+pub fn encode_metadata(group: u64, name: &[u8], value: &[u8]) -> Vec<u8> {
+    let prefix = [FORMAT_VERSION, KIND_METADATA, 0, 0];
+    let crc = checksum(prefix, group, crc32c::crc32c(name).into(), value);
+    [&prefix, &crc.to_be_bytes(), value].concat()
+}
+
+/// Returns the value in a metadata record of a group.
+///
+/// # Errors
+/// [`Damage`] if `bytes` are not a valid record of this name and group.
+pub fn decode_metadata<'a>(group: u64, name: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], Damage> {
+    open_kind(bytes, KIND_METADATA, group, crc32c::crc32c(name).into())
 }
 
 /// Encodes the format record of a store.
@@ -644,172 +689,4 @@ fn set_sync_log(entry: &mut eraftpb::Entry, value: bool) {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::format::compression::compress;
-    use crate::format::messages::RaftMessage;
-
-    fn entry(index: u64, term: u64, context: &[u8], data: &[u8]) -> eraftpb::Entry {
-        let mut entry = eraftpb::Entry::default();
-        entry.index = index;
-        entry.term = term;
-        entry.context = context.to_vec().into();
-        entry.data = data.to_vec().into();
-        entry
-    }
-
-    fn encoded(group: u64, entry: &eraftpb::Entry) -> Vec<u8> {
-        let mut out = Vec::new();
-        encode_entry(group, entry, &mut out).unwrap();
-        out
-    }
-
-    #[test]
-    fn encoded_entry_has_the_documented_layout() {
-        let bytes = encoded(0, &entry(7, 5, b"cx", b"data"));
-        assert_eq!(&bytes[..4], [1, 0x10, 0, 0]);
-        assert_eq!(&bytes[8..16], 5u64.to_be_bytes());
-        assert_eq!(&bytes[16..20], 2u32.to_be_bytes());
-        assert_eq!(&bytes[20..], b"cxdata");
-        // Computed by hand from the documented layout. Another checksum would make existing stores
-        // unreadable.
-        assert_eq!(BigEndian::read_u32(&bytes[4..8]), 0x67a4_b00f);
-    }
-
-    #[test]
-    fn decoded_entry_equals_the_encoded_one() {
-        for entry_type in [0u8, 1, 2].map(|code| entry_type_of(code).unwrap()) {
-            for flag in [false, true] {
-                for (context, data) in [
-                    (&b""[..], &b""[..]),
-                    (b"c", b""),
-                    (b"", b"d"),
-                    (b"cc", b"dd"),
-                ] {
-                    let mut original = entry(9, u64::MAX, context, data);
-                    original.set_entry_type(entry_type);
-                    set_sync_log(&mut original, flag);
-                    let bytes = encoded(3, &original);
-                    assert_eq!(decode_entry(3, 9, &bytes), Ok(original));
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn compressed_entry_is_decoded_from_disk_and_memory() {
-        let original = entry(9, 2, b"context", &[b'x'; 3000]);
-        let compressed = compress(&original.data).unwrap();
-        let mut bytes = Vec::new();
-        append_entry(3, &original, Some(&compressed), &mut bytes).unwrap();
-        assert_eq!(bytes.len(), entry_len(&original, Some(&compressed)));
-        assert!(bytes.len() < 100, "{} bytes", bytes.len());
-        assert_eq!(decode_entry(3, 9, &bytes).as_ref(), Ok(&original));
-        let len = bytes.len();
-        let recalled = recall_entry(9, &bytes.into(), &(0..len));
-        assert_eq!(recalled.as_ref(), Some(&original));
-        assert_eq!(compress(b"short"), None);
-    }
-
-    /// The checksum of such a record can be valid, if a faulty program has written it.
-    #[test]
-    fn invalid_compressed_data_is_refused() {
-        let whole = compress(&[b'x'; 3000]).unwrap();
-        let mut too_long = whole.clone();
-        too_long[..4].copy_from_slice(&u32::MAX.to_le_bytes());
-        let mut other_length = whole.clone();
-        other_length[0] += 1;
-        for data in [&[][..], &whole[..3], &whole[..9], &too_long, &other_length] {
-            let mut bytes = Vec::new();
-            append_entry(3, &entry(9, 2, b"", b""), Some(data), &mut bytes).unwrap();
-            assert!(decode_entry(3, 9, &bytes).is_err(), "{data:?}");
-        }
-    }
-
-    #[test]
-    fn decode_refuses_every_flipped_bit_of_an_entry() {
-        let bytes = encoded(1, &entry(7, 5, b"context", b"some data"));
-        for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode_entry(1, 7, &damaged).is_err(), "bit {bit}");
-        }
-    }
-
-    #[test]
-    fn decode_refuses_every_flipped_bit_of_a_state_record() {
-        let bytes = encode_meta(
-            4,
-            &HardState {
-                term: 7,
-                vote: 2,
-                commit: 99,
-            },
-        );
-        for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode_meta::<HardState>(4, &damaged).is_err(), "bit {bit}");
-        }
-    }
-
-    #[test]
-    fn decode_refuses_a_record_of_another_key() {
-        let bytes = encoded(1, &entry(7, 5, b"", b"x"));
-        assert!(decode_entry(1, 8, &bytes).is_err());
-        assert!(decode_entry(2, 7, &bytes).is_err());
-        let first = encode_meta(1, &UncommitIndex { uncommit_index: 4 });
-        assert!(decode_meta::<UncommitIndex>(0, &first).is_err());
-        assert!(decode_meta::<FirstIndex>(1, &first).is_err());
-    }
-
-    #[test]
-    fn decode_refuses_truncated_entries() {
-        let bytes = encoded(0, &entry(7, 5, b"context", b""));
-        for len in 0..bytes.len() {
-            assert!(decode_entry(0, 7, &bytes[..len]).is_err(), "{len} bytes");
-        }
-    }
-
-    #[test]
-    fn decode_refuses_a_context_longer_than_its_entry() {
-        // The checksum matches, so the fault lies with the writer and not with the disk.
-        let mut bytes = encoded(0, &entry(7, 5, b"context", b""));
-        bytes[16..20].copy_from_slice(&u32::MAX.to_be_bytes());
-        let crc = checksum([1, 0x10, 0, 0], 0, 7, &bytes[8..]).to_be_bytes();
-        bytes[4..8].copy_from_slice(&crc);
-        let damage = decode_entry(0, 7, &bytes).unwrap_err();
-        assert!(damage.expected.contains("context"), "{damage:?}");
-    }
-
-    /// Asserts that record and message decode each other's bytes. The bytes may differ, because not
-    /// every codec packs repeated fields.
-    fn assert_same_wire_format<R, M>(record: &R, message: &M)
-    where
-        R: Message + Default + PartialEq,
-        M: RaftMessage + PartialEq + std::fmt::Debug,
-    {
-        let bytes = message.to_bytes().unwrap();
-        assert_eq!(R::decode(&bytes[..]).as_ref(), Ok(record));
-        assert_eq!(&M::from_bytes(&record.encode_to_vec()).unwrap(), message);
-    }
-
-    #[test]
-    fn state_records_share_the_wire_format_of_raft_rs() {
-        let mut message = eraftpb::HardState::default();
-        message.term = 3;
-        message.vote = 2;
-        message.commit = 300;
-        let record = HardState::from(&message);
-        assert_same_wire_format(&record, &message);
-        assert_eq!(eraftpb::HardState::from(&record), message);
-
-        let mut message = eraftpb::ConfState::from((vec![1, 2, 300], vec![4]));
-        message.voters_outgoing = vec![1, 5];
-        message.learners_next = vec![5];
-        message.auto_leave = true;
-        let record = ConfState::from(&message);
-        assert_same_wire_format(&record, &message);
-        assert_eq!(eraftpb::ConfState::from(&record), message);
-    }
-}
+mod tests;

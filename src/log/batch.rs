@@ -15,15 +15,17 @@ use smallvec::SmallVec;
 
 use crate::error::{Error, Result};
 use crate::files::snapshot::writer::StagedSnapshot;
-use crate::format::keys::{self, Meta};
+use crate::format::keys;
 use crate::format::record::{
-    self, AppliedConfState, ConfState, FirstIndex, HardState, LastIndex, MetaRecord,
+    self, AppliedConfState, ConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
 };
 use crate::format::write_batch::{BatchEncoder, EncodedBatch};
 use crate::log::entry_cache::{Chunk, Places};
 use crate::log::group_state::GroupState;
+use crate::log::metadata;
 use crate::rocks::db::Db;
+use crate::rocks::format_record::random_id;
 
 /// The longest tail, in entries, that is deleted entry by entry: a range tombstone slows down every
 /// later read across it.
@@ -105,6 +107,8 @@ pub(crate) struct Write<'a> {
     pub compact: Option<Compact>,
     /// The initial configuration, refused if the group has a configuration or a log.
     pub initialize: Option<ConfState>,
+    /// Names of metadata records with their new values; `None` deletes the record.
+    pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub application: Vec<ApplicationPut>,
     /// Whether to sync by policy even if raft acknowledges nothing of the write.
     pub must_sync: bool,
@@ -159,15 +163,15 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
         new_files: Vec::new(),
         has_compressed: false,
     };
-    let has_application = !write.application.is_empty();
+    let has_keys = !write.application.is_empty() || !write.metadata.is_empty();
+    let puts_metadata = write.metadata.iter().any(|(_, value)| value.is_some());
     let must_sync = write.must_sync;
     draft.apply(write)?;
     let inconsistent = |(expected, found)| Error::Inconsistent { expected, found };
     draft.next.check().map_err(inconsistent)?;
     draft.delete_tail()?;
     let is_empty = draft.next == *state && draft.kept_last == state.last_index();
-    if !is_empty {
-        draft.next.exists = true;
+    if !is_empty || puts_metadata {
         draft.put_metas(state)?;
     }
     let sync = sync_needed(state, &draft, must_sync);
@@ -189,7 +193,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
         installed: draft.installed,
         kept_last: draft.kept_last,
         new_files: draft.new_files,
-        is_empty: is_empty && !has_application,
+        is_empty: is_empty && !has_keys,
     })
 }
 
@@ -204,7 +208,7 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
         // The old file is deleted afterwards, so the new record must survive a crash.
         return Sync::Force;
     }
-    let moved_only_commit = old.exists
+    let moved_only_commit = old.creation_id.is_some()
         && same_snapshot
         && !draft.installed
         && old.terms.last() == next.terms.last()
@@ -268,6 +272,10 @@ impl Draft<'_> {
         }
         if let Some(compact) = write.compact {
             self.compact(compact)?;
+        }
+        for (name, value) in write.metadata {
+            let value = value.as_deref();
+            metadata::stage(self.db, &mut self.changes, self.group, &name, value)?;
         }
         for put in write.application {
             let value = put.value.as_deref();
@@ -526,12 +534,16 @@ impl Draft<'_> {
             changes,
             ..
         } = self;
-        let all = !old.exists;
+        let all = old.creation_id.is_none();
         let mut metas = MetaWriter {
             db,
             group: *group,
             changes,
         };
+        if all {
+            let id = CreationId::from_bytes(random_id()?);
+            metas.put(next.creation_id.insert(id))?;
+        }
         let (terms, old_terms) = (&next.terms, &old.terms);
         let truncated = (
             terms.truncated(),
@@ -602,13 +614,7 @@ impl MetaWriter<'_> {
 /// Returns the changes that delete all records of a group.
 pub(crate) fn stage_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
     let mut changes = BatchEncoder::default();
-    for meta in Meta::ALL {
-        db.delete(&mut changes, &keys::meta_buf(group, meta))?;
-    }
-    db.delete_range(
-        &mut changes,
-        &keys::entry_buf(group, 0),
-        &keys::entries_end(group),
-    )?;
+    let all = keys::group_range(group);
+    db.delete_range(&mut changes, &all.start, &all.end)?;
     Ok(Arc::new(changes.finish()))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::format::record::{ConfState, HardState, SnapshotRecord};
+use crate::format::record::{ConfState, CreationId, HardState, SnapshotRecord};
 use crate::log::term_index::TermIndex;
 
 /// The state of one group after its last accepted write.
@@ -18,8 +18,8 @@ use crate::log::term_index::TermIndex;
 /// 3. The term at the truncated index is 0 if that index is 0, and above 0 otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupState {
-    /// Whether the group's records are on disk.
-    pub exists: bool,
+    /// `None` until the group has records on disk; zero if it is older than format 4.
+    pub creation_id: Option<CreationId>,
     pub terms: TermIndex,
     pub hard_state: HardState,
     pub conf_state: Arc<ConfState>,
@@ -31,7 +31,7 @@ impl GroupState {
     /// Returns the state of a group without records.
     pub(crate) fn fresh() -> Self {
         GroupState {
-            exists: false,
+            creation_id: None,
             terms: TermIndex::new(0, 0),
             hard_state: HardState::default(),
             conf_state: Arc::default(),

@@ -407,7 +407,7 @@ impl RaftLog {
         replaced
     }
 
-    fn check_alive(&self) -> Result<()> {
+    pub(crate) fn check_alive(&self) -> Result<()> {
         if self.destroyed.load(Ordering::Acquire) {
             return Err(Error::GroupDestroyed { group: self.group });
         }

@@ -17,6 +17,7 @@ use crate::format::record::{
     SnapshotRecord, UncommitIndex,
 };
 use crate::log::group_state::GroupState;
+use crate::log::metadata;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 
@@ -88,13 +89,14 @@ fn load_with(
     }
     hard_state.commit = hard_state.commit.max(last.commit);
     let state = GroupState {
-        exists: true,
+        creation_id: Some(read(db, group)?.unwrap_or_default()),
         terms: read_terms(&first, &last)?,
         hard_state,
         conf_state: Arc::new(applied.conf_state),
         applied: applied.applied,
         snapshot: read::<SnapshotRecord>(db, group)?.map(Arc::new),
     };
+    metadata::scan(db, group, b"", |_, _| {})?;
     state.check().map_err(|(expected, found)| {
         Error::corruption(
             CorruptionKind::Group,
@@ -172,14 +174,8 @@ fn check_absent(db: &Db, group: u64) -> Result<()> {
         let found = format!("none, but a record at {}", keys::display(key));
         corrupt(group, Meta::FirstIndex, "a record", found)
     };
-    for meta in Meta::ALL {
-        let key = keys::meta(group, meta);
-        if db.get(&key)?.is_some() {
-            return Err(missing(&key));
-        }
-    }
-    let (low, high) = (keys::entry(group, 0), keys::entries_end(group));
-    db.scan(&low, Some(&high), |key, _| Err(missing(key)))
+    let all = keys::group_range(group);
+    db.scan(&all.start, Some(&all.end), |key, _| Err(missing(key)))
 }
 
 fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> {

@@ -303,15 +303,6 @@ impl Db {
         changes.put(&self.put_tag, key, len, encode)
     }
 
-    /// Returns the format version that the store needs, which never falls: old entries can be compressed.
-    fn version_after(&self, found: u32) -> u32 {
-        let needed = match self.compress_bytes_min {
-            None => record::STORE_VERSION,
-            Some(_) => record::STORE_VERSION_WITH_COMPRESSION,
-        };
-        found.max(needed)
-    }
-
     /// Compresses the data of an entry, if the options say so and it helps.
     pub(crate) fn compress(&self, entry: &Entry) -> Option<Vec<u8>> {
         let min = self.compress_bytes_min?;
@@ -567,7 +558,7 @@ fn learn_put_tag(rocks: &DB, column_family: &str) -> Result<PutTag> {
 }
 
 /// Refuses longer keys and values, which RocksDB's C interface silently drops from a batch.
-fn check_len(what: &'static str, len: usize) -> Result<()> {
+pub(crate) fn check_len(what: &'static str, len: usize) -> Result<()> {
     // RocksDB appends eight bytes to keys, a sequence number.
     if u32::try_from(len).is_ok_and(|len| len <= u32::MAX - 8) {
         return Ok(());

@@ -3,13 +3,18 @@
 use crate::error::{CorruptionKind, Error, Result};
 use crate::format::record::{self, StoreFormat};
 
+/// Returns the id of a new store or group.
+pub(crate) fn random_id() -> Result<[u8; 16]> {
+    let mut id = [0; 16];
+    getrandom::getrandom(&mut id).map_err(|e| Error::RandomSource { source: e.into() })?;
+    Ok(id)
+}
+
 /// Returns the record of a new store, with a random id.
 pub(super) fn generate() -> Result<StoreFormat> {
-    let mut store_id = vec![0; 16];
-    getrandom::getrandom(&mut store_id).map_err(|e| Error::RandomSource { source: e.into() })?;
     Ok(StoreFormat {
         version: record::STORE_VERSION,
-        store_id,
+        store_id: random_id()?.to_vec(),
         witness: false,
     })
 }
@@ -21,7 +26,7 @@ pub(super) fn generate() -> Result<StoreFormat> {
 pub(super) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
         .map_err(|damage| damage.at(CorruptionKind::FormatRecord, "/format"))?;
-    let supported = record::STORE_VERSION_WITH_COMPRESSION;
+    let supported = record::STORE_VERSION;
     if !(1..=supported).contains(&format.version) {
         return Err(Error::UnsupportedFormat {
             found: format.version,

@@ -119,7 +119,20 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Puts a key into one of the application's column families.
+    /// Puts a [metadata record](crate::RaftMachineStorage::metadata) of the group, which then
+    /// exists. Add [`must_sync`](Batch::must_sync) unless the log can restore the record.
+    pub fn put_metadata(mut self, name: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
+        self.write.metadata.push((name.into(), Some(value.into())));
+        self
+    }
+
+    /// Deletes a metadata record of the group, if there is one.
+    pub fn delete_metadata(mut self, name: impl Into<Vec<u8>>) -> Self {
+        self.write.metadata.push((name.into(), None));
+        self
+    }
+
+    /// Puts a key into one of the application's column families. It outlives the group.
     pub fn put(
         mut self,
         family: impl Into<String>,
@@ -143,7 +156,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Makes the write durable as the policy demands, even if Raft does not need it. Without this,
-    /// application data and the applied index are not synced: the log can restore them.
+    /// application data, metadata and the applied index are not synced: the log can restore them.
     pub fn must_sync(mut self, must_sync: bool) -> Self {
         self.write.must_sync |= must_sync;
         self

@@ -27,7 +27,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use crate::config::RAFT_COLUMN_FAMILY;
@@ -357,6 +357,10 @@ pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
         for meta in Meta::ALL {
             copies.add(&keys::meta(group, meta))?;
         }
+        let metadata = keys::metadata_range(group, b"");
+        db.scan(&metadata.start, Some(&metadata.end), |key, _| {
+            copies.add(key).map(ControlFlow::Continue)
+        })?;
         // Fails unless every entry can be read.
         let state = recovery::load_despite_damage(&db, group, |_, found| found.map(Some))?;
         for index in state.first_index()..=state.last_index() {

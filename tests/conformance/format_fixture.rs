@@ -2,7 +2,7 @@
 //! or writes other records than the latest one for the same operations, fails here.
 //!
 //! `RAFT_ROCKS_WRITE_FIXTURE=<new directory> cargo test --test conformance format_fixture` wrote
-//! the fixture, with the prost codec. It never changes: a new format gets a new fixture.
+//! the fixtures, 1 to 3 with the prost codec. They never change: a new format gets a new fixture.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -16,7 +16,7 @@ use raft_rocks::rocksdb::{DB, IteratorMode, Options as RocksOptions};
 use raft_rocks::{RaftStore, keys, record};
 
 const LARGE: usize = 3000;
-const LATEST: u32 = record::STORE_VERSION_WITH_COMPRESSION;
+const LATEST: u32 = record::STORE_VERSION;
 
 fn fixture(name: &str) -> PathBuf {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
@@ -29,7 +29,7 @@ fn of_version(version: u32) -> PathBuf {
 
 /// Only stores of this version can have compressed entries.
 fn is_compressed(version: u32) -> bool {
-    version >= record::STORE_VERSION_WITH_COMPRESSION
+    version >= 3
 }
 
 fn open(dir: &Path, version: u32) -> RaftStore {
@@ -95,6 +95,7 @@ fn write(dir: &Path, version: u32) {
     seven
         .batch()
         .snapshot(&received)
+        .put_metadata("name", "value")
         .entries(&entries(101..103, 9))
         .write()
         .unwrap();
@@ -104,7 +105,7 @@ fn write(dir: &Path, version: u32) {
 
 fn check(dir: &Path, version: u32) {
     // Compressed entries are read without the option.
-    let store = open(dir, record::STORE_VERSION);
+    let store = open(dir, 2);
     assert_eq!(store.groups().unwrap(), [0, 7]);
     let zero = store.group(0).unwrap();
     assert_eq!(
@@ -151,6 +152,9 @@ fn check(dir: &Path, version: u32) {
         (seven.hard_state().term, seven.hard_state().commit),
         (9, 100)
     );
+    assert_eq!(seven.creation_id().unwrap() == [0; 16], version < 4);
+    let value = (version >= 4).then(|| b"value".to_vec());
+    assert_eq!(seven.metadata("name").unwrap(), value);
     let mut data = Vec::new();
     seven
         .open_snapshot()
@@ -166,7 +170,7 @@ fn open_for_reading(dir: &Path) -> DB {
     DB::open_cf_for_read_only(&options, path, ["default", "kv"], false).unwrap()
 }
 
-/// Returns all records, without the random store id and the number in the name of the snapshot
+/// Returns all records, without the random ids and the number in the name of the snapshot
 /// file.
 fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let db = open_for_reading(dir);
@@ -175,7 +179,9 @@ fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         .map(|item| item.unwrap())
         .map(|(key, value)| (keys::display(&key), value.into_vec()))
         .collect();
-    assert!(all.remove("/format").is_some());
+    for random in ["/format", "/raft/creation_id", "/group/7/raft/creation_id"] {
+        assert!(all.remove(random).is_some());
+    }
     let named = all.get_mut("/group/7/raft/snapshot").unwrap();
     let mut decoded: SnapshotRecord = record::decode_meta(7, named).unwrap();
     decoded.file.as_mut().unwrap().name.clear();
@@ -196,7 +202,7 @@ fn store_of_every_version_opens_with_its_contents() {
         // An older version would miss commits.
         let format = open_for_reading(dir.path()).get(keys::FORMAT);
         let format = record::decode_format(&format.unwrap().unwrap()).unwrap();
-        assert_eq!(format.version, version.max(record::STORE_VERSION));
+        assert_eq!(format.version, LATEST);
     }
 }
 
@@ -205,18 +211,16 @@ fn store_of_every_version_opens_with_its_contents() {
 fn store_opened_by_older_rocksdb_opens_with_its_contents() {
     let dir = tempfile::tempdir().unwrap();
     copy_store(&fixture("rocksdb-10.9"), dir.path());
-    check(dir.path(), record::STORE_VERSION);
+    check(dir.path(), 2);
 }
 
 #[test]
 fn operations_write_the_records_of_the_fixture() {
-    for version in record::STORE_VERSION..=LATEST {
-        let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        write(new.path(), version);
-        check(new.path(), version);
-        copy_store(&of_version(version), old.path());
-        let (new, old) = (records(new.path()), records(old.path()));
-        assert!(old.len() >= 18, "{:?}", old.keys());
-        assert_eq!(new, old);
-    }
+    let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    write(new.path(), LATEST);
+    check(new.path(), LATEST);
+    copy_store(&of_version(LATEST), old.path());
+    let (new, old) = (records(new.path()), records(old.path()));
+    assert!(old.len() >= 18, "{:?}", old.keys());
+    assert_eq!(new, old);
 }

@@ -31,7 +31,10 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
         let db = DB::open_for_read_only(&Options::default(), database_dir(dir), false).unwrap();
         let format = db.get(keys::FORMAT).unwrap().unwrap();
         // Versions that do not know compression refuse the store.
-        assert_eq!(record::decode_format(&format).unwrap().version, 3);
+        assert_eq!(
+            record::decode_format(&format).unwrap().version,
+            record::STORE_VERSION
+        );
         db
     };
     open_raw(&restored);

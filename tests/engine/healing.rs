@@ -433,7 +433,10 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
             let entries: Vec<Entry> = (first..first + 200).map(long).collect();
             storage.append(&entries).unwrap();
             let (applied, row) = (first + 50, [group as u8, round as u8]);
-            let batch = storage.batch().applied_index(applied);
+            let batch = storage
+                .batch()
+                .applied_index(applied)
+                .put_metadata(row, row);
             batch.put("rows", row, row).write().unwrap();
             let members = conf_state(&[1]);
             storage.create_snapshot(applied, &members, b"").unwrap();

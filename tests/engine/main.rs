@@ -21,6 +21,7 @@ mod group_commit;
 mod healing;
 mod log_scripts;
 mod manifest;
+mod metadata;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod open_checks;

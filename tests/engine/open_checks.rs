@@ -283,7 +283,7 @@ fn open_refuses_a_newer_format_without_changes() {
     make_store(dir.path());
     tamper(dir.path(), |db| {
         let newer = record::StoreFormat {
-            version: record::STORE_VERSION_WITH_COMPRESSION + 1,
+            version: record::STORE_VERSION + 1,
             store_id: vec![7; 16],
             witness: true,
         };
@@ -295,8 +295,8 @@ fn open_refuses_a_newer_format_without_changes() {
         matches!(
             error,
             Error::UnsupportedFormat {
-                found: 4,
-                supported: 3
+                found: 5,
+                supported: 4
             }
         ),
         "{error}"

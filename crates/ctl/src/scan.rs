@@ -8,8 +8,8 @@ use anyhow::Result;
 use raft_rocks::Error;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{
-    self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotRecord,
-    UncommitIndex,
+    self, AppliedConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
+    SnapshotRecord, UncommitIndex,
 };
 use raft_rocks::tools::View;
 
@@ -48,6 +48,8 @@ pub struct States {
     pub uncommit: Stored<UncommitIndex>,
     /// [`RecordFault::Missing`] is no fault here: a group can be without a snapshot.
     pub snapshot: Stored<SnapshotRecord>,
+    /// Missing in groups from before format 4.
+    pub creation_id: Stored<CreationId>,
 }
 
 impl States {
@@ -63,13 +65,15 @@ impl States {
             conf_state: read(view, group)?,
             uncommit: read(view, group)?,
             snapshot: read(view, group)?,
+            creation_id: read(view, group)?,
         })
     }
 
     /// Returns the faulty records.
     pub fn faults(&self) -> Vec<(Meta, &RecordFault)> {
-        let snapshot = self.snapshot.as_ref().err();
-        let snapshot = snapshot.filter(|fault| **fault != RecordFault::Missing);
+        let is_damage = |fault: &&RecordFault| **fault != RecordFault::Missing;
+        let snapshot = self.snapshot.as_ref().err().filter(is_damage);
+        let creation_id = self.creation_id.as_ref().err().filter(is_damage);
         let faults = [
             (Meta::FirstIndex, self.first.as_ref().err()),
             (Meta::LastIndex, self.last.as_ref().err()),
@@ -77,6 +81,7 @@ impl States {
             (Meta::ConfState, self.conf_state.as_ref().err()),
             (Meta::UncommitIndex, self.uncommit.as_ref().err()),
             (Meta::Snapshot, snapshot),
+            (Meta::CreationId, creation_id),
         ];
         let faults = faults.into_iter();
         faults
@@ -107,6 +112,8 @@ pub struct GroupScan {
     pub log: LogScan,
     /// Why the snapshot's file is not the one that was written.
     pub snapshot_damage: Option<Error>,
+    /// The first damaged metadata record.
+    pub metadata_damage: Option<Error>,
     /// The error with which an open refuses the group.
     pub refusal: Option<Error>,
 }
@@ -125,6 +132,7 @@ impl GroupScan {
             log: LogScan::read(view, group, recorded_last, progress),
             states,
             snapshot_damage,
+            metadata_damage: damage(view.check_metadata(group))?,
             refusal: damage(view.check_group(group))?,
         })
     }

@@ -10,7 +10,7 @@ use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock, make_dir, remove_file};
 use crate::files::reserve::{Reserve, logs_len, open_with_room};
 use crate::files::sync_marker::{self, SyncMarker, slot};
 use crate::files::wal_dir;
-use crate::format::record::StoreFormat;
+use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::rocks::check::{Check, check_absent};
 use crate::rocks::options::{database_options, open};
 use crate::rocks::{foreign, format_record, manifest, rocksdb_version};
@@ -150,9 +150,8 @@ impl Db {
         let found = db.format()?;
         let is_new = found.is_none();
         let mut format = found.map_or_else(format_record::generate, Ok)?;
-        let version = db.version_after(format.version);
-        if is_new || format.version != version {
-            format.version = version;
+        if is_new || format.version != STORE_VERSION {
+            format.version = STORE_VERSION;
             db.write_format(&format)?;
         }
         Ok(db)
@@ -186,10 +185,9 @@ impl Db {
         // The open has put all recovered writes into synced tables, and callers may act on them.
         marker.record(self.rocks.latest_sequence_number())?;
         self.marker = Some(marker);
-        let version = self.version_after(format.version);
-        if !format.witness || format.version != version {
+        if !format.witness || format.version != STORE_VERSION {
             format.witness = true;
-            format.version = version;
+            format.version = STORE_VERSION;
             self.write_format(&format)?;
         }
         Ok(())

@@ -9,7 +9,6 @@ use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock};
 use crate::files::sync_marker::{self, slot};
 use crate::files::wal_dir;
-use crate::format::record::STORE_VERSION_WITH_COMPRESSION;
 use crate::rocks::check::list_families;
 use crate::rocks::db::Db;
 use crate::rocks::format_record;
@@ -71,11 +70,6 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let rocks = options::open(&path, &rocks_options, &options, &families)?;
     let db = Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, None)?;
     let mut format = format_record::generate()?;
-    // Entries stay compressed. Without a readable record, they may be.
-    format.version = match db.format() {
-        Ok(Some(old)) => old.version.max(format.version),
-        Ok(None) | Err(_) => STORE_VERSION_WITH_COMPRESSION,
-    };
     format.witness = true;
     db.write_format(&format)?;
     let sequence = db.rocks().latest_sequence_number();

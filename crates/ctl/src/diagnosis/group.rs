@@ -80,6 +80,12 @@ impl Examination<'_> {
                 meaning_of_record(meta),
             );
         }
+        if let Some(error) = &self.scan.metadata_damage {
+            let meaning = "state of the layer above is lost, such as the node's identity or vote";
+            let finding =
+                Finding::from_error(Code::RecordDamaged, Some(self.group), error, meaning);
+            self.findings.push(finding);
+        }
     }
 
     fn entries(&mut self) {
@@ -234,6 +240,7 @@ fn meaning_of_record(meta: Meta) -> &'static str {
             "members and applied index are lost: the node could count votes of the wrong members \
              and apply entries twice"
         }
+        Meta::CreationId => "the group cannot be told from an earlier one with the same id",
         Meta::UncommitIndex => "the record follows from the hard state; nothing is lost",
         Meta::Snapshot => {
             "a state machine that starts from the snapshot cannot start, and lagging followers \

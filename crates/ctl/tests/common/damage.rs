@@ -191,7 +191,7 @@ fn newer_table_format(store: &Path) {
 
 fn newer_format(db: &DB) {
     let newer = StoreFormat {
-        version: record::STORE_VERSION_WITH_COMPRESSION + 1,
+        version: record::STORE_VERSION + 1,
         store_id: vec![7; 16],
         witness: true,
     };

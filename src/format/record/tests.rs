@@ -1,0 +1,169 @@
+//! Tests of the records.
+
+use super::*;
+use crate::format::compression::compress;
+use crate::format::messages::RaftMessage;
+
+fn entry(index: u64, term: u64, context: &[u8], data: &[u8]) -> eraftpb::Entry {
+    let mut entry = eraftpb::Entry::default();
+    entry.index = index;
+    entry.term = term;
+    entry.context = context.to_vec().into();
+    entry.data = data.to_vec().into();
+    entry
+}
+
+fn encoded(group: u64, entry: &eraftpb::Entry) -> Vec<u8> {
+    let mut out = Vec::new();
+    encode_entry(group, entry, &mut out).unwrap();
+    out
+}
+
+#[test]
+fn encoded_entry_has_the_documented_layout() {
+    let bytes = encoded(0, &entry(7, 5, b"cx", b"data"));
+    assert_eq!(&bytes[..4], [1, 0x10, 0, 0]);
+    assert_eq!(&bytes[8..16], 5u64.to_be_bytes());
+    assert_eq!(&bytes[16..20], 2u32.to_be_bytes());
+    assert_eq!(&bytes[20..], b"cxdata");
+    // Computed by hand from the documented layout. Another checksum would make existing stores
+    // unreadable.
+    assert_eq!(BigEndian::read_u32(&bytes[4..8]), 0x67a4_b00f);
+}
+
+#[test]
+fn decoded_entry_equals_the_encoded_one() {
+    for entry_type in [0u8, 1, 2].map(|code| entry_type_of(code).unwrap()) {
+        for flag in [false, true] {
+            for (context, data) in [
+                (&b""[..], &b""[..]),
+                (b"c", b""),
+                (b"", b"d"),
+                (b"cc", b"dd"),
+            ] {
+                let mut original = entry(9, u64::MAX, context, data);
+                original.set_entry_type(entry_type);
+                set_sync_log(&mut original, flag);
+                let bytes = encoded(3, &original);
+                assert_eq!(decode_entry(3, 9, &bytes), Ok(original));
+            }
+        }
+    }
+}
+
+#[test]
+fn compressed_entry_is_decoded_from_disk_and_memory() {
+    let original = entry(9, 2, b"context", &[b'x'; 3000]);
+    let compressed = compress(&original.data).unwrap();
+    let mut bytes = Vec::new();
+    append_entry(3, &original, Some(&compressed), &mut bytes).unwrap();
+    assert_eq!(bytes.len(), entry_len(&original, Some(&compressed)));
+    assert!(bytes.len() < 100, "{} bytes", bytes.len());
+    assert_eq!(decode_entry(3, 9, &bytes).as_ref(), Ok(&original));
+    let len = bytes.len();
+    let recalled = recall_entry(9, &bytes.into(), &(0..len));
+    assert_eq!(recalled.as_ref(), Some(&original));
+    assert_eq!(compress(b"short"), None);
+}
+
+/// The checksum of such a record can be valid, if a faulty program has written it.
+#[test]
+fn invalid_compressed_data_is_refused() {
+    let whole = compress(&[b'x'; 3000]).unwrap();
+    let mut too_long = whole.clone();
+    too_long[..4].copy_from_slice(&u32::MAX.to_le_bytes());
+    let mut other_length = whole.clone();
+    other_length[0] += 1;
+    for data in [&[][..], &whole[..3], &whole[..9], &too_long, &other_length] {
+        let mut bytes = Vec::new();
+        append_entry(3, &entry(9, 2, b"", b""), Some(data), &mut bytes).unwrap();
+        assert!(decode_entry(3, 9, &bytes).is_err(), "{data:?}");
+    }
+}
+
+#[test]
+fn decode_refuses_every_flipped_bit_of_an_entry() {
+    let bytes = encoded(1, &entry(7, 5, b"context", b"some data"));
+    for bit in 0..bytes.len() * 8 {
+        let mut damaged = bytes.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert!(decode_entry(1, 7, &damaged).is_err(), "bit {bit}");
+    }
+}
+
+#[test]
+fn decode_refuses_every_flipped_bit_of_a_state_record() {
+    let bytes = encode_meta(
+        4,
+        &HardState {
+            term: 7,
+            vote: 2,
+            commit: 99,
+        },
+    );
+    for bit in 0..bytes.len() * 8 {
+        let mut damaged = bytes.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert!(decode_meta::<HardState>(4, &damaged).is_err(), "bit {bit}");
+    }
+}
+
+#[test]
+fn decode_refuses_a_record_of_another_key() {
+    let bytes = encoded(1, &entry(7, 5, b"", b"x"));
+    assert!(decode_entry(1, 8, &bytes).is_err());
+    assert!(decode_entry(2, 7, &bytes).is_err());
+    let first = encode_meta(1, &UncommitIndex { uncommit_index: 4 });
+    assert!(decode_meta::<UncommitIndex>(0, &first).is_err());
+    assert!(decode_meta::<FirstIndex>(1, &first).is_err());
+}
+
+#[test]
+fn decode_refuses_truncated_entries() {
+    let bytes = encoded(0, &entry(7, 5, b"context", b""));
+    for len in 0..bytes.len() {
+        assert!(decode_entry(0, 7, &bytes[..len]).is_err(), "{len} bytes");
+    }
+}
+
+#[test]
+fn decode_refuses_a_context_longer_than_its_entry() {
+    // The checksum matches, so the fault lies with the writer and not with the disk.
+    let mut bytes = encoded(0, &entry(7, 5, b"context", b""));
+    bytes[16..20].copy_from_slice(&u32::MAX.to_be_bytes());
+    let crc = checksum([1, 0x10, 0, 0], 0, 7, &bytes[8..]).to_be_bytes();
+    bytes[4..8].copy_from_slice(&crc);
+    let damage = decode_entry(0, 7, &bytes).unwrap_err();
+    assert!(damage.expected.contains("context"), "{damage:?}");
+}
+
+/// Asserts that record and message decode each other's bytes. The bytes may differ, because not
+/// every codec packs repeated fields.
+fn assert_same_wire_format<R, M>(record: &R, message: &M)
+where
+    R: Message + Default + PartialEq,
+    M: RaftMessage + PartialEq + std::fmt::Debug,
+{
+    let bytes = message.to_bytes().unwrap();
+    assert_eq!(R::decode(&bytes[..]).as_ref(), Ok(record));
+    assert_eq!(&M::from_bytes(&record.encode_to_vec()).unwrap(), message);
+}
+
+#[test]
+fn state_records_share_the_wire_format_of_raft_rs() {
+    let mut message = eraftpb::HardState::default();
+    message.term = 3;
+    message.vote = 2;
+    message.commit = 300;
+    let record = HardState::from(&message);
+    assert_same_wire_format(&record, &message);
+    assert_eq!(eraftpb::HardState::from(&record), message);
+
+    let mut message = eraftpb::ConfState::from((vec![1, 2, 300], vec![4]));
+    message.voters_outgoing = vec![1, 5];
+    message.learners_next = vec![5];
+    message.auto_leave = true;
+    let record = ConfState::from(&message);
+    assert_same_wire_format(&record, &message);
+    assert_eq!(eraftpb::ConfState::from(&record), message);
+}

@@ -1,0 +1,58 @@
+//! The creation id and the metadata records of a group.
+
+use super::RaftMachineStorage;
+use crate::error::Result;
+use crate::format::record::CreationId;
+use crate::log::metadata;
+
+impl RaftMachineStorage {
+    /// Returns the 16 random bytes that the group got with its first write, or `None` before it.
+    ///
+    /// A group that is destroyed and written again gets another id. A backup keeps it, so identify
+    /// a replica by this id and the [store id](super::RaftStore::store_id) together. The id of a
+    /// group from before format 4 is zero.
+    pub fn creation_id(&self) -> Option<[u8; 16]> {
+        let id = self.group.log.state(|state| state.creation_id);
+        id.map(CreationId::to_bytes)
+    }
+
+    /// Returns the value of a metadata record, from RocksDB.
+    ///
+    /// Metadata is the state of the layer above that must end with the group, such as the identity
+    /// of its node. Names and values are any bytes. Snapshots and compactions do not change them. A
+    /// [submitted](super::Batch::submit) change is readable at the latest when its callback runs.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = raft_rocks::RaftStore::open(dir.path(), Default::default())?;
+    /// let group = store.group(7)?;
+    /// group.batch().put_metadata("node", "3").must_sync(true).write()?;
+    /// assert_eq!(group.metadata("node")?, Some(b"3".to_vec()));
+    /// store.destroy_group(7)?;
+    /// assert_eq!(store.group(7)?.metadata("node")?, None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Corruption`](crate::Error::Corruption), [`Error::Rocks`](crate::Error::Rocks): the
+    /// record cannot be read. [`Error::GroupDestroyed`](crate::Error::GroupDestroyed).
+    pub fn metadata(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        let value = metadata::get(&self.store.inner.db, self.group_id(), name.as_ref())?;
+        // After the read, which may have found a later group with the same id.
+        self.group.log.check_alive().map(|()| value)
+    }
+
+    /// Returns the metadata records whose names begin with `prefix`: names in order, with values.
+    ///
+    /// # Errors
+    /// As [`metadata`](Self::metadata).
+    pub fn metadata_with_prefix(
+        &self,
+        prefix: impl AsRef<[u8]>,
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        let mut records = Vec::new();
+        let add = |name: &[u8], value: &[u8]| records.push((name.to_vec(), value.to_vec()));
+        metadata::scan(&self.store.inner.db, self.group_id(), prefix.as_ref(), add)?;
+        self.group.log.check_alive().map(|()| records)
+    }
+}

@@ -1,0 +1,80 @@
+//! The creation id and the metadata records of a group.
+
+use raft_rocks::{CorruptionKind, Error, RaftMachineStorage, RaftStore, keys};
+
+use crate::common::{entries, snapshot, unsynced};
+
+fn put(group: &RaftMachineStorage, name: &[u8]) {
+    group.batch().put_metadata(name, "value").write().unwrap();
+}
+
+#[test]
+fn metadata_and_creation_id_end_with_their_group_only() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || RaftStore::open(dir.path(), unsynced()).unwrap();
+    let (all, store) = ([0, 1, 255, 256, u64::MAX], open());
+    let created = all.map(|id| {
+        let group = store.group(id).unwrap();
+        group.batch().delete_metadata("vote").write().unwrap();
+        assert_eq!(group.creation_id(), None);
+        put(&group, b"vote");
+        group.creation_id().unwrap()
+    });
+    store.close().unwrap();
+    for (at, id) in all.into_iter().enumerate() {
+        let store = open();
+        assert_eq!(store.groups().unwrap(), all[at..]);
+        let old = store.group(id).unwrap();
+        old.apply_snapshot(&snapshot(5, 1, &[1], vec![])).unwrap();
+        assert_eq!(old.creation_id(), Some(created[at]));
+        assert_eq!(old.metadata("vote").unwrap().unwrap(), b"value");
+
+        store.destroy_group(id).unwrap();
+        let new = store.group(id).unwrap();
+        put(&new, b"other");
+        assert_ne!(new.creation_id().unwrap(), created[at]);
+        assert_eq!(new.metadata("vote").unwrap(), None);
+        let stale = old.metadata("other");
+        assert!(matches!(stale, Err(Error::GroupDestroyed { .. })));
+        store.destroy_group(id).unwrap();
+    }
+}
+
+#[test]
+fn prefix_selects_metadata_and_refused_write_changes_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let all: [&[u8]; 5] = [b"", b"a\xff", b"a\xff\xff", b"b", b"\xff"];
+    all.iter().for_each(|name| put(&group, name));
+    let gap = entries(5..6, 1);
+    let refused = group.batch().delete_metadata("b").entries(&gap).write();
+    assert!(matches!(refused, Err(Error::Gap { .. })));
+    for (prefix, expected) in [
+        (all[0], &all[..]),
+        (all[1], &all[1..3]),
+        (all[4], &all[4..]),
+    ] {
+        let records = group.metadata_with_prefix(prefix).unwrap();
+        let names: Vec<_> = records.into_iter().map(|(name, _)| name).collect();
+        assert_eq!(names, expected);
+    }
+}
+
+#[test]
+fn read_and_open_refuse_metadata_under_another_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let group = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    put(&group, b"a");
+    let db = group.store().raw_database();
+    let record = db.get(keys::metadata(0, b"a")).unwrap().unwrap();
+    db.put(keys::metadata(0, b"b"), record).unwrap();
+    let read = group.metadata("b").unwrap_err();
+    group.close().unwrap();
+    let open = RaftMachineStorage::open(dir.path(), unsynced()).unwrap_err();
+    for error in [read, open] {
+        let Error::Corruption { kind, .. } = error else {
+            panic!("{error}");
+        };
+        assert_eq!(kind, CorruptionKind::Metadata);
+    }
+}
