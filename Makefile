@@ -24,6 +24,18 @@ CARGO_TARGET_DIR ?= target
 # Tests mostly wait for disks and elections.
 export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 
+# Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
+# of conda-forge computes checksums in software.
+ifneq ($(filter bench clusterbench microbench package manual deb,$(MAKECMDGOALS)),)
+export ROCKSDB_COMPILE := 1
+else ifneq ($(filter-out help setup fuzz,$(MAKECMDGOALS)),)
+PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
+endif
+ifneq ($(PREBUILT),)
+export ROCKSDB_LIB_DIR := $(PREBUILT)
+export LD_LIBRARY_PATH := $(PREBUILT)$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH))
+endif
+
 help: ## Lists the targets
 	@sed -nE 's/^([a-z]+):.*## (.*)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 12
 
