@@ -36,8 +36,18 @@
 //!
 //! # Many groups
 //!
-//! The groups of a [`RaftStore`](raft_rocks::RaftStore) share writes and syncs. Open it with the
-//! column family [`FAMILY`], and pass each group to [`LogStorage::new`]. [`destroy`] deletes one.
+//! The groups of a [`RaftStore`](raft_rocks::RaftStore) share writes and syncs. Pass each group to
+//! [`LogStorage::new`]. The store lists a group from its first vote on, and deletes log and vote in one write.
+//!
+//! # Upgrades
+//!
+//! Entries outlive the version of the application that wrote them. The default codec, [`MessagePack`], stores
+//! the names of variants and fields, so the types can change as they can with JSON.
+//! [`LogStorage::with_codec`] takes another [`Codec`]. Each entry records the name of its codec.
+//!
+//! Earlier versions of this crate used [`Postcard`], which stores no names. Their entries stay readable, and
+//! each open logs a warning. Keep the types unchanged until each node has purged these entries, or converted them
+//! with [`LogStorage::convert_entries`]. In a store with many groups, call [`upgrade()`] first.
 //!
 //! # Migration
 //!
@@ -60,11 +70,12 @@
 //!
 //! # Limits
 //!
-//! - The application's data in entries must be a type that
-//!   [postcard](https://docs.rs/postcard) can read. It cannot read those that need a self-describing
-//!   format, such as `serde_json::Value` and untagged enums. [`append`] refuses them, and openraft then stops the
-//!   node: check all variants of your type in a test. Do not use
-//!   `#[serde(skip_serializing_if)]`: the fields after a skipped one would get wrong values.
+//! - By default an entry is stored with the first of [`MessagePack`], RON and [`Postcard`] that keeps its
+//!   structure. If none does, as with ambiguous untagged variants, it is stored and read as another value. That
+//!   case and the use of postcard each log one warning per process. The comparison does not see differences
+//!   that `Serialize` hides, such as skipped fields, and does not run for other codecs.
+//! - [`append`] refuses an entry that cannot be read again at all, and openraft then stops the node: check all
+//!   variants of your type in a test.
 //! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node stops
 //!   in between, delete its data and let it join again, unless the leader sends the snapshot once more.
 //! - Entries that are no longer in the cache are read from the disk on the calling thread, and writes
@@ -75,9 +86,14 @@
 //!
 //! [`append`]: openraft::storage::RaftLogStorage::append
 
+mod codec;
 mod copy;
 mod encoding;
 mod log_storage;
+mod shape;
+mod upgrade;
 
-pub use log_storage::{FAMILY, LogStorage, destroy};
+pub use codec::{Codec, MessagePack, Postcard};
+pub use log_storage::LogStorage;
 pub use raft_rocks;
+pub use upgrade::{FAMILY, destroy, upgrade};

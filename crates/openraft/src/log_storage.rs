@@ -11,17 +11,18 @@
 //!    returns no entries for messages once that has happened: a leader never rewrites its own log.
 //! 4. The log begins after the last purged log id, which is stored in the write that deletes the entries.
 //! 5. Vote and purged log id contain a node id of any type, for which the engine has no record.
-//!    They are in the column family [`FAMILY`], under keys that begin with the group's id.
+//!    They are metadata of the group, so the engine lists and deletes them with it.
 //! 6. The committed log id is the engine's commit index, so the engine refuses to remove committed
 //!    entries. The entry contains the rest of the log id. If it was purged, there is no committed log
 //!    id to return, and openraft uses that of the state machine.
 //! 7. All writes of a group become durable in their order. A purge or commit index that a power cut
 //!    undoes is therefore the last write, or followed by lost ones only.
+//! 8. Entries of an application's codec are followed by no others, because a log opens only with a codec
+//!    that can read its last entry.
 
 use std::fmt::Debug;
 use std::future::Future;
 use std::io;
-use std::marker::PhantomData;
 use std::ops::{Range, RangeBounds};
 use std::path::Path;
 use std::sync::Arc;
@@ -36,25 +37,23 @@ use openraft::{
 use parking_lot::RwLock;
 use raft_rocks::raft::eraftpb::{Entry, Snapshot};
 use raft_rocks::{
-    Batch, CorruptionKind, Error, RaftMachineStorage, RaftStore, Result, SnapshotProducer,
-    SnapshotRequest, StoreOptions,
+    Batch, Error, RaftMachineStorage, Result, SnapshotProducer, SnapshotRequest, StoreOptions,
 };
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::{Codec, MessagePack};
 use crate::encoding::{
-    decode, decode_entry, encode_entry, engine_index, engine_range, engine_term,
+    PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record, engine_index,
+    engine_range, engine_term,
 };
-
-/// The column family of votes and purged log ids: part of
-/// [`StoreOptions::column_families`](raft_rocks::StoreOptions::column_families) of every store with
-/// an openraft group.
-pub const FAMILY: &str = "openraft";
-
-const VOTE: &str = "vote";
-const PURGED: &str = "purged";
+use crate::upgrade::{convert_entries, move_records, warn_of_postcard};
 
 /// The size of the entries in one message to a follower, in bytes, unless the first one is larger.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+
+/// An alias, so that the derived `Clone` does not require it of the entries.
+type SharedCodec<C> = Arc<dyn Codec<<C as RaftTypeConfig>::Entry>>;
 
 /// The durable log of an openraft node. A clone is another handle of the same log.
 ///
@@ -62,13 +61,13 @@ const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// runs. Entries that are appended at the same time, also in other groups of the store, share a
 /// sync.
 #[derive(Clone, Debug)]
-pub struct LogStorage<C> {
+pub struct LogStorage<C: RaftTypeConfig> {
     group: RaftMachineStorage,
     /// The number of truncations and replacements of the log.
     rewrites: Arc<RwLock<u64>>,
     /// That number when a reader was created. The storage itself reads at any time.
     unchanged_since: Option<u64>,
-    types: PhantomData<C>,
+    codec: SharedCodec<C>,
 }
 
 impl<C: RaftTypeConfig> LogStorage<C> {
@@ -77,49 +76,74 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// [`Raft::shutdown`](openraft::Raft::shutdown).
     ///
     /// # Errors
-    /// As [`RaftStore::open`] and [`LogStorage::new`].
-    pub fn open(dir: impl AsRef<Path>, mut options: StoreOptions) -> Result<Self> {
-        if !options.column_families.iter().any(|name| name == FAMILY) {
-            options.column_families.push(FAMILY.to_owned());
-        }
+    /// As [`RaftMachineStorage::open`] and [`LogStorage::new`].
+    pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         LogStorage::new(RaftMachineStorage::open(dir, options)?)
     }
 
-    /// Uses a group of an open store. No other code may write to this group.
+    /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to this group.
     ///
     /// # Errors
-    /// [`Error::ColumnFamily`]: the store lacks the column family [`FAMILY`].
-    /// [`Error::Corruption`]: the group has records of other types. [`Error::Rocks`]: reading
-    /// failed.
+    /// As [`LogStorage::with_codec`].
     pub fn new(group: RaftMachineStorage) -> Result<Self> {
+        LogStorage::with_codec(group, MessagePack)
+    }
+
+    /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's codecs
+    /// stay readable. Moves the vote of an earlier version into the group.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids of
+    /// another type, or the codec has no name. [`Error::Corruption`], [`Error::Rocks`]: reading or moving
+    /// failed.
+    pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
+        if codec.name().is_empty() {
+            return Err(Error::InvalidOptions {
+                field: "codec",
+                reason: "its name is empty; give it one".to_owned(),
+            });
+        }
+        let Range { start, end } = group.log_range();
+        for last in group.read_entries(start.max(end - 1)..end, None)? {
+            codec_of::<C>(&codec, group.group_id(), &last)?;
+        }
+        move_records(&group)?;
         group.set_snapshot_producer(Some(Arc::new(StateMachineSnapshots)));
         let log = LogStorage {
             group,
             rewrites: Arc::default(),
             unchanged_since: None,
-            types: PhantomData,
+            codec: Arc::new(codec),
         };
         // Fails if the group cannot be used.
         log.purged()?;
+        warn_of_postcard(&log.group, log.codec.name());
         Ok(log)
+    }
+
+    /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, in one blocking write.
+    /// Call it before the node starts, and only with the types that wrote them: with other types it can
+    /// replace one command by another, irreversibly.
+    ///
+    /// Returns whether no such entry remains, so that the types may change. They remain until they are purged
+    /// if the log has more than 64 MiB from the first one on, or if only postcard can store them.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOptions`]: an entry does not fit the types or the codec; nothing was written.
+    /// Otherwise as [`RaftMachineStorage::read_entries`] and [`RaftMachineStorage::append`].
+    pub fn convert_entries(&mut self) -> Result<bool> {
+        let _exclusive = self.rewrites.write();
+        convert_entries::<C>(&self.group, &*self.codec)
     }
 
     pub(crate) fn group_id(&self) -> u64 {
         self.group.group_id()
     }
 
-    fn record<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        let group = self.group.group_id();
-        let database = self.group.store().database();
-        let bytes = database.get(FAMILY, key(group, name))?;
-        let place = || format!("{name} of group {group} in column family {FAMILY}");
-        let decoded = bytes.map(|bytes| decode(CorruptionKind::StateRecord, place, &bytes));
+    fn record<T: Serialize + DeserializeOwned>(&self, key: &str) -> Result<Option<T>> {
+        let bytes = self.group.metadata(key)?;
+        let decoded = bytes.map(|bytes| decode_record(self.group_id(), key, &bytes));
         decoded.transpose()
-    }
-
-    /// Adds a record to a batch.
-    fn put<'a>(&self, batch: Batch<'a>, name: &str, value: Vec<u8>) -> Batch<'a> {
-        batch.put(FAMILY, key(self.group.group_id(), name), value)
     }
 
     fn purged(&self) -> Result<Option<LogId<C::NodeId>>> {
@@ -157,7 +181,9 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         let entries = self.group.read_entries(start..end, bytes_max)?;
         drop(unchanged);
         let group = self.group.group_id();
-        let decoded = entries.iter().map(|entry| decode_entry::<C>(group, entry));
+        let decoded = entries
+            .iter()
+            .map(|entry| decode_entry::<C>(&*self.codec, group, entry));
         decoded.collect()
     }
 
@@ -183,6 +209,10 @@ impl<C: RaftTypeConfig> LogStorage<C> {
             _ => None,
         };
         let mut batch = self.group.batch().entries(&entries);
+        if let Some(last) = entries.last() {
+            // The engine sees no conflict between two leaders of one term.
+            batch = batch.truncate(last.index.saturating_add(1));
+        }
         if let Some(start) = &start {
             batch = batch.snapshot(start);
         }
@@ -199,7 +229,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         let index = engine_index(log_id.index);
         let is_in_log = self.log_id_at(index)?.as_ref() == Some(log_id);
         let mut rewrites = self.rewrites.write();
-        let batch = self.put(self.group.batch(), PURGED, encoded);
+        let batch = self.group.batch().put_metadata(PURGED, encoded);
         if index < self.group.log_range().start {
             return Ok(submit::<C>(batch));
         }
@@ -208,7 +238,9 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         }
         *rewrites += 1;
         let start = empty_log_after(index, engine_term::<C>(log_id));
-        Ok(submit::<C>(batch.snapshot(&start)))
+        // The engine sees no conflict between two leaders of one term.
+        let batch = batch.snapshot(&start).truncate(index.saturating_add(1));
+        Ok(submit::<C>(batch))
     }
 
     fn submit_truncation(&self, index: u64) -> impl Future<Output = Result<()>> + use<C> {
@@ -237,27 +269,6 @@ fn empty_log_after(index: u64, term: u64) -> Snapshot {
     snapshot.mut_metadata().index = index;
     snapshot.mut_metadata().term = term;
     snapshot
-}
-
-/// The groups of a store share the column family.
-fn key(group: u64, name: &str) -> Vec<u8> {
-    [&group.to_be_bytes()[..], name.as_bytes()].concat()
-}
-
-/// Deletes the log and the vote of a group, durably. If the call is interrupted, repeat it before
-/// the group is used again. Open handles of the group refuse every later write.
-///
-/// # Errors
-/// As [`RaftStore::destroy_group`]; [`Error::ColumnFamily`]: the store lacks the column family
-/// [`FAMILY`].
-pub fn destroy(store: &RaftStore, id: u64) -> Result<()> {
-    // Nothing is deleted if the column family does not exist.
-    store.database().get(FAMILY, key(id, VOTE))?;
-    store.destroy_group(id)?;
-    let group = store.group(id)?;
-    let batch = group.batch().delete(FAMILY, key(id, VOTE));
-    let batch = batch.delete(FAMILY, key(id, PURGED));
-    batch.must_sync(true).write()
 }
 
 /// Allows the engine to delete entries without a snapshot of its own. openraft requests snapshots
@@ -316,8 +327,12 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     }
 
     async fn save_vote(&mut self, vote: &Vote<C::NodeId>) -> StorageResult<C, ()> {
-        let encoded = postcard::to_stdvec(vote).map_err(|e| StorageIOError::write_vote(&e))?;
-        let batch = self.put(self.group.batch(), VOTE, encoded).must_sync(true);
+        let encoded = encode_record(vote).map_err(|e| StorageIOError::write_vote(&e))?;
+        let batch = self
+            .group
+            .batch()
+            .put_metadata(VOTE, encoded)
+            .must_sync(true);
         let saved = submit::<C>(batch).await;
         saved.map_err(|e| StorageIOError::write_vote(&e).into())
     }
@@ -353,7 +368,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
         let mut encoded = Vec::new();
         for entry in entries {
             let id = || entry.get_log_id().clone();
-            let entry = encode_entry::<C>(&entry);
+            let entry = encode_entry::<C>(&*self.codec, &entry);
             encoded.push(entry.map_err(|e| StorageIOError::write_log_entry(id(), &e))?);
         }
         let on_durable = move |result: Result<()>| {
@@ -373,7 +388,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
         if purged.is_some_and(|purged| purged.index >= log_id.index) {
             return Ok(());
         }
-        let encoded = postcard::to_stdvec(&log_id).map_err(|e| StorageIOError::write_logs(&e))?;
+        let encoded = encode_record(&log_id).map_err(|e| StorageIOError::write_logs(&e))?;
         let purged = match self.submit_purge(&log_id, encoded) {
             Ok(submitted) => submitted.await,
             Err(e) => Err(e),

@@ -1,7 +1,6 @@
 //! Rules of the storage that openraft's suite does not test.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
-use std::io::Cursor;
 use std::ops::Range;
 use std::sync::Arc;
 use std::thread;
@@ -13,9 +12,8 @@ use openraft::{
 };
 use raft_rocks_openraft::raft_rocks::rocksdb::{DB, Options};
 use raft_rocks_openraft::raft_rocks::{self, RaftStore};
-use raft_rocks_openraft::{FAMILY, LogStorage, destroy};
+use raft_rocks_openraft::{LogStorage, destroy};
 use raft_rocks_testkit::{scratch, small_files};
-use serde::{Deserialize, Serialize};
 
 #[path = "../examples/three_nodes/machine.rs"]
 #[expect(dead_code, reason = "these tests need no state machine")]
@@ -176,33 +174,15 @@ async fn purge_replaces_a_log_of_a_later_leader() {
     assert_eq!(read, entries(11, 11..13));
 }
 
-openraft::declare_raft_types!(JsonConfig: D = Json, R = ());
-
-/// postcard writes this type but cannot read it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-enum Json {
-    Number(u64),
-    Text(String),
-}
-
 #[tokio::test]
-async fn data_that_could_not_be_read_is_refused() {
+async fn another_leader_of_the_same_term_replaces_the_tail() {
     let dir = scratch().unwrap();
-    let mut log = LogStorage::<JsonConfig>::open(dir.path(), small_files()).unwrap();
-    let entry = |payload| Entry {
-        log_id: log_id(1, 0),
-        payload,
-    };
-    let json = entry(EntryPayload::Normal(Json::Number(1)));
-    let refused = log.blocking_append([json]).await.unwrap_err();
-    assert!(
-        refused.to_string().contains("serde attributes"),
-        "{refused}"
-    );
-    log.blocking_append([entry(EntryPayload::Blank)])
-        .await
-        .unwrap();
+    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    log.blocking_append(entries(1, 0..9)).await.unwrap();
+    log.blocking_append(entries(2, 0..7)).await.unwrap();
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries(2, 0..7));
+    log.purge(log_id(3, 4)).await.unwrap();
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), []);
 }
 
 #[tokio::test]
@@ -233,8 +213,7 @@ async fn committed_entries_cannot_be_truncated() {
 #[tokio::test]
 async fn groups_are_independent_and_can_be_destroyed() {
     let dir = scratch().unwrap();
-    let options = small_files().with_column_families([FAMILY]);
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
     let open = |id| Log::new(store.group(id).unwrap()).unwrap();
     for id in 0..3 {
         let mut log = open(id);
@@ -257,32 +236,33 @@ async fn groups_are_independent_and_can_be_destroyed() {
     assert_eq!(log.get_log_state().await.unwrap(), LogState::default());
 }
 
-#[test]
-fn store_without_the_column_family_is_refused() {
+/// Vote and purged log id were stored outside the group, and returned after its deletion.
+#[tokio::test]
+async fn store_lists_and_destroys_the_vote_with_its_group() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
-    let group = store.group(0).unwrap();
-    let mut entry = raft_rocks::raft::eraftpb::Entry::default();
-    (entry.index, entry.term) = (1, 1);
-    group.append(&[entry]).unwrap();
-    for refused in [
-        Log::new(group.clone()).unwrap_err(),
-        destroy(&store, 0).unwrap_err(),
-    ] {
-        let names = |family: &str| family == FAMILY;
-        assert!(
-            matches!(&refused, raft_rocks::Error::ColumnFamily { family } if names(family)),
-            "{refused}"
-        );
-    }
-    assert_eq!(group.log_range(), 1..2);
+    let open = || RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = open();
+    let mut log = Log::new(store.group(7).unwrap()).unwrap();
+    log.save_vote(&Vote::new(1, 1)).await.unwrap();
+    assert_eq!(store.groups().unwrap(), [7]);
+    log.blocking_append(entries(1, 0..100)).await.unwrap();
+    log.purge(log_id(1, 49)).await.unwrap();
+    store.destroy_group(7).unwrap();
+    drop((log, store));
+
+    let store = open();
+    let mut log = Log::new(store.group(7).unwrap()).unwrap();
+    assert!(store.groups().unwrap().is_empty());
+    assert_eq!(log.read_vote().await.unwrap(), None);
+    assert_eq!(log.get_log_state().await.unwrap(), LogState::default());
+    log.blocking_append(entries(1, 0..1)).await.unwrap();
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries(1, 0..1));
 }
 
 #[tokio::test]
 async fn entries_of_another_type_are_refused() {
     let dir = scratch().unwrap();
-    let options = small_files().with_column_families([FAMILY]);
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
     let group = store.group(0).unwrap();
     let mut entry = raft_rocks::raft::eraftpb::Entry::default();
     (entry.index, entry.term) = (1, 1);
@@ -303,8 +283,7 @@ async fn nothing_is_acknowledged_after_a_failed_write() {
     drop(Log::open(dir.path(), small_files()).unwrap());
     // All writes to a read-only database fail, as on a broken disk.
     let path = dir.path().join("db");
-    let read_only =
-        DB::open_cf_for_read_only(&Options::default(), path, ["default", FAMILY], false);
+    let read_only = DB::open_cf_for_read_only(&Options::default(), path, ["default"], false);
     let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", small_files()).unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
     let first = log.blocking_append(entries(1, 0..1)).await.unwrap_err();

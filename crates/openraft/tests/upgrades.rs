@@ -1,0 +1,407 @@
+//! Logs that an earlier version of the application or of this crate has written.
+#![allow(clippy::unwrap_used, reason = "a test may stop")]
+
+use std::collections::{HashMap, HashSet};
+use std::io::{self, Cursor};
+use std::net::IpAddr;
+use std::path::Path;
+
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
+use openraft::{
+    CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, RaftTypeConfig, Vote,
+};
+use raft_rocks_openraft::LogStorage;
+use raft_rocks_openraft::raft_rocks::raft::eraftpb;
+use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
+use raft_rocks_openraft::{Codec, FAMILY, Postcard, destroy, upgrade};
+use raft_rocks_testkit::{scratch, small_files};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+openraft::declare_raft_types!(V1: D = Old, R = ());
+openraft::declare_raft_types!(V2: D = New, R = ());
+openraft::declare_raft_types!(Tags: D = Tagged, R = ());
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Old {
+    Put { key: u8 },
+    Touch(u8),
+    Patch(Option<Option<u8>>),
+    Text(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum New {
+    Put {
+        #[serde(default)]
+        ttl: u8,
+        key: u8,
+    },
+    Delete(u8),
+    Touch(u8),
+    Wide(u128, f64),
+    Patch(Option<Option<u8>>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "type")]
+enum Tagged {
+    Unit,
+    Route {
+        to: IpAddr,
+        weights: HashMap<(u8, u8), i64>,
+        then: New,
+    },
+    Document {
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        owner: Option<u8>,
+        #[serde(flatten)]
+        rest: HashMap<String, serde_json::Value>,
+    },
+    #[serde(untagged)]
+    Signed(i64),
+    #[serde(untagged)]
+    Json(serde_json::Value),
+}
+
+fn log_id(index: u64) -> LogId<u64> {
+    LogId::new(CommittedLeaderId::new(1, 1), index)
+}
+
+fn entries<C: RaftTypeConfig<NodeId = u64>>(
+    first: u64,
+    commands: impl IntoIterator<Item = C::D>,
+) -> Vec<Entry<C>> {
+    let entry = |(index, command)| Entry {
+        log_id: log_id(index),
+        payload: EntryPayload::Normal(command),
+    };
+    (first..).zip(commands).map(entry).collect()
+}
+
+fn open<C: RaftTypeConfig>(dir: &Path) -> LogStorage<C> {
+    LogStorage::open(dir, small_files()).unwrap()
+}
+
+async fn read<C: RaftTypeConfig>(dir: &Path) -> Vec<C::Entry> {
+    open::<C>(dir).try_get_log_entries(..).await.unwrap()
+}
+
+async fn append<C: RaftTypeConfig>(dir: &Path, entries: Vec<C::Entry>) {
+    open::<C>(dir).blocking_append(entries).await.unwrap();
+}
+
+/// postcard read `Touch` as `Delete`, and could not read `Put`.
+#[tokio::test]
+async fn entries_survive_new_variants_and_fields() {
+    for (old, new) in [
+        (Old::Touch(7), New::Touch(7)),
+        (Old::Patch(Some(None)), New::Patch(Some(None))),
+        (Old::Put { key: 7 }, New::Put { ttl: 0, key: 7 }),
+    ] {
+        let dir = scratch().unwrap();
+        append::<V1>(dir.path(), entries(0, [old])).await;
+        let wide = New::Wide(u128::MAX, f64::INFINITY);
+        append::<V2>(dir.path(), entries(1, [wide.clone()])).await;
+        assert_eq!(read::<V2>(dir.path()).await, entries(0, [new, wide]));
+    }
+}
+
+#[tokio::test]
+async fn types_that_need_names_are_stored() {
+    let dir = scratch().unwrap();
+    let json = serde_json::json!([null, -1, 0.1, {"a": "b"}]);
+    let commands = [
+        Tagged::Unit,
+        Tagged::Route {
+            to: IpAddr::from([127, 0, 0, 1]),
+            weights: (0..20).map(|key| ((key, 2), -3)).collect(),
+            then: New::Touch(1),
+        },
+        Tagged::Document {
+            owner: None,
+            rest: HashMap::from([("body".to_owned(), json.clone())]),
+        },
+        Tagged::Signed(100),
+        Tagged::Json(json),
+    ];
+    append::<Tags>(dir.path(), entries(0, commands.clone())).await;
+    assert_eq!(read::<Tags>(dir.path()).await, entries(0, commands));
+}
+
+#[tokio::test]
+async fn undecodable_entry_is_no_damage() {
+    let dir = scratch().unwrap();
+    append::<V2>(dir.path(), entries(0, [New::Wide(7, 0.1)])).await;
+    let error = open::<V1>(dir.path())
+        .get_log_state()
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.contains("is intact") && !error.contains("damage"),
+        "{error}"
+    );
+    assert_eq!(
+        read::<V2>(dir.path()).await,
+        entries(0, [New::Wide(7, 0.1)])
+    );
+}
+
+fn group(dir: &Path) -> RaftMachineStorage {
+    RaftMachineStorage::open(dir, small_files()).unwrap()
+}
+
+#[tokio::test]
+async fn entry_that_its_codec_would_not_return_is_refused() {
+    let dir = scratch().unwrap();
+    let patch = entries(0, [Old::Patch(Some(None))]);
+    let mut log = LogStorage::<Tags>::with_codec(group(dir.path()), Postcard).unwrap();
+    log.blocking_append(entries(0, [Tagged::Unit]))
+        .await
+        .unwrap_err();
+    drop(log);
+    assert!(group(dir.path()).log_range().is_empty());
+
+    let mut log = LogStorage::<V1>::with_codec(group(dir.path()), Postcard).unwrap();
+    log.blocking_append(patch.clone()).await.unwrap();
+    drop(log);
+    assert_eq!(read::<V1>(dir.path()).await, patch);
+    assert!(open::<V1>(dir.path()).convert_entries().unwrap());
+    assert_eq!(
+        read::<V2>(dir.path()).await,
+        entries(0, [New::Patch(Some(None))])
+    );
+}
+
+openraft::declare_raft_types!(Subtleties: D = Subtle, R = ());
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Subtle {
+    Unit(Option<()>),
+    Json(Option<serde_json::Value>, serde_json::Value),
+    Flat {
+        #[serde(flatten)]
+        rest: HashMap<String, Option<Option<u8>>>,
+    },
+    Untagged(Change),
+    Set(HashSet<Option<u8>>),
+    #[serde(rename = "no identifier")]
+    Renamed(Option<()>),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Change {
+    Clear(Nothing),
+    Set(Vec<u8>),
+    Narrow(u8),
+    Wide(u64),
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Nothing;
+
+#[tokio::test]
+async fn default_codec_falls_back_for_values_that_it_would_change() {
+    let json = serde_json::json!([null, -1, 0.1, 1.0, {"a": []}]);
+    let rest = HashMap::from([("owner".to_owned(), Some(None))]);
+    for (command, codec) in [
+        (Subtle::Unit(None), "@msgpack"),
+        (
+            Subtle::Set((0..50).map(Some).chain([None]).collect()),
+            "@msgpack",
+        ),
+        (Subtle::Untagged(Change::Set(vec![])), "@msgpack"),
+        (Subtle::Untagged(Change::Clear(Nothing)), "@ron"),
+        (Subtle::Unit(Some(())), "@ron"),
+        (Subtle::Flat { rest }, "@ron"),
+        (Subtle::Renamed(Some(())), "@postcard"),
+        (Subtle::Json(Some(serde_json::Value::Null), json), "@ron"),
+    ] {
+        let (dir, written) = (scratch().unwrap(), entries(0, [command.clone()]));
+        append::<Subtleties>(dir.path(), written.clone()).await;
+        assert_eq!(read::<Subtleties>(dir.path()).await, written, "{command:?}");
+        let stored = group(dir.path()).read_entries(1..2, None).unwrap();
+        assert_eq!(&*stored[0].context, codec.as_bytes(), "{command:?}");
+    }
+}
+
+#[tokio::test]
+async fn ambiguous_value_does_not_stop_the_node() {
+    let dir = scratch().unwrap();
+    let entry = |change| entries(0, [Subtle::Untagged(change)]);
+    append::<Subtleties>(dir.path(), entry(Change::Wide(1))).await;
+    assert_eq!(
+        read::<Subtleties>(dir.path()).await,
+        entry(Change::Narrow(1))
+    );
+}
+
+#[derive(Debug)]
+struct Json(&'static str);
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
+    fn name(&self) -> &str {
+        self.0
+    }
+
+    fn encode(&self, entry: &T) -> io::Result<Vec<u8>> {
+        Ok(serde_json::to_vec(entry)?)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> io::Result<T> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+}
+
+#[tokio::test]
+async fn log_opens_only_with_the_codec_of_its_entries() {
+    let dir = scratch().unwrap();
+    let with = |name| LogStorage::<V1>::with_codec(group(dir.path()), Json(name));
+    append::<V1>(dir.path(), entries(0, [Old::Touch(0)])).await;
+    let unnamed = with("").unwrap_err();
+    with("json")
+        .unwrap()
+        .blocking_append(entries(1, [Old::Touch(1)]))
+        .await
+        .unwrap();
+    let default = LogStorage::<V1>::new(group(dir.path())).unwrap_err();
+    for error in [unnamed, default, with("other").unwrap_err()] {
+        assert!(
+            matches!(error, Error::InvalidOptions { field: "codec", .. }),
+            "{error}"
+        );
+    }
+    let read = with("json").unwrap().try_get_log_entries(..).await.unwrap();
+    assert_eq!(read, entries(0, [0, 1].map(Old::Touch)));
+}
+
+fn old_store(dir: &Path) -> RaftStore {
+    RaftStore::open(dir, small_files().with_column_families([FAMILY])).unwrap()
+}
+
+/// Writes a vote and committed entries as earlier versions did, and purges those up to `purged`.
+fn write_old_group(store: &RaftStore, id: u64, commands: &[Old], purged: Option<u64>) {
+    let group = store.group(id).unwrap();
+    let key = |name: &str| [&id.to_be_bytes(), name.as_bytes()].concat();
+    // Term 3, node 2, not committed.
+    group
+        .batch()
+        .put(FAMILY, key("vote"), [3, 2, 0])
+        .write()
+        .unwrap();
+    for entry in entries::<V1>(0, commands.to_vec()) {
+        let mut old = eraftpb::Entry::default();
+        (old.index, old.term) = (entry.log_id.index + 1, 2);
+        old.data = postcard::to_stdvec(&entry).unwrap().into();
+        group
+            .batch()
+            .commit_index(old.index)
+            .entries(&[old])
+            .write()
+            .unwrap();
+    }
+    if let Some(index) = purged {
+        group
+            .create_snapshot(index + 1, &group.conf_state(), b"")
+            .unwrap();
+        let record = postcard::to_stdvec(&log_id(index)).unwrap();
+        group
+            .batch()
+            .put(FAMILY, key("purged"), record)
+            .compact(index + 2)
+            .write()
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn old_log_is_converted_and_survives_a_later_change_of_types() {
+    let dir = scratch().unwrap();
+    write_old_group(
+        &old_store(dir.path()),
+        0,
+        &[0, 1, 2].map(Old::Touch),
+        Some(0),
+    );
+    // An open with the wrong types changes no entry.
+    drop(open::<V2>(dir.path()));
+    let mut log = open::<V1>(dir.path());
+    for _ in 0..2 {
+        assert!(log.convert_entries().unwrap());
+    }
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 2)));
+    log.save_vote(&Vote::new(4, 1)).await.unwrap();
+    drop(log);
+
+    assert_eq!(
+        read::<V2>(dir.path()).await,
+        entries(1, [1, 2].map(New::Touch))
+    );
+    let mut log = open::<V2>(dir.path());
+    assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(4, 1)));
+    assert_eq!(log.read_committed().await.unwrap(), Some(log_id(2)));
+    assert_eq!(
+        log.get_log_state().await.unwrap().last_purged_log_id,
+        Some(log_id(0))
+    );
+}
+
+#[tokio::test]
+async fn old_log_that_cannot_be_converted_stays_readable() {
+    let dir = tempfile::tempdir().unwrap();
+    let commands = [
+        Old::Touch(0),
+        Old::Text("x".repeat(64 << 20)),
+        Old::Touch(2),
+    ];
+    write_old_group(&old_store(dir.path()), 0, &commands[..2], None);
+    let mut log = open::<V1>(dir.path());
+    assert!(!log.convert_entries().unwrap());
+    log.blocking_append(entries(2, [Old::Touch(2)]))
+        .await
+        .unwrap();
+    assert!(log.try_get_log_entries(..).await.unwrap() == entries(0, commands));
+}
+
+#[tokio::test]
+async fn old_votes_are_kept_but_not_purged_ids_of_destroyed_groups() {
+    let [voted, live, reused, revoted, unopened, damaged] = [1, 2, 3, 4, 5, 6];
+    for upgrades_all in [false, true] {
+        let dir = scratch().unwrap();
+        let (store, commands) = (old_store(dir.path()), [0, 1].map(Old::Touch));
+        write_old_group(&store, voted, &[], None);
+        for id in [live, reused, revoted] {
+            write_old_group(&store, id, &commands, Some(1));
+        }
+        store.destroy_group(reused).unwrap();
+        store.destroy_group(revoted).unwrap();
+        write_old_group(&store, revoted, &[], None);
+        for id in [reused, unopened, damaged] {
+            write_old_group(&store, id, &commands, None);
+        }
+        store
+            .raw_database()
+            .delete(keys::entry(damaged, 1))
+            .unwrap();
+        drop(store);
+
+        let store = RaftStore::open(dir.path(), small_files()).unwrap();
+        destroy(&store, unopened).unwrap();
+        destroy(&store, damaged).unwrap();
+        if upgrades_all {
+            upgrade(&store).unwrap();
+            assert_eq!(store.groups().unwrap(), [voted, live, reused, revoted]);
+        }
+        for id in voted..=damaged {
+            let mut log = LogStorage::<V1>::new(store.group(id).unwrap()).unwrap();
+            let vote = (id <= revoted).then(|| Vote::new(3, 2));
+            assert_eq!(log.read_vote().await.unwrap(), vote, "group {id}");
+            let purged = log.get_log_state().await.unwrap().last_purged_log_id;
+            assert_eq!(purged, (id == live).then(|| log_id(1)), "group {id}");
+        }
+        assert_eq!(store.groups().unwrap(), [voted, live, reused, revoted]);
+        assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 0);
+    }
+}
