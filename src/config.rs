@@ -150,15 +150,21 @@ pub struct StoreOptions {
     pub recycle_wal: bool,
 
     /// Size of a reserve file, in bytes, which an open deletes when the disk is full, so that the
-    /// node can still vote and compact. An open needs as much space as the write-ahead logs, about
+    /// node can still vote and compact. An open needs as much space as the write-ahead logs, up to twice
     /// [`memtable_bytes`](Self::memtable_bytes). An open or a compaction restores the file when
     /// twice its size is free. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same
-    /// size. Default: 64 MiB. 0 disables the reserve and deletes an existing one.
+    /// size. Default: 136 MiB. 0 disables the reserve and deletes an existing one.
     pub reserve_bytes: u64,
 
     /// Whether RocksDB counts syncs and bytes for [`counters`](crate::RaftStore::counters), at a
     /// small cost per write. Default: off.
     pub statistics: bool,
+
+    /// Names of RocksDB options that [`with_db`](crate::RaftStore::with_db) accepts although they are
+    /// unknown or have a doubtful value, such as `wal_recovery_mode`. The name `OPTIONS` accepts a
+    /// database without this file, whose options are then unchecked. The guarantees of the store may not
+    /// hold with them. Values that are known to lose data stay refused. Default: none.
+    pub accepted_db_options: Vec<String>,
 
     /// Whether most writes belong to group 0, whose keys are shorter. Affects only their speed.
     pub(crate) is_for_group_zero: bool,
@@ -184,8 +190,9 @@ impl Default for StoreOptions {
             column_families: Vec::new(),
             wal_dir: None,
             recycle_wal: true,
-            reserve_bytes: 64 << 20,
+            reserve_bytes: 136 << 20,
             statistics: false,
+            accepted_db_options: Vec::new(),
             is_for_group_zero: false,
             compacts_tables: true,
         }
@@ -258,6 +265,16 @@ impl StoreOptions {
         self
     }
 
+    /// Sets [`accepted_db_options`](Self::accepted_db_options).
+    #[must_use]
+    pub fn with_accepted_db_options<T: Into<String>>(
+        mut self,
+        names: impl IntoIterator<Item = T>,
+    ) -> Self {
+        self.accepted_db_options = names.into_iter().map(Into::into).collect();
+        self
+    }
+
     /// Checks the ranges of all fields.
     ///
     /// # Errors
@@ -302,6 +319,12 @@ mod tests {
             Err(Error::InvalidOptions { field, .. }) => field,
             other => panic!("not refused: {other:?}"),
         }
+    }
+
+    /// A new field does not compile until `crates/testkit/src/model/settings.rs` draws or excuses it.
+    #[test]
+    fn model_draws_every_field() {
+        let raft_rocks_testkit::drawn_fields!(StoreOptions) = StoreOptions::default();
     }
 
     #[test]

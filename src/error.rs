@@ -247,6 +247,19 @@ pub enum Error {
         term: u64,
     },
 
+    /// A snapshot or entries that the log contains already would delete the entries after them, outside
+    /// a `Ready`. A leader may have counted these entries as replicated.
+    #[error(
+        "the log contains entry {index} already, and the write would delete the later ones up to {last}; \
+         store a snapshot of this node with create_snapshot, skip stored entries, or add Batch::truncate"
+    )]
+    AlreadyInLog {
+        /// The index of the snapshot, or of the write's last entry.
+        index: u64,
+        /// The last index of the log.
+        last: u64,
+    },
+
     /// The term of a hard state is lower than the stored one.
     #[error(
         "outdated hard state: term {term} is lower than the stored term {current}; keep the stored hard state"
@@ -306,7 +319,7 @@ pub enum Error {
     /// A snapshot has index or term 0, an index that leaves no room for a log after it, or
     /// another term than the log at its index.
     #[error(
-        "invalid snapshot at index {index}, term {term}; create it from the applied state of this log"
+        "invalid snapshot at index {index}, term {term}; create it from the applied state of this log with create_snapshot"
     )]
     InvalidSnapshot {
         /// The snapshot's index.
@@ -448,7 +461,7 @@ impl fmt::Display for RocksOp {
 pub enum CorruptionKind {
     /// An entry of the log.
     Entry,
-    /// A group's bounds, hard state, configuration, creation id or snapshot record.
+    /// A group's bounds, hard state, configuration or snapshot record.
     StateRecord,
     /// A metadata record of a group.
     Metadata,
@@ -551,6 +564,7 @@ impl Error {
             | Error::Unavailable { .. }
             | Error::EntryTerm { .. }
             | Error::CommittedEntry { .. }
+            | Error::AlreadyInLog { .. }
             | Error::HardStateOutOfDate { .. }
             | Error::AlreadyVoted { .. }
             | Error::AppliedOutOfDate { .. }

@@ -148,6 +148,7 @@ pub use crate::format::messages::RaftMessage;
 pub use crate::format::{keys, record};
 pub use crate::log::group_commit::queue::{Backlog, CommitStats};
 pub use crate::rocks::db::Counters;
+pub use crate::rocks::db::damage::TableDamage;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::db::scrub::ScrubPosition;
 pub use config::{FsyncPolicy, SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};

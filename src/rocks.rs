@@ -1,6 +1,7 @@
 //! RocksDB: the database handle, and the checks of the database's files before they are written.
 
 mod check;
+pub(crate) mod compactions;
 pub(crate) mod db;
 mod foreign;
 pub(crate) mod format_record;

@@ -2,12 +2,12 @@
 
 pub(crate) mod backup;
 mod builder;
+mod groups;
 mod metadata;
 mod reads;
 #[cfg(feature = "tools")]
 pub(crate) mod supply;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, Ready};
 
+use self::groups::Groups;
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
 use crate::files::fs::{default_snapshot_dir, snapshot_dir_of_family};
@@ -30,7 +31,9 @@ use crate::log::batch::{self, IncomingSnapshot, Write};
 use crate::log::group_commit::GroupCommit;
 use crate::log::group_commit::queue::{Backlog, CommitStats};
 use crate::log::raft_log::{self, RaftLog, metadata_of};
+use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
+use crate::rocks::db::damage::TableDamage;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::db::scrub::ScrubPosition;
 use crate::rocks::db::{Counters, Database, Db};
@@ -52,7 +55,9 @@ struct StoreInner {
     commits: Arc<GroupCommit>,
     options: StoreOptions,
     snapshots: Arc<SnapshotDir>,
-    groups: Mutex<BTreeMap<u64, Arc<Group>>>,
+    groups: Groups<Group>,
+    /// Dropped last, after the queued writes.
+    _reclaimer: Reclaimer,
 }
 
 /// The state that all handles of a group share.
@@ -85,13 +90,20 @@ impl RaftStore {
     }
 
     /// Keeps the logs in a column family of a database that the caller opened. No other code may
-    /// write to this family. The caller chooses the family's options and the recovery mode of the
-    /// write-ahead log, which decides what damage is detected (`docs/durability.md`). This store
-    /// has no sync marker, and the checks before a writable open are skipped.
+    /// write to this family. This store has no sync marker, and the checks before a writable open
+    /// are skipped, so the caller's recovery mode decides what damage is detected.
+    ///
+    /// The database's options must be known to be safe, as RocksDB's defaults are
+    /// (`docs/durability.md`). They are checked once: later calls of `set_options` and families that
+    /// are created later are not checked.
+    ///
+    /// After large deletions the store flushes and compacts this family; a close waits for that.
     ///
     /// # Errors
     /// As [`RaftStore::open`]; [`Error::Locked`]: another store uses the same column family or
-    /// snapshot directory. [`Error::InvalidOptions`]: the database has no such column family.
+    /// snapshot directory. [`Error::InvalidOptions`]: the database has no such column family, or an
+    /// option is refused; nothing was written. If the error's field is `accepted_db_options`,
+    /// [`StoreOptions::accepted_db_options`] can accept the option.
     pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
         options.validate()?;
         let snapshots = snapshot_dir_of_family(db.path(), column_family);
@@ -103,16 +115,19 @@ impl RaftStore {
         let snapshots = SnapshotDir::open(options.snapshot_dir.clone().unwrap_or(snapshots))?;
         report_slow_build();
         let known = recovery::list_groups(&db)?;
-        snapshots.remove_orphans(|group, _| known.binary_search(&group).is_err())?;
+        snapshots.load(|group, _| known.binary_search(&group).is_err())?;
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let inner = StoreInner {
             fetcher: Mutex::new(None),
+            _reclaimer: Reclaimer::start(Arc::clone(&db))?,
             db,
             commits: Arc::new(commits),
-            options,
             snapshots: Arc::new(snapshots),
-            groups: Mutex::new(BTreeMap::new()),
+            groups: Groups::new(options.entry_cache_bytes, |group, bytes| {
+                group.log.set_cache_bytes_max(bytes);
+            }),
+            options,
         };
         Ok(RaftStore {
             inner: Arc::new(inner),
@@ -128,34 +143,20 @@ impl RaftStore {
     /// [`Error::Rocks`], [`Error::Io`]: reading failed.
     pub fn group(&self, id: u64) -> Result<RaftMachineStorage> {
         self.inner.commits.check_thread()?;
-        let mut groups = self.inner.groups.lock();
-        let group = if let Some(group) = groups.get(&id) {
-            Arc::clone(group)
-        } else {
+        let group = self.inner.groups.get(id, || {
             let (db, commits) = (Arc::clone(&self.inner.db), Arc::clone(&self.inner.commits));
             let snapshots = Arc::clone(&self.inner.snapshots);
             let log = RaftLog::open(db, commits, id, snapshots, &self.inner.options)?;
-            let group = Arc::new(Group {
+            Ok(Group {
                 log: Arc::new(log),
                 fetches: RwLock::new(None),
                 producer: RwLock::new(None),
                 has_producer: AtomicBool::new(false),
                 producing: Arc::default(),
-            });
-            groups.insert(id, Arc::clone(&group));
-            self.share_cache(&groups);
-            group
-        };
+            })
+        })?;
         let store = self.clone();
         Ok(RaftMachineStorage { group, store })
-    }
-
-    /// Gives each open group an equal share of the cache.
-    fn share_cache(&self, groups: &BTreeMap<u64, Arc<Group>>) {
-        let share = self.inner.options.entry_cache_bytes / groups.len().max(1);
-        groups
-            .values()
-            .for_each(|group| group.log.set_cache_bytes_max(share));
     }
 
     /// Returns the ids of the stored groups, ascending.
@@ -179,14 +180,10 @@ impl RaftStore {
     pub fn destroy_group(&self, id: u64) -> Result<()> {
         let inner = &self.inner;
         inner.commits.check_thread()?;
-        let mut groups = inner.groups.lock();
-        match groups.get(&id) {
-            Some(group) => group.log.destroy()?,
-            None => raft_log::destroy(&inner.db, &inner.commits, id, &inner.snapshots)?,
-        }
-        groups.remove(&id);
-        self.share_cache(&groups);
-        Ok(())
+        inner.groups.remove(id, |open| match open {
+            Some(group) => group.log.destroy(),
+            None => raft_log::destroy(&inner.db, &inner.commits, id, &inner.snapshots),
+        })
     }
 
     /// Makes all earlier writes durable, under every fsync policy.
@@ -209,8 +206,7 @@ impl RaftStore {
         let inner = self.inner;
         let lock = inner.snapshots.lock_handle();
         let handles = Arc::strong_count(&inner) - 1;
-        let in_use = |group: &Arc<Group>| Arc::strong_count(group) - 1;
-        let groups: usize = inner.groups.lock().values().map(in_use).sum();
+        let groups = inner.groups.handles();
         let (stores, groups, snapshots) = match Arc::into_inner(inner) {
             Some(last) => {
                 drop(last);
@@ -247,6 +243,16 @@ impl RaftStore {
     /// [`Error::Corruption`]: a table is damaged. [`Error::Rocks`]: a table could not be read.
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
         self.inner.db.scrub(from, bytes_max)
+    }
+
+    /// Returns the column families in which a read or the [scrub](Self::scrub) has found a damaged
+    /// table. The store does not compact them, because RocksDB would then refuse all writes: they
+    /// accept writes, but free no space.
+    ///
+    /// This lasts until the scrub or an open has read the whole family without damage; after
+    /// [`with_db`](Self::with_db), until the caller opens the database again.
+    pub fn damage(&self) -> Vec<TableDamage> {
+        self.inner.db.damage()
     }
 
     /// Returns the database itself, for tests that damage or flush it.
@@ -399,7 +405,8 @@ impl RaftMachineStorage {
     /// # Errors
     /// [`Error::Gap`]: the entries start past the log's end, or skip an index.
     /// [`Error::Compacted`]: they start before the log. [`Error::EntryTerm`],
-    /// [`Error::CommittedEntry`]: terms decrease, or a committed entry would change. Nothing was written.
+    /// [`Error::CommittedEntry`]: terms decrease, or a committed entry would change.
+    /// [`Error::AlreadyInLog`]: the log contains them and later ones. Nothing was written.
     pub fn append(&self, entries: &[Entry]) -> Result<()> {
         self.batch().entries(entries).write()
     }
@@ -460,7 +467,7 @@ impl RaftMachineStorage {
 
     /// Removes the entries before `to`, which becomes the first index; does nothing when they are
     /// gone already. The term at `to - 1` stays readable. Also restores a missing reserve for a
-    /// full disk.
+    /// full disk. The space of the entries returns in the background, without further writes.
     ///
     /// # Errors
     /// [`Error::CompactUnsafe`]: `to` is past `applied + 1`, or `to - 1` is past the stored
@@ -535,10 +542,13 @@ impl RaftMachineStorage {
 
     /// Installs a snapshot received from the leader: replaces the whole log, and moves the applied
     /// and commit indexes to the snapshot's. A node uses [`write_ready`](Self::write_ready), for
-    /// the reason at [`append`](Self::append).
+    /// the reason at [`append`](Self::append). A snapshot of this node's own state machine is stored with
+    /// [`create_snapshot`](Self::create_snapshot).
     ///
     /// # Errors
-    /// [`Error::SnapshotOutOfDate`]: the commit is past it. [`Error::InvalidSnapshot`]: it is empty.
+    /// [`Error::SnapshotOutOfDate`]: the commit is past it. [`Error::InvalidSnapshot`]: it is empty,
+    /// or has another term than the committed entry at its index.
+    /// [`Error::AlreadyInLog`]: the log contains its last entry and later ones.
     /// [`Error::SnapshotNotStaged`]: it is a reference, see [`Batch::staged_snapshot`]. Nothing
     /// was written.
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {

@@ -14,7 +14,8 @@ use std::path::{Path, PathBuf};
 use crate::config::VerifyOnOpen;
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{
-    DATABASE_DIR, LOCK_FILE, Lock, create_whole, default_snapshot_dir, remove_dir,
+    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_vacant, check_whole, create_whole,
+    default_snapshot_dir, remove_dir,
 };
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
@@ -81,6 +82,7 @@ impl View {
         scratch: &Path,
         lock: Option<Lock>,
     ) -> Result<View> {
+        check_whole(dir)?;
         let mut view = view::View::open(dir, scratch)?;
         if let (None, Some(db)) = (&view.refusal, &view.db) {
             // The last check of an open.
@@ -347,7 +349,7 @@ impl Editor {
     /// [`Error::InvalidOptions`]: `dir` is not empty. Otherwise as
     /// [`RaftStore::open`](crate::RaftStore::open).
     pub fn create(dir: &Path) -> Result<Editor> {
-        copy::check_absent(dir)?;
+        check_vacant(dir, "dir")?;
         let db = Db::open(dir, &crate::StoreOptions::default())?;
         Ok(Editor {
             snapshots: snapshots_of(dir, None),
@@ -457,6 +459,11 @@ pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
 
+/// Returns whether a closed store had a [damaged table](crate::RaftStore::damage) when it was last open.
+pub fn had_damage(dir: &Path) -> bool {
+    dir.join(DAMAGE_FILE).exists()
+}
+
 /// Deletes a closed store. Its write-ahead logs may be outside of `dir`
 /// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
 ///
@@ -465,6 +472,32 @@ pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
 pub fn delete(dir: &Path) -> Result<()> {
     wal_dir::delete(dir)?;
     remove_dir(dir)
+}
+
+/// Creates a store in `dir`, which must be missing or empty and can be a mount point. `fill` writes it to
+/// another path; an incomplete store never opens.
+///
+/// # Errors
+/// [`Error::InvalidOptions`]: `dir` is not empty. [`Error::Locked`], [`Error::Io`]. The error of `fill`,
+/// whose files are deleted.
+pub fn create<E: From<Error>>(
+    dir: &Path,
+    fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
+) -> std::result::Result<(), E> {
+    create_whole(dir, "dir", fill)
+}
+
+/// Returns the text of an error and of its sources, each once: the errors of raft-rocks quote their source
+/// before their remedy.
+pub fn describe(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for source in std::iter::successors(error.source(), |source| source.source()) {
+        let source = source.to_string();
+        if !text.contains(&source) {
+            text = format!("{text}: {source}");
+        }
+    }
+    text
 }
 
 /// Restores a [backup](crate::RaftStore::backup) to `dir`, which must be missing or empty. The store
@@ -476,8 +509,7 @@ pub fn delete(dir: &Path) -> Result<()> {
 /// [`Error::InvalidOptions`]: `dir` is not empty. [`Error::Io`], [`Error::Rocks`]. `dir` was not
 /// created.
 pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
-    copy::check_absent(dir)?;
-    create_whole(dir, |partial| {
+    create(dir, |partial| {
         copy::copy_store(backup, partial)?;
         let lock = salvage::lock(partial)?;
         // Checks the backup with its own sync marker, which the new identity replaces.

@@ -7,11 +7,11 @@ use std::env;
 use std::path::Path;
 
 use libfuzzer_sys::{Corpus, fuzz_target};
-use raft_rocks_testkit::model::{STEP_BYTES, Script, check};
+use raft_rocks_testkit::model::{SETTINGS_BYTES, STEP_BYTES, Script, check};
 use tempfile::TempDir;
 
 fuzz_target!(|bytes: &[u8]| -> Corpus {
-    if bytes.len() <= STEP_BYTES {
+    if bytes.len() < SETTINGS_BYTES + STEP_BYTES {
         return Corpus::Reject;
     }
     let script = Script::from_bytes(bytes);

@@ -10,6 +10,12 @@ use crate::error::{Error, Result};
 pub(crate) const DATABASE_DIR: &str = "db";
 /// The file that an open store keeps locked.
 pub(crate) const LOCK_FILE: &str = "lock";
+/// The file that exists while a table is known to be damaged.
+pub(crate) const DAMAGE_FILE: &str = "damaged";
+/// The only entry in the root of a new ext4 file system.
+pub(crate) const LOST_AND_FOUND: &str = "lost+found";
+/// The name, or the end of the name, of a directory that [`create_whole`] has not finished.
+const PARTIAL: &str = ".raft-rocks-partial";
 
 /// Returns the directory of snapshot files, unless the options name another.
 pub(crate) fn default_snapshot_dir(dir: &Path) -> PathBuf {
@@ -119,16 +125,71 @@ pub(crate) fn make_dir(path: &Path) -> Result<()> {
     }
 }
 
-/// Creates the directory whole or not at all: `fill` writes to another path, which is then renamed.
-pub(crate) fn create_whole(dir: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
-    let partial = with_suffix(dir, ".raft-rocks-partial");
+/// Refuses a directory with contents; `field` names the argument.
+pub(crate) fn check_vacant(dir: &Path, field: &'static str) -> Result<()> {
+    let is_ignored = |path: &PathBuf| path.ends_with(LOST_AND_FOUND) || path.ends_with(PARTIAL);
+    if !dir.exists() || list(dir)?.iter().all(is_ignored) {
+        return Ok(());
+    }
+    let reason = format!(
+        "{} is not empty; name a new or empty directory",
+        dir.display()
+    );
+    Err(Error::InvalidOptions { field, reason })
+}
+
+/// Refuses a directory that [`create_whole`] has not finished.
+pub(crate) fn check_whole(dir: &Path) -> Result<()> {
+    if !dir.join(PARTIAL).exists() {
+        return Ok(());
+    }
+    Err(Error::InvalidOptions {
+        field: "dir",
+        reason: format!(
+            "{} holds an unfinished copy of a store; empty it and make the copy again",
+            dir.display()
+        ),
+    })
+}
+
+/// Fills a missing or empty directory whole or not at all: `fill` writes to another path.
+///
+/// An existing directory may be a mount point, and has its owner and mode, so it is never replaced. The
+/// contents move into it one by one, and [`check_whole`] refuses it until the last has moved.
+pub(crate) fn create_whole<E: From<Error>>(
+    dir: &Path,
+    field: &'static str,
+    fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
+) -> std::result::Result<(), E> {
+    // Without a trailing slash.
+    let dir = dir.components().as_path();
+    let existing = dir.exists().then(|| Lock::directory(dir)).transpose()?;
+    check_vacant(dir, field)?;
+    let partial = match existing {
+        Some(_) => dir.join(PARTIAL),
+        None => with_suffix(dir, PARTIAL),
+    };
     remove_dir(&partial)?;
-    if let Err(e) = fill(&partial) {
+    let filled = fill(&partial).and_then(|()| match existing {
+        Some(_) => Ok(()),
+        None => Ok(rename(&partial, dir)?),
+    });
+    if let Err(e) = filled {
         remove_dir(&partial)?;
         return Err(e);
     }
-    fs::rename(&partial, dir).map_err(|e| Error::io("rename", &partial, e))?;
-    sync_parent(dir)
+    if existing.is_some() {
+        for path in list(&partial)? {
+            rename(&path, &dir.join(path.file_name().unwrap_or_default()))?;
+        }
+        sync_dir(dir)?;
+        remove_dir(&partial)?;
+    }
+    Ok(sync_parent(&partial)?)
+}
+
+fn rename(from: &Path, to: &Path) -> Result<()> {
+    fs::rename(from, to).map_err(|e| Error::io("rename", from, e))
 }
 
 /// Creates or replaces a file atomically and durably. `suffix` ends the name of the file until it is
@@ -138,7 +199,7 @@ pub(crate) fn write_whole(path: &Path, suffix: &str, bytes: &[u8]) -> Result<()>
     fs::write(&tmp, bytes)
         .and_then(|()| File::open(&tmp)?.sync_all())
         .map_err(|e| Error::io("write", &tmp, e))?;
-    fs::rename(&tmp, path).map_err(|e| Error::io("rename", &tmp, e))?;
+    rename(&tmp, path)?;
     sync_parent(path)
 }
 

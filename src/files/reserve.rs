@@ -15,6 +15,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -43,6 +44,8 @@ pub(crate) struct Reserve {
     needed: u64,
     /// Whether the file has to be created; the lock is held meanwhile.
     missing: Mutex<bool>,
+    /// Whether the open has met a limit that `statvfs` does not show.
+    has_quota: AtomicBool,
 }
 
 impl Reserve {
@@ -56,6 +59,7 @@ impl Reserve {
             bytes,
             needed: tables_len.saturating_add(OPEN_BYTES),
             missing: Mutex::new(false),
+            has_quota: AtomicBool::new(false),
         };
         if reserve.path().exists() && (bytes == 0 || free(dir)? < reserve.needed) {
             reserve.delete()?;
@@ -83,6 +87,7 @@ impl Reserve {
         };
         match open() {
             Err(e) if self.path().exists() && self.shortage(&e).is_some() => {
+                self.has_quota.store(true, Ordering::Relaxed);
                 self.delete()?;
                 open().map_err(failed)
             }
@@ -99,9 +104,30 @@ impl Reserve {
         free.ok().filter(|free| *free < self.needed)
     }
 
-    fn delete(&self) -> Result<()> {
-        let path = self.path();
+    /// Returns whether the file was deleted, or could not be created, for lack of space.
+    pub(crate) fn is_missing(&self) -> bool {
+        *self.missing.lock()
+    }
+
+    /// Returns whether the file is missing, or fewer than `bytes` are free next to it.
+    pub(crate) fn lacks(&self, bytes: u64) -> bool {
+        self.is_missing() || free(&self.dir).is_ok_and(|free| free < bytes)
+    }
+
+    pub(crate) fn has_quota(&self) -> bool {
+        self.has_quota.load(Ordering::Relaxed)
+    }
+
+    /// Returns the space that [`Reserve::delete`] would free.
+    pub(crate) fn present_bytes(&self) -> u64 {
+        fs::metadata(self.path()).map_or(0, |file| file.blocks().saturating_mul(STAT_BLOCK_LEN))
+    }
+
+    /// Deletes the file until the next refill.
+    pub(crate) fn delete(&self) -> Result<()> {
+        let (path, mut missing) = (self.path(), self.missing.lock());
         remove_file(&path)?;
+        *missing = self.bytes > 0;
         sync_dir(&self.dir)?;
         log::warn!("deleted the reserve {} to free its space", path.display());
         Ok(())
@@ -137,10 +163,9 @@ impl Reserve {
 
     fn create(&self) -> Result<bool> {
         let path = self.path();
-        // The file may have another size, or be incomplete.
-        remove_file(&path)?;
         let wanted = self.bytes.saturating_mul(FREE_TO_CREATE);
-        let free = free(&self.dir)?;
+        // A file of another size stays until there is room for the new one.
+        let free = free(&self.dir)?.saturating_add(self.present_bytes());
         if free < wanted {
             log::warn!(
                 "cannot create the reserve: {free} bytes are free, it needs twice its size of {}; \
@@ -149,15 +174,25 @@ impl Reserve {
             );
             return Ok(false);
         }
-        let created = File::create(&path).and_then(|file| {
-            allocate(&file, 0, wanted)?;
-            file.set_len(self.bytes)
-        });
-        created.map(|()| true).map_err(|e| {
-            // An incomplete file only takes space.
-            let _ = fs::remove_file(&path);
-            Error::io("allocate", &path, e)
-        })
+        let failed = |e| Error::io("allocate", &path, e);
+        let mut options = File::options();
+        let file = options
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .map_err(failed)?;
+        let before = file.metadata().map_err(failed)?.len().min(self.bytes);
+        if let Err(e) = allocate(&file, 0, wanted).and_then(|()| file.set_len(self.bytes)) {
+            // A quota has refused it. The added part only takes space.
+            let _ = if before == 0 {
+                fs::remove_file(&path)
+            } else {
+                file.set_len(before)
+            };
+            return Err(failed(e));
+        }
+        Ok(true)
     }
 }
 
@@ -173,7 +208,7 @@ pub(crate) fn open_with_room<T>(reserves: &[Reserve], open: &dyn Fn() -> Result<
 }
 
 /// Returns the bytes that are free for users other than root.
-fn free(dir: &Path) -> Result<u64> {
+pub(crate) fn free(dir: &Path) -> Result<u64> {
     let stat = nix::sys::statvfs::statvfs(dir).map_err(|e| Error::io("find", dir, e.into()))?;
     // The types differ between systems.
     #[allow(clippy::useless_conversion, reason = "not on every system")]
@@ -184,14 +219,28 @@ fn free(dir: &Path) -> Result<u64> {
     Ok(blocks.saturating_mul(len))
 }
 
-/// Returns the total length of the write-ahead logs in a directory, which an open converts to tables.
+/// Returns the bytes that are free in addition to [`free`] if this process is root's. On a disk that
+/// root has filled, they include the space of a deleted reserve.
+pub(crate) fn free_for_root(dir: &Path) -> u64 {
+    /// The most that ext4 keeps from root as well.
+    const INTERNAL_BYTES: u64 = 16 << 20;
+    let stat = nix::sys::statvfs::statvfs(dir).ok();
+    let Some(stat) = stat.filter(|_| nix::unistd::geteuid().is_root()) else {
+        return 0;
+    };
+    let blocks = u64::from(stat.blocks_free().saturating_sub(stat.blocks_available()));
+    let bytes = blocks.saturating_mul(u64::from(stat.fragment_size()));
+    bytes.saturating_sub(INTERNAL_BYTES)
+}
+
+/// Returns the total length of the files with an extension in a directory.
 ///
 /// # Errors
-/// [`Error::Io`]: the logs cannot be listed.
-pub(crate) fn logs_len(logs: &Path) -> Result<u64> {
+/// [`Error::Io`]: the files cannot be listed.
+pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
     let mut len = 0u64;
-    for file in list_if_present(logs)? {
-        if file.extension().is_some_and(|end| end == "log") {
+    for file in list_if_present(dir)? {
+        if file.extension().is_some_and(|end| end == extension) {
             let found = fs::metadata(&file).map_err(|e| Error::io("find", &file, e))?;
             len = len.saturating_add(found.len());
         }
@@ -199,15 +248,25 @@ pub(crate) fn logs_len(logs: &Path) -> Result<u64> {
     Ok(len)
 }
 
+/// Creates a file without a name, which no crash leaves behind.
+fn probe_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join(PROBE_FILE);
+    let file = File::create(&path)?;
+    fs::remove_file(&path).map(|()| file)
+}
+
+/// Returns whether neither the disk nor a quota refuses `bytes` in `dir`.
+pub(crate) fn can_allocate(dir: &Path, bytes: u64) -> bool {
+    let probed = || probe_file(dir).and_then(|file| allocate(&file, 0, bytes));
+    bytes == 0 || !probed().is_err_and(|e| is_out_of_space(&e))
+}
+
 /// Returns how many of the `wanted` bytes can be allocated in `dir`, to the page.
 fn allocatable(dir: &Path, wanted: u64) -> io::Result<u64> {
-    let path = dir.join(PROBE_FILE);
-    let file = match File::create(&path) {
+    let file = match probe_file(dir) {
         Err(e) if is_out_of_space(&e) => return Ok(0),
         file => file?,
     };
-    // No crash leaves a file without a name.
-    fs::remove_file(&path)?;
     let (mut len, mut piece) = (0, wanted);
     while piece >= PAGE_LEN && len < wanted {
         match allocate(&file, len, piece.min(wanted - len)) {
@@ -295,6 +354,14 @@ mod tests {
         reserve.refill();
         assert_eq!(taken(dir.path()), None);
         assert!(*reserve.missing.lock());
+    }
+
+    #[test]
+    fn smaller_reserve_stays_until_the_larger_one_fits() {
+        let dir = tempfile::tempdir().unwrap();
+        reserve(dir.path(), BYTES).refill();
+        reserve(dir.path(), u64::MAX / 4).refill();
+        assert!(taken(dir.path()) >= Some(BYTES));
     }
 
     #[test]

@@ -15,10 +15,12 @@
 //! 3. A final name is never reused while a record may name it.
 //! 4. A staged file that is not installed is deleted when it is dropped or, after a crash, when
 //!    its group is opened: no record names it.
+//! 5. The names of all files are in memory, so that only the open of the store lists the directory.
 
 pub(crate) mod reader;
 pub(crate) mod writer;
 
+use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
@@ -109,6 +111,8 @@ pub(crate) fn reference_of(record: &record::SnapshotRecord) -> SnapshotReference
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotDir {
     path: PathBuf,
+    /// The files by group and name. A file that is being written has both of its names.
+    names: Arc<Mutex<BTreeSet<(u64, String)>>>,
     retention: Arc<Mutex<Retention>>,
     /// `None` if no store is open on the directory.
     lock: Option<Arc<Lock>>,
@@ -153,6 +157,7 @@ impl SnapshotDir {
     pub(crate) fn unlocked(path: PathBuf) -> Self {
         SnapshotDir {
             path,
+            names: Arc::default(),
             retention: Arc::default(),
             lock: None,
         }
@@ -173,12 +178,20 @@ impl SnapshotDir {
 
     /// Deletes a file, now or after the last hold. After a failure, which is logged, the next open
     /// finds the file again.
-    fn remove(&self, path: PathBuf) {
+    fn remove(&self, name: &str) {
+        self.forget(name);
+        let path = self.path.join(name);
         let mut retention = self.retention.lock();
         if retention.holds == 0 {
             remove_or_warn(&path);
         } else {
             retention.pending.push(path);
+        }
+    }
+
+    fn forget(&self, name: &str) {
+        if let Some(group) = group_of_file(name) {
+            self.names.lock().remove(&(group, name.to_owned()));
         }
     }
 
@@ -202,31 +215,57 @@ impl SnapshotDir {
             }
             let path = self.path.join(format!("{name}{TMP_SUFFIX}"));
             match OpenOptions::new().write(true).create_new(true).open(&path) {
-                Ok(file) => return Ok((BufWriter::with_capacity(CHUNK_BYTES, file), name)),
+                Ok(file) => {
+                    let names =
+                        [TMP_SUFFIX, FINAL_SUFFIX].map(|end| (group, format!("{name}{end}")));
+                    self.names.lock().extend(names);
+                    return Ok((BufWriter::with_capacity(CHUNK_BYTES, file), name));
+                }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(Error::io("create", &path, e)),
             }
         }
     }
 
-    /// Deletes the snapshot files for which `is_orphan` returns true, given group and name. Leaves
-    /// other files alone.
-    pub(crate) fn remove_orphans(&self, is_orphan: impl Fn(u64, &str) -> bool) -> Result<()> {
+    /// Lists the snapshot files, and deletes those for which `is_orphan` returns true, given group
+    /// and name. Leaves other files alone.
+    pub(crate) fn load(&self, is_orphan: impl Fn(u64, &str) -> bool) -> Result<()> {
         for path in list(&self.path)? {
             let name = path.file_name().and_then(|name| name.to_str());
-            if let Some(name) = name
-                && group_of_file(name).is_some_and(|group| is_orphan(group, name))
-            {
-                log::info!("deleting {}: no record names it", path.display());
-                self.remove(path);
+            match name.and_then(group_of_file).zip(name) {
+                Some((group, name)) if is_orphan(group, name) => self.remove_orphan(name),
+                Some((group, name)) => self.names.lock().extend([(group, name.to_owned())]),
+                None => {}
             }
         }
         Ok(())
     }
 
+    /// Deletes the files of a group except `kept`, also staged and unfinished ones.
+    pub(crate) fn remove_of_group(&self, group: u64, kept: Option<&record::SnapshotFile>) {
+        let names = self.names.lock();
+        let orphans: Vec<String> = names
+            .range((group, String::new())..)
+            .map_while(|(id, name)| (*id == group).then(|| name.clone()))
+            .filter(|name| kept.is_none_or(|kept| kept.name != *name))
+            .collect();
+        drop(names);
+        // The temporary name first: a writer may rename its file meanwhile.
+        orphans
+            .iter()
+            .rev()
+            .for_each(|name| self.remove_orphan(name));
+    }
+
+    fn remove_orphan(&self, name: &str) {
+        let path = self.path.join(name);
+        log::info!("deleting {}: no record names it", path.display());
+        self.remove(name);
+    }
+
     /// Deletes a file that the durable record no longer names.
     pub(crate) fn discard(&self, file: &record::SnapshotFile) {
-        self.remove(self.file_path(file));
+        self.remove(&file.name);
     }
 }
 
@@ -282,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remove_orphans_keeps_named_and_foreign_files() {
+    fn remove_of_group_keeps_named_and_foreign_files() {
         let (_temp, dir) = temp();
         let staged_snapshot = staged(&dir, b"kept");
         let kept = staged_snapshot.record().file.unwrap();
@@ -293,10 +332,12 @@ mod tests {
         let foreign = dir.path.join("README.snap");
         std::fs::write(&unfinished, b"").unwrap();
         std::fs::write(&foreign, b"").unwrap();
-        dir.remove_orphans(|group, name| group == 3 && name != kept.name)
-            .unwrap();
+        dir.load(|_, _| false).unwrap();
+        dir.remove_of_group(3, Some(&kept));
         assert!(!orphan_path.exists() && !unfinished.exists());
         assert!(foreign.exists() && dir.file_path(&kept).exists());
+        drop(staged_snapshot);
+        assert!(dir.names.lock().is_empty());
     }
 
     #[test]

@@ -46,20 +46,17 @@ pub enum Meta {
     UncommitIndex,
     /// The newest snapshot.
     Snapshot,
-    /// The id that the group got with its first write.
-    CreationId,
 }
 
 impl Meta {
     /// All kinds, in the order of `docs/format.md`.
-    pub const ALL: [Meta; 7] = [
+    pub const ALL: [Meta; 6] = [
         Meta::FirstIndex,
         Meta::LastIndex,
         Meta::HardState,
         Meta::ConfState,
         Meta::UncommitIndex,
         Meta::Snapshot,
-        Meta::CreationId,
     ];
 
     /// Returns the key of this record in group 0.
@@ -71,7 +68,6 @@ impl Meta {
             Meta::ConfState => b"/raft/conf_state",
             Meta::UncommitIndex => b"/raft/uncommit_index",
             Meta::Snapshot => b"/raft/snapshot",
-            Meta::CreationId => b"/raft/creation_id",
         }
     }
 }

@@ -1,9 +1,16 @@
 //! The encoding of raft-rs's messages.
 //!
-//! Version 0.7.0 of raft-rs implements the traits of `protobuf` under both codecs, later revisions only under
-//! `protobuf-codec`. Here each codec is used through its own trait, which all of them implement.
+//! prost decodes them under both codecs: protobuf 2 is not maintained, and does not limit its recursion
+//! (RUSTSEC-2024-0437). Unknown fields are dropped, so they never reach raft-rs's own calls of protobuf.
+//!
+//! Each codec encodes through its own trait: later revisions of raft-rs implement no other.
 
 use std::io;
+
+use bytes::Bytes;
+#[cfg(feature = "protobuf-codec")]
+use protobuf::ProtobufEnum as _;
+use raft::eraftpb;
 
 /// A message type of raft-rs, such as [`Message`](raft::eraftpb::Message) or
 /// [`ConfState`](raft::eraftpb::ConfState). Both codecs write and read the same format.
@@ -17,43 +24,206 @@ pub trait RaftMessage: Default {
     /// The message is too large for the codec.
     fn to_bytes(&self) -> io::Result<Vec<u8>>;
 
-    /// Decodes a message.
+    /// Decodes a message with prost, and drops the fields that raft-rs 0.7 does not have.
     ///
     /// # Errors
-    /// The bytes are not a message of this type.
+    /// The bytes are not a message of this type, or contain an unknown value of an enum.
     fn from_bytes(bytes: &[u8]) -> io::Result<Self>;
 }
 
 #[cfg(feature = "protobuf-codec")]
-impl<M: protobuf::Message + Default> RaftMessage for M {
-    #[inline]
-    fn size(&self) -> u64 {
-        self.compute_size().into()
+mod codec {
+    pub(super) fn size(message: &impl protobuf::Message) -> u64 {
+        message.compute_size().into()
     }
 
-    fn to_bytes(&self) -> io::Result<Vec<u8>> {
-        Ok(self.write_to_bytes()?)
-    }
-
-    fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
-        let mut message = Self::default();
-        message.merge_from_bytes(bytes)?;
-        Ok(message)
+    pub(super) fn encode(message: &impl protobuf::Message) -> std::io::Result<Vec<u8>> {
+        Ok(message.write_to_bytes()?)
     }
 }
 
 #[cfg(not(feature = "protobuf-codec"))]
-impl<M: prost::Message + Default> RaftMessage for M {
-    #[inline]
-    fn size(&self) -> u64 {
-        self.encoded_len() as u64
+mod codec {
+    pub(super) fn size(message: &impl prost::Message) -> u64 {
+        message.encoded_len() as u64
     }
 
-    fn to_bytes(&self) -> io::Result<Vec<u8>> {
-        Ok(self.encode_to_vec())
+    pub(super) fn encode(message: &impl prost::Message) -> std::io::Result<Vec<u8>> {
+        Ok(message.encode_to_vec())
+    }
+}
+
+/// Declares the fields of a message in `eraftpb.proto`, and implements [`RaftMessage`] for raft-rs's type
+/// of the same name. An expression after `=>` converts a field and can fail.
+macro_rules! message {
+    ($name:ident {
+        $(#[$prost:meta] $field:ident: $type:ident $(<$item:ident>)? $(=> $convert:expr)?,)*
+    }) => {
+        #[derive(prost::Message)]
+        struct $name {
+            $(#[$prost] $field: $type $(<$item>)?,)*
+        }
+
+        impl $name {
+            fn into_raft(self) -> io::Result<eraftpb::$name> {
+                let mut message = eraftpb::$name::default();
+                $(
+                    let $field = self.$field;
+                    $(let $field = $convert?;)?
+                    message.$field = $field.into();
+                )*
+                Ok(message)
+            }
+        }
+
+        impl RaftMessage for eraftpb::$name {
+            #[inline]
+            fn size(&self) -> u64 {
+                codec::size(self)
+            }
+
+            fn to_bytes(&self) -> io::Result<Vec<u8>> {
+                codec::encode(self)
+            }
+
+            fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
+                <$name as prost::Message>::decode(bytes)?.into_raft()
+            }
+        }
+    };
+}
+
+message!(Entry {
+    #[prost(int32, tag = "1")] entry_type: i32 => known(entry_type, eraftpb::EntryType::from_i32),
+    #[prost(uint64, tag = "2")] term: u64,
+    #[prost(uint64, tag = "3")] index: u64,
+    #[prost(bytes = "bytes", tag = "4")] data: Bytes,
+    #[prost(bool, tag = "5")] sync_log: bool,
+    #[prost(bytes = "bytes", tag = "6")] context: Bytes,
+});
+
+message!(HardState {
+    #[prost(uint64, tag = "1")]
+    term: u64,
+    #[prost(uint64, tag = "2")]
+    vote: u64,
+    #[prost(uint64, tag = "3")]
+    commit: u64,
+});
+
+message!(ConfState {
+    #[prost(uint64, repeated, tag = "1")] voters: Vec<u64>,
+    #[prost(uint64, repeated, tag = "2")] learners: Vec<u64>,
+    #[prost(uint64, repeated, tag = "3")] voters_outgoing: Vec<u64>,
+    #[prost(uint64, repeated, tag = "4")] learners_next: Vec<u64>,
+    #[prost(bool, tag = "5")] auto_leave: bool,
+});
+
+message!(SnapshotMetadata {
+    #[prost(message, optional, tag = "1")] conf_state: Option<ConfState> => conf_state.map(ConfState::into_raft).transpose(),
+    #[prost(uint64, tag = "2")] index: u64,
+    #[prost(uint64, tag = "3")] term: u64,
+});
+
+message!(Snapshot {
+    #[prost(bytes = "bytes", tag = "1")] data: Bytes,
+    #[prost(message, optional, tag = "2")] metadata: Option<SnapshotMetadata> => metadata.map(SnapshotMetadata::into_raft).transpose(),
+});
+
+message!(Message {
+    #[prost(int32, tag = "1")] msg_type: i32 => known(msg_type, eraftpb::MessageType::from_i32),
+    #[prost(uint64, tag = "2")] to: u64,
+    #[prost(uint64, tag = "3")] from: u64,
+    #[prost(uint64, tag = "4")] term: u64,
+    #[prost(uint64, tag = "5")] log_term: u64,
+    #[prost(uint64, tag = "6")] index: u64,
+    #[prost(message, repeated, tag = "7")] entries: Vec<Entry> => each(entries, Entry::into_raft),
+    #[prost(uint64, tag = "8")] commit: u64,
+    #[prost(message, optional, tag = "9")] snapshot: Option<Snapshot> => snapshot.map(Snapshot::into_raft).transpose(),
+    #[prost(bool, tag = "10")] reject: bool,
+    #[prost(uint64, tag = "11")] reject_hint: u64,
+    #[prost(bytes = "bytes", tag = "12")] context: Bytes,
+    #[prost(uint64, tag = "13")] request_snapshot: u64,
+    #[prost(uint64, tag = "14")] deprecated_priority: u64,
+    #[prost(uint64, tag = "15")] commit_term: u64,
+    #[prost(int64, tag = "16")] priority: i64,
+});
+
+message!(ConfChange {
+    #[prost(uint64, tag = "1")] id: u64,
+    #[prost(int32, tag = "2")] change_type: i32 => known(change_type, eraftpb::ConfChangeType::from_i32),
+    #[prost(uint64, tag = "3")] node_id: u64,
+    #[prost(bytes = "bytes", tag = "4")] context: Bytes,
+});
+
+message!(ConfChangeSingle {
+    #[prost(int32, tag = "1")] change_type: i32 => known(change_type, eraftpb::ConfChangeType::from_i32),
+    #[prost(uint64, tag = "2")] node_id: u64,
+});
+
+message!(ConfChangeV2 {
+    #[prost(int32, tag = "1")] transition: i32 => known(transition, eraftpb::ConfChangeTransition::from_i32),
+    #[prost(message, repeated, tag = "2")] changes: Vec<ConfChangeSingle> => each(changes, ConfChangeSingle::into_raft),
+    #[prost(bytes = "bytes", tag = "3")] context: Bytes,
+});
+
+/// Refuses an unknown value of an enum, at which raft-rs's getters panic under the prost codec.
+fn known<E>(number: i32, convert: fn(i32) -> Option<E>) -> io::Result<E> {
+    let unknown = || io::Error::new(io::ErrorKind::InvalidData, format!("unknown type {number}"));
+    convert(number).ok_or_else(unknown)
+}
+
+fn each<T, R>(items: Vec<T>, convert: fn(T) -> io::Result<R>) -> io::Result<Vec<R>> {
+    items.into_iter().map(convert).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Compares with raft-rs's own decoder, for each field that it knows, with each kind of value.
+    macro_rules! assert_same_fields {
+        ($($name:ident: $count:literal),*) => {$({
+            let mut tags = std::collections::BTreeSet::new();
+            for (tag, bytes) in single_fields() {
+                let Some(expected) = decode_known::<eraftpb::$name>(&bytes) else {
+                    continue;
+                };
+                assert_eq!(eraftpb::$name::from_bytes(&bytes).unwrap(), expected);
+                tags.insert(tag);
+            }
+            assert_eq!(tags.len(), $count, stringify!($name));
+        })*};
     }
 
-    fn from_bytes(bytes: &[u8]) -> io::Result<Self> {
-        Ok(Self::decode(bytes)?)
+    /// Returns messages of one field: a number, or bytes that are also a message and a list of numbers.
+    fn single_fields() -> impl Iterator<Item = (u32, Vec<u8>)> {
+        (1..32).flat_map(|tag| {
+            let (mut number, mut nested) = (Vec::new(), Vec::new());
+            prost::encoding::uint64::encode(tag, &2, &mut number);
+            prost::encoding::bytes::encode(tag, &vec![0x10, 7], &mut nested);
+            let mut empty = Vec::new();
+            prost::encoding::bytes::encode(tag, &Vec::new(), &mut empty);
+            [(tag, number), (tag, nested), (tag, empty)]
+        })
+    }
+
+    #[cfg(feature = "protobuf-codec")]
+    fn decode_known<M: protobuf::Message>(bytes: &[u8]) -> Option<M> {
+        let message = M::parse_from_bytes(bytes).ok();
+        message.filter(|message| message.get_unknown_fields().iter().next().is_none())
+    }
+
+    #[cfg(not(feature = "protobuf-codec"))]
+    fn decode_known<M: prost::Message + Default>(bytes: &[u8]) -> Option<M> {
+        M::decode(bytes)
+            .ok()
+            .filter(|message| message.encoded_len() > 0)
+    }
+
+    #[test]
+    fn every_field_of_raft_rs_is_decoded() {
+        assert_same_fields!(Entry: 6, HardState: 3, ConfState: 5, SnapshotMetadata: 3, Snapshot: 2);
+        assert_same_fields!(Message: 16, ConfChange: 4, ConfChangeSingle: 2, ConfChangeV2: 3);
     }
 }

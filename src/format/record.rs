@@ -53,7 +53,7 @@ const CRC_OFFSET: usize = 4;
 const FLAG_SYNC_LOG: u16 = 1;
 const FLAG_COMPRESSED: u16 = 2;
 const KIND_FORMAT: u8 = 0x07;
-const KIND_METADATA: u8 = 0x09;
+const KIND_METADATA: u8 = 0x08;
 const KIND_ENTRY: u8 = 0x10;
 
 /// A mismatch between stored bytes and the expected record.
@@ -151,6 +151,10 @@ pub struct AppliedConfState {
     /// The applied index.
     #[prost(uint64, tag = "2")]
     pub applied: u64,
+    /// Absent or zero in a group from before format 4. A record of its own would stay in the oldest
+    /// table, and each lookup of it would read a block of entries in all newer ones.
+    #[prost(message, optional, tag = "3")]
+    pub creation_id: Option<CreationId>,
 }
 
 /// The payload of `/raft/uncommit_index`.
@@ -195,7 +199,7 @@ pub struct SnapshotFile {
     pub data_crc: u32,
 }
 
-/// The payload of `/raft/creation_id`.
+/// The id that a group got with its first write.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct CreationId {
     /// The first 8 of 16 random bytes.
@@ -285,7 +289,6 @@ const fn kind_of(meta: Meta) -> u8 {
         Meta::ConfState => 0x04,
         Meta::UncommitIndex => 0x05,
         Meta::Snapshot => 0x06,
-        Meta::CreationId => 0x08,
     }
 }
 
@@ -390,7 +393,6 @@ meta_records! {
     AppliedConfState => ConfState,
     UncommitIndex => UncommitIndex,
     SnapshotRecord => Snapshot,
-    CreationId => CreationId,
 }
 
 /// Encodes a state record of a group.

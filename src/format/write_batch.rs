@@ -50,6 +50,7 @@ impl PutTag {
 pub(crate) struct BatchEncoder {
     bytes: Vec<u8>,
     count: u32,
+    has_deletions: bool,
 }
 
 impl Default for BatchEncoder {
@@ -57,6 +58,7 @@ impl Default for BatchEncoder {
         BatchEncoder {
             bytes: vec![0; HEADER_LEN],
             count: 0,
+            has_deletions: false,
         }
     }
 }
@@ -67,6 +69,7 @@ impl BatchEncoder {
         let mut changes = BatchEncoder {
             bytes: Vec::with_capacity(HEADER_LEN + bytes),
             count: 0,
+            has_deletions: false,
         };
         changes.bytes.resize(HEADER_LEN, 0);
         changes
@@ -103,6 +106,12 @@ impl BatchEncoder {
         }
     }
 
+    /// Adds an encoded batch that deletes raft records.
+    pub(crate) fn append_deletion(&mut self, batch: &[u8]) {
+        self.has_deletions = true;
+        self.append(batch);
+    }
+
     /// Returns unused memory.
     pub(crate) fn shrink_to_fit(&mut self) {
         self.bytes.shrink_to_fit();
@@ -115,7 +124,11 @@ impl BatchEncoder {
         }
         let capacity = self.bytes.capacity();
         let bytes = self.bytes.into();
-        EncodedBatch { bytes, capacity }
+        EncodedBatch {
+            bytes,
+            capacity,
+            has_deletions: self.has_deletions,
+        }
     }
 }
 
@@ -124,6 +137,8 @@ impl BatchEncoder {
 pub(crate) struct EncodedBatch {
     bytes: Bytes,
     capacity: usize,
+    /// Whether the batch deletes raft records.
+    pub has_deletions: bool,
 }
 
 impl EncodedBatch {

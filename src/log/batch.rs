@@ -95,6 +95,8 @@ pub(crate) struct ApplicationPut {
 /// The contents of one write; empty by default.
 #[derive(Default)]
 pub(crate) struct Write<'a> {
+    /// Whether raft has made the snapshot and the entries.
+    pub is_ready: bool,
     pub install: Option<IncomingSnapshot>,
     /// The first index to delete, with all later ones.
     pub truncate: Option<u64>,
@@ -166,9 +168,22 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
     let has_keys = !write.application.is_empty() || !write.metadata.is_empty();
     let puts_metadata = write.metadata.iter().any(|(_, value)| value.is_some());
     let must_sync = write.must_sync;
+    // A caller may also assemble a `Ready` from its parts. It has a hard state only after a change.
+    let old = &state.hard_state;
+    let is_new =
+        |new: &HardState| (new.term, new.vote) != (old.term, old.vote) || new.commit > old.commit;
+    let is_deliberate =
+        write.is_ready || write.hard_state.as_ref().is_some_and(is_new) || write.truncate.is_some();
+    let installed = write
+        .install
+        .as_ref()
+        .map(|snapshot| (snapshot.record.index, snapshot.record.term));
     draft.apply(write)?;
     let inconsistent = |(expected, found)| Error::Inconsistent { expected, found };
     draft.next.check().map_err(inconsistent)?;
+    if !is_deliberate {
+        check_keeps_acknowledged(state, &draft.next, installed)?;
+    }
     draft.delete_tail()?;
     let is_empty = draft.next == *state && draft.kept_last == state.last_index();
     if !is_empty || puts_metadata {
@@ -195,6 +210,27 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
         new_files: draft.new_files,
         is_empty: is_empty && !has_keys,
     })
+}
+
+/// Refuses to delete entries without a conflict (Raft paper, figures 2 and 13). `installed` is the index
+/// and term of the write's snapshot. A `Ready` is exempt: raft has compared it with its own log, which
+/// can be ahead of the stored one.
+fn check_keeps_acknowledged(
+    old: &GroupState,
+    next: &GroupState,
+    installed: Option<(u64, u64)>,
+) -> Result<()> {
+    if let Some((index, term)) = installed
+        && index == old.commit()
+        && old.terms.term(index) != Some(term)
+    {
+        return Err(Error::InvalidSnapshot { index, term });
+    }
+    let (index, last) = (next.last_index(), old.last_index());
+    if index < last && old.terms.term(index) == Some(next.terms.last_term()) {
+        return Err(Error::AlreadyInLog { index, last });
+    }
+    Ok(())
 }
 
 /// Returns the sync that a write needs. Raft acknowledges entries, terms, votes and snapshots,
@@ -541,8 +577,7 @@ impl Draft<'_> {
             changes,
         };
         if all {
-            let id = CreationId::from_bytes(random_id()?);
-            metas.put(next.creation_id.insert(id))?;
+            next.creation_id = Some(CreationId::from_bytes(random_id()?));
         }
         let (terms, old_terms) = (&next.terms, &old.terms);
         let truncated = (
@@ -580,6 +615,7 @@ impl Draft<'_> {
             metas.put(&AppliedConfState {
                 conf_state,
                 applied: next.applied,
+                creation_id: next.creation_id,
             })?;
         }
         if next.snapshot != old.snapshot

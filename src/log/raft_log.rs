@@ -186,8 +186,7 @@ impl RaftLog {
         options: &StoreOptions,
     ) -> Result<Self> {
         let state = recovery::load(&db, &snapshots, group, options.verify)?;
-        let named = file_of(&state).map(|file| file.name.clone());
-        snapshots.remove_orphans(|id, name| id == group && Some(name) != named.as_deref())?;
+        snapshots.remove_of_group(group, file_of(&state));
         let memory = Memory {
             state,
             cache: EntryCache::new(0),
@@ -540,19 +539,20 @@ impl RaftLog {
             keys::entry_buf(self.group, range.start),
             keys::entry_buf(self.group, range.end),
         );
-        self.db.scan(&low, Some(&high), |key, value| {
-            let index = fetched.next;
-            if keys::parse(key) != Some(keys::Key::Entry(self.group, index)) {
-                return Ok(ControlFlow::Break(()));
-            }
-            let entry = record::decode_entry(self.group, index, value)
-                .map_err(|damage| damage.at(CorruptionKind::Entry, keys::display(key)))?;
-            Ok(if fetched.push(entry) {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
+        self.db
+            .scan_counted(&low, Some(&high), range.end - range.start, |key, value| {
+                let index = fetched.next;
+                if keys::parse(key) != Some(keys::Key::Entry(self.group, index)) {
+                    return Ok(ControlFlow::Break(()));
+                }
+                let entry = record::decode_entry(self.group, index, value)
+                    .map_err(|damage| damage.at(CorruptionKind::Entry, keys::display(key)))?;
+                Ok(if fetched.push(entry) {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                })
             })
-        })
     }
 
     /// Creates a snapshot file for this group.
@@ -637,9 +637,7 @@ pub(crate) fn destroy(
 ) -> Result<()> {
     commits.commit(batch::stage_destroy(db, group)?, Sync::Force)?;
     // The group is destroyed. Remaining files are deleted at the next open.
-    if let Err(e) = snapshots.remove_orphans(|id, _| id == group) {
-        log::warn!("{e}");
-    }
+    snapshots.remove_of_group(group, None);
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 //! checked against its checksum and its key, and all of them against the invariants of
 //! [`GroupState`]. A violation is an [`Error::Corruption`] that names the key.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use crate::config::VerifyOnOpen;
@@ -89,7 +89,7 @@ fn load_with(
     }
     hard_state.commit = hard_state.commit.max(last.commit);
     let state = GroupState {
-        creation_id: Some(read(db, group)?.unwrap_or_default()),
+        creation_id: Some(applied.creation_id.unwrap_or_default()),
         terms: read_terms(&first, &last)?,
         hard_state,
         conf_state: Arc::new(applied.conf_state),
@@ -111,26 +111,23 @@ fn load_with(
 /// Returns the groups that have keys on disk in ascending order, including damaged ones.
 pub(crate) fn list_groups(db: &Db) -> Result<Vec<u64>> {
     let mut groups = Vec::new();
-    // The keys of group 0 sort after those of all others.
-    db.scan(keys::GROUP_ZERO, None, |key, _| {
-        groups.extend(keys::group_of(key));
-        Ok(ControlFlow::Break(()))
+    db.skip_scan(keys::group_floor(1), |key| {
+        let group = keys::group_of(key);
+        groups.extend(group);
+        // The keys of group 0 sort after those of all others.
+        let next = group.and_then(|group| group.checked_add(1));
+        let next = next.map_or_else(|| keys::GROUP_ZERO.to_vec(), keys::group_floor);
+        (key < keys::GROUP_ZERO).then_some(next)
     })?;
-    let mut next = Some(1);
-    while let Some(from) = next.take() {
-        db.scan(
-            &keys::group_floor(from),
-            Some(keys::GROUP_ZERO),
-            |key, _| {
-                if let Some(group) = keys::group_of(key) {
-                    groups.push(group);
-                    next = group.checked_add(1);
-                }
-                Ok(ControlFlow::Break(()))
-            },
-        )?;
-    }
+    groups.sort_unstable();
     Ok(groups)
+}
+
+/// Returns the indexes of a group's log on disk, unless its bounds are missing or unreadable.
+pub(crate) fn stored_range(db: &Db, group: u64) -> Option<Range<u64>> {
+    let first: FirstIndex = read(db, group).ok()??;
+    let last: LastIndex = read(db, group).ok()??;
+    Some(first.first_index..last.last_index.checked_add(1)?)
 }
 
 fn corrupt(group: u64, meta: Meta, expected: impl Into<String>, found: impl Into<String>) -> Error {
@@ -228,7 +225,8 @@ fn scan_log(
     let end = keys::entries_end(group);
     loop {
         let next = keys::entry(group, log.terms.last() + 1);
-        match db.scan(&next, Some(&end), |key, value| log.visit(key, value)) {
+        let count = last.last_index.saturating_sub(log.terms.last());
+        match db.scan_counted(&next, Some(&end), count, |key, value| log.visit(key, value)) {
             Err(e) if is_unreadable(&e) && log.terms.last() < last.last_index => {
                 log.push(Err(e))?;
             }

@@ -1,23 +1,26 @@
 //! The RocksDB handle; only this module writes and syncs.
 //!
 //! Invariants:
-//! 1. Every change reaches RocksDB in an atomic write batch, through [`Db::write`] alone.
+//! 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Db::write`] alone.
 //! 2. Syncs are explicit, and [`Db::sync`] alone runs them.
 //! 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
 //!    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
 //!    fsync although it dropped pages (PostgreSQL's "fsyncgate", 2018).
 //! 4. No write bypasses the write-ahead log, and no files are ingested. Sequence numbers in the
 //!    live logs are therefore contiguous, which the checks at open verify.
-//! 5. In a store's own database, a log is synced before the next one begins, and the sync marker
-//!    records a sync before its writes are acknowledged.
+//! 5. In a store's own database, a log is synced before the next one gets a record, and the sync
+//!    marker records a sync before its writes are acknowledged.
 //!
 //! Every iterator's status is checked at its end. Every iterator seeks in total order, and none
 //! reads below a group's first entry (rule 20 of the contract).
 
 mod backup;
+pub(crate) mod compaction;
+pub(crate) mod damage;
 mod open;
 pub(crate) mod reader;
 pub(crate) mod scrub;
+mod suspensions;
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -30,6 +33,7 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::Ticker;
 use rocksdb::{AsColumnFamilyRef, DB, FlushOptions, ReadOptions, WriteBatch, WriteOptions};
 
+use self::suspensions::Suspensions;
 use crate::config::StoreOptions;
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::Lock;
@@ -41,11 +45,15 @@ use crate::format::record::{self, StoreFormat};
 use crate::format::write_batch::{self, BatchEncoder, EncodedBatch, PutTag};
 use crate::memory::{MemoryBudget, MemoryShare};
 use crate::metrics;
+use crate::rocks::compactions::Compactions;
 use crate::rocks::format_record;
 use crate::rocks::options::{FILES_MAX, database_error};
 
-/// The readahead of scans; RocksDB's default starts at 8 KiB.
+/// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
 const READAHEAD_LEN: usize = 256 << 10;
+
+/// The records of a long scan. The readahead of a shorter one would mostly read other groups.
+const LONG_SCAN_RECORDS_MIN: u64 = 512;
 
 /// The database type of [`RaftStore::with_db`](crate::RaftStore::with_db).
 pub type Database = DB;
@@ -68,6 +76,9 @@ pub(crate) struct Db {
     column_family: String,
     put_tag: PutTag,
     poison: Poison,
+    compactions: Compactions,
+    /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
+    suspensions: Option<Suspensions>,
     // These are `None` and empty for a caller's database.
     wal_switch: Option<WalSwitch>,
     marker: Option<SyncMarker>,
@@ -217,6 +228,8 @@ impl Db {
             rocks,
             column_family: column_family.to_owned(),
             poison: Poison::default(),
+            compactions: Compactions::default(),
+            suspensions: None,
             wal_switch: None,
             marker: None,
             reserves: Vec::new(),
@@ -316,7 +329,7 @@ impl Db {
     pub(crate) fn delete(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_cf(&raft_family!(self), key);
-        changes.append(batch.data());
+        changes.append_deletion(batch.data());
         Ok(())
     }
 
@@ -329,7 +342,7 @@ impl Db {
     ) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_range_cf(&raft_family!(self), low, high);
-        changes.append(batch.data());
+        changes.append_deletion(batch.data());
         if let Some(switch) = &self.wal_switch {
             switch.add_range_deletion();
         }
@@ -373,17 +386,25 @@ impl Db {
         };
         if let Some(switch) = &self.wal_switch {
             if switch.is_due() {
+                // A flush needs space, too.
+                self.yield_to_compaction()?;
                 self.switch_wal(switch)?;
             }
             if let Some(memory) = switch.add(&batch) {
                 memory.record(self.memtable_bytes(&switch.families));
             }
         }
+        if self.compactions.is_running() {
+            self.yield_to_compaction()?;
+        }
         let mut written = self.rocks.write_opt(batch, &WriteOptions::default());
         if self.claim.is_some() {
             // The caller may have chosen `manual_wal_flush`, which keeps writes in this process:
             // its end would lose them.
             written = written.and_then(|()| self.rocks.flush_wal(false));
+        }
+        if batches.iter().any(|batch| batch.has_deletions) {
+            self.update_events(|events| events.deleted = true);
         }
         // A write fails after a compaction in the background has found a damaged table.
         written.map_err(|e| self.fail(self.failed(RocksOp::Write)(e)))
@@ -396,9 +417,11 @@ impl Db {
     /// and RocksDB may switch by itself: all earlier writes are synced.
     fn switch_wal(&self, switch: &WalSwitch) -> Result<()> {
         self.sync()?;
-        let families = switch.families.iter();
-        let mut handles = families.filter_map(|family| self.rocks.cf_handle(family));
-        if handles.any(|handle| self.would_flush_wait(&handle)) {
+        self.compactions.with_other_flush(|| self.flush_all(switch))
+    }
+
+    fn flush_all(&self, switch: &WalSwitch) -> Result<()> {
+        if self.would_any_flush_wait() {
             return Ok(());
         }
         let mut flush = FlushOptions::default();
@@ -415,6 +438,7 @@ impl Db {
             }
         }
         switch.bytes.store(0, Ordering::Relaxed);
+        self.update_events(|events| events.flushed = true);
         Ok(())
     }
 
@@ -429,6 +453,13 @@ impl Db {
             size.ok().flatten().unwrap_or(0)
         });
         sizes.sum()
+    }
+
+    fn would_any_flush_wait(&self) -> bool {
+        let families = self.families().iter();
+        let families = families.filter(|family| !self.is_compaction_suspended(family));
+        let mut handles = families.filter_map(|family| self.rocks.cf_handle(family));
+        !self.defers_compactions() && handles.any(|handle| self.would_flush_wait(&handle))
     }
 
     /// Returns whether a flush would wait for compactions. On a full disk that wait has no end:
@@ -466,11 +497,18 @@ impl Db {
 
     /// Creates missing reserves again if their disks have room.
     pub(crate) fn refill_reserves(&self) {
-        self.reserves.iter().for_each(Reserve::refill_if_missing);
+        // A manual compaction may need their space, and creates them at its end.
+        if !self.compactions.is_running() {
+            self.reserves.iter().for_each(Reserve::refill_if_missing);
+        }
     }
 
     fn fail(&self, error: Error) -> Error {
         self.poison.set(&error);
+        if error.is_damage() {
+            // A compaction has found it, in an unknown family.
+            self.suspensions.iter().for_each(Suspensions::create_file);
+        }
         log::error!("the store refuses all further writes: {error}");
         error
     }
@@ -494,9 +532,37 @@ impl Db {
         &self,
         low: &[u8],
         high: Option<&[u8]>,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        self.scan_counted(low, high, 0, visit)
+    }
+
+    /// Visits the first key from `low` on, and then the first from each bound on that `visit` returns.
+    pub(crate) fn skip_scan(
+        &self,
+        low: Vec<u8>,
+        mut visit: impl FnMut(&[u8]) -> Option<Vec<u8>>,
+    ) -> Result<()> {
+        let mut iterator = self
+            .rocks
+            .raw_iterator_cf_opt(&raft_family!(self), scan_options(0));
+        let mut next = Some(low);
+        while let Some(low) = next {
+            iterator.seek(low);
+            next = iterator.key().and_then(&mut visit);
+        }
+        iterator.status().map_err(|e| self.reading(e))
+    }
+
+    /// Runs a [`Db::scan`] that is expected to visit `count` records.
+    pub(crate) fn scan_counted(
+        &self,
+        low: &[u8],
+        high: Option<&[u8]>,
+        count: u64,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let mut read = scan_options();
+        let mut read = scan_options(count);
         if let Some(high) = high {
             read.set_iterate_upper_bound(high);
         }
@@ -523,7 +589,7 @@ impl Db {
     }
 
     fn reading(&self, error: rocksdb::Error) -> Error {
-        self.failed(RocksOp::Read)(error)
+        self.read_failed(&self.column_family, error)
     }
 
     /// Converts an error of RocksDB; damage becomes [`Error::Corruption`].
@@ -532,12 +598,15 @@ impl Db {
     }
 }
 
-/// Returns the options of a scan, which reads each block once, so that caching would not help.
-fn scan_options() -> ReadOptions {
+/// Returns the options of a scan of `count` records. It reads each block once, so that caching would
+/// not help.
+fn scan_options(count: u64) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options.fill_cache(false);
-    options.set_readahead_size(READAHEAD_LEN);
+    if count >= LONG_SCAN_RECORDS_MIN {
+        options.set_readahead_size(READAHEAD_LEN);
+    }
     options
 }
 

@@ -1,74 +1,182 @@
-//! Checks a caller's column family for options that would lose or misplace raft's records.
+//! Checks that the options of a caller's database are known to be safe for raft's records.
 //!
 //! RocksDB's C interface cannot read the options of an open database. But at each open and each
 //! change RocksDB writes them to a new `OPTIONS` file.
+//!
+//! Invariants:
+//! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by name.
+//! 2. The caller cannot accept a value of the class [`Class::Unsafe`], or the breach of a
+//!    requirement that RocksDB documents.
+//! 3. An option with restricted values does not pass by being absent: RocksDB omits a filter without
+//!    a name, and the file may be truncated.
 
+mod table;
+
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
+use rocksdb::{DB, ErrorKind, WriteBatch};
+
+use self::table::{Class, Rows, classes};
+use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::list_if_present;
+use crate::rocks::options::database_error;
 
-/// Option, required value, and what other values do.
-const REQUIRED: [(&str, &str, &str); 4] = [
-    (
-        "comparator",
-        "leveldb.BytewiseComparator",
-        "another order scatters the log's entries",
-    ),
-    (
-        "table_factory",
-        "BlockBasedTable",
-        "other tables cannot delete ranges of entries",
-    ),
-    (
-        "compaction_filter",
-        "nullptr",
-        "a filter could delete raft's records",
-    ),
-    (
-        "compaction_filter_factory",
-        "nullptr",
-        "a filter, also that of a TTL, could delete raft's records",
-    ),
-];
+/// The name with which a caller accepts a database whose options cannot be read.
+const UNRECORDED: &str = "OPTIONS";
 
-/// Deletes the oldest files when the family has reached a size.
-const FIFO: &str = "kCompactionStyleFIFO";
+/// The names and values in a section of the file.
+type Section<'a> = BTreeMap<&'a str, &'a str>;
 
-/// Checks the options of `family` in the open database at `path`.
+/// Checks the options of the open database at `path` for a store in `family`.
 ///
 /// # Errors
 /// [`Error::InvalidOptions`]; [`Error::Io`]: the options cannot be read.
-pub(super) fn check(path: &Path, family: &str) -> Result<()> {
-    let Some(file) = newest_options(path)? else {
-        return Ok(());
+pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()> {
+    let bytes = match newest_options(path)? {
+        Some(file) => std::fs::read(&file).map_err(|e| Error::io("read", &file, e))?,
+        None => Vec::new(),
     };
-    let text = std::fs::read_to_string(&file).map_err(|e| Error::io("read", &file, e))?;
-    check_text(&text, family)
+    // Paths in the file need not be UTF-8.
+    let text = String::from_utf8_lossy(&bytes);
+    let mut sections = sections(&text);
+    let mut doubts = Doubts::default();
+    let name = escaped(family);
+    for (header, field, rows) in [
+        ("DBOptions".to_owned(), "db", table::DATABASE),
+        (
+            format!("CFOptions \"{name}\""),
+            "column_family",
+            table::FAMILY,
+        ),
+        (
+            format!("TableOptions/BlockBasedTable \"{name}\""),
+            "column_family",
+            table::TABLE,
+        ),
+    ] {
+        let Some(section) = sections.remove(header.as_str()) else {
+            let risk = format!("no OPTIONS file in {} has [{header}]", path.display());
+            doubts.add(UNRECORDED, risk);
+            continue;
+        };
+        doubts.check_values(field, &header, &section, rows)?;
+        check_requirement(field, &header, &section)?;
+        for (name, value) in section {
+            if !classes(rows).any(|(known, _)| known == name) {
+                doubts.add(
+                    name,
+                    format!("[{header}] has the unknown option {name}={value}"),
+                );
+            }
+        }
+    }
+    for (header, section) in sections {
+        if header.starts_with("CFOptions ") {
+            doubts.check_values("db", header, &section, table::OTHER_FAMILY)?;
+        }
+    }
+    doubts.refuse_unless(accepted)
 }
 
-fn check_text(text: &str, family: &str) -> Result<()> {
-    let refuse = |name: &str, value: &str, why: &str| Error::InvalidOptions {
-        field: "column_family",
-        reason: format!("{family:?} has {name}={value}; {why}, so use a family of its own"),
-    };
-    let mut options = options_of(text, family).peekable();
-    if options.peek().is_none() {
-        return Err(Error::InvalidOptions {
-            field: "column_family",
-            reason: format!("RocksDB has recorded no options of {family:?}; use another name"),
-        });
-    }
-    for (name, value) in options {
-        if (name, value) == ("compaction_style", FIFO) {
-            return Err(refuse(name, value, "it deletes the oldest records"));
-        }
-        let rule = REQUIRED.iter().find(|(required, ..)| *required == name);
-        if let Some((.., why)) = rule.filter(|(_, expected, _)| *expected != value) {
-            return Err(refuse(name, value, why));
-        }
+/// Checks the requirement that RocksDB's `table.h` documents for partitioned filters.
+fn check_requirement(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
+    let required = "kTwoLevelIndexSearch";
+    if section.get("partition_filters") == Some(&"true")
+        && section.get("index_type") != Some(&required)
+    {
+        let reason = format!(
+            "[{header}] has partition_filters, for which RocksDB's documentation requires index_type={required}; set it"
+        );
+        return Err(Error::InvalidOptions { field, reason });
     }
     Ok(())
+}
+
+/// The options that the caller has to accept, with their risks.
+#[derive(Default)]
+struct Doubts<'a> {
+    risks: BTreeMap<&'a str, String>,
+}
+
+impl<'a> Doubts<'a> {
+    fn add(&mut self, name: &'a str, risk: String) {
+        self.risks.entry(name).or_insert(risk);
+    }
+
+    /// Refuses the unsafe values of a section, and adds the doubtful ones.
+    fn check_values(
+        &mut self,
+        field: &'static str,
+        header: &str,
+        section: &Section<'_>,
+        rows: Rows,
+    ) -> Result<()> {
+        for (name, class) in classes(rows) {
+            let (Class::Doubtful(tested, why) | Class::Unsafe(tested, why)) = class else {
+                continue;
+            };
+            let Some(value) = section.get(name) else {
+                self.add(name, format!("[{header}] in the OPTIONS file lacks {name}"));
+                continue;
+            };
+            if tested.contains(value) {
+                continue;
+            }
+            let risk = format!("[{header}] has {name}={value}: {why}");
+            if matches!(class, Class::Unsafe(..)) {
+                let tested = tested.join(" or ");
+                let reason = format!("{risk}; open the database with {name}={tested}");
+                return Err(Error::InvalidOptions { field, reason });
+            }
+            self.add(name, risk);
+        }
+        Ok(())
+    }
+
+    /// Names all remaining options in one error, so that one correction suffices.
+    fn refuse_unless(mut self, accepted: &[String]) -> Result<()> {
+        for name in accepted {
+            self.risks.remove(name.as_str());
+        }
+        if self.risks.is_empty() {
+            return Ok(());
+        }
+        let (names, risks): (Vec<_>, Vec<_>) = self.risks.into_iter().unzip();
+        Err(Error::InvalidOptions {
+            field: "accepted_db_options",
+            reason: format!(
+                "{}; open the database with RocksDB's defaults, or accept the risk with \
+                 StoreOptions::with_accepted_db_options({names:?})",
+                risks.join("; ")
+            ),
+        })
+    }
+}
+
+/// Deletes a range without records. The `OPTIONS` file does not show a row cache, with which the first
+/// compaction of a log would fail and poison the store. Returns whether the database is writable.
+///
+/// # Errors
+/// [`Error::InvalidOptions`]: RocksDB has refused the batch before writing it. [`Error::Rocks`].
+pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
+    let mut batch = WriteBatch::default();
+    if let Some(family) = rocks.cf_handle(family) {
+        batch.delete_range_cf(&family, [0], [1]);
+    }
+    let is_unsupported = |e: &rocksdb::Error| e.kind() == ErrorKind::NotSupported;
+    match rocks.write(batch) {
+        Ok(()) => Ok(true),
+        Err(e) if !is_unsupported(&e) => Err(database_error(RocksOp::Write, rocks.path())(e)),
+        // The database is read-only, so the store can be read and acknowledges no write.
+        Err(_) if rocks.flush_wal(true).is_err_and(|e| is_unsupported(&e)) => Ok(false),
+        Err(e) => Err(Error::InvalidOptions {
+            field: "db",
+            reason: format!(
+                "RocksDB refuses to delete a range of entries ({e}); open the database without row_cache"
+            ),
+        }),
+    }
 }
 
 /// Returns the `OPTIONS` file with the highest number.
@@ -96,10 +204,13 @@ fn escaped(name: &str) -> String {
     out
 }
 
-/// Returns the names and values in the section of a column family.
-fn options_of<'a>(text: &'a str, family: &str) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let header = format!("[CFOptions \"{}\"]", escaped(family));
-    let section = text.lines().skip_while(move |line| *line != header);
-    let lines = section.skip(1).take_while(|line| !line.starts_with('['));
-    lines.filter_map(|line| line.trim().split_once('='))
+/// Returns the sections of an `OPTIONS` file by their headers.
+fn sections(text: &str) -> BTreeMap<&str, Section<'_>> {
+    let sections = text.split("\n[").filter_map(|section| {
+        let mut lines = section.lines();
+        let header = lines.next()?.strip_suffix(']')?;
+        let options = lines.filter_map(|line| line.trim().split_once('='));
+        Some((header, options.collect()))
+    });
+    sections.collect()
 }

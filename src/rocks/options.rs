@@ -30,6 +30,12 @@ pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::
     rocks
 }
 
+/// Returns the options for a nearly full disk, where the preallocation of a log would take all space.
+pub(super) fn without_preallocation(mut rocks: rocksdb::Options) -> Result<rocksdb::Options> {
+    let changed = rocks.get_options_from_string("allow_fallocate=false");
+    changed.map_err(Error::rocks(RocksOp::Open))
+}
+
 /// Returns the options that databases and column families share.
 pub(super) fn rocks_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocksdb::Options::default();
@@ -64,6 +70,9 @@ pub(super) fn rocks_options(options: &StoreOptions) -> rocksdb::Options {
     // for its MANIFEST.
     rocks.set_max_file_opening_threads(1);
     rocks.set_manifest_preallocation_size(64 << 10);
+    // Each flush adds to the MANIFEST, by default up to 1 GiB. RocksDB raises this limit to six times
+    // the size of the live state.
+    rocks.set_max_manifest_file_size((options.memtable_bytes / 16).max(16 << 10));
     // Bounds RocksDB's info log and keeps periodic statistics out of it.
     rocks.set_keep_log_file_num(4);
     rocks.set_max_log_file_size(4 << 20);

@@ -26,7 +26,7 @@ impl RaftStore {
         self.inner.db.store_id()
     }
 
-    /// Copies the open store to `dir`, which must not exist: the database with the application's
+    /// Copies the open store to `dir`, which must be missing or empty: the database with the application's
     /// column families, the sync marker and the snapshot files. The copy has every write
     /// acknowledged before the call, and the state of all groups at one moment. On the same file
     /// system tables and snapshot files are hard links: move the copy to another disk to protect
@@ -37,18 +37,12 @@ impl RaftStore {
     ///
     /// # Errors
     /// [`Error::InvalidOptions`]: the database is not the store's own
-    /// ([`with_db`](RaftStore::with_db)), or `dir` exists. [`Error::Poisoned`],
+    /// ([`with_db`](RaftStore::with_db)), or `dir` is not empty. [`Error::Poisoned`],
     /// [`Error::Rocks`], [`Error::Io`]: no backup was made; its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
         self.inner.db.synced()?;
-        if dir.exists() {
-            return Err(Error::InvalidOptions {
-                field: "backup",
-                reason: format!("{} exists; name a directory that does not", dir.display()),
-            });
-        }
-        create_whole(dir, |partial| {
+        create_whole(dir, "backup", |partial| {
             let mut attempts = 1..ATTEMPTS;
             loop {
                 match self.copy_to(partial) {
@@ -111,5 +105,5 @@ fn keep_named(dir: &Path, snapshots: &Path) -> Result<()> {
         named.insert(file.name);
     }
     drop(db);
-    SnapshotDir::unlocked(snapshots.to_path_buf()).remove_orphans(|_, name| !named.contains(name))
+    SnapshotDir::unlocked(snapshots.to_path_buf()).load(|_, name| !named.contains(name))
 }

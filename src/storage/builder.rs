@@ -16,6 +16,11 @@ use crate::log::raft_log::RaftLog;
 /// [`write`](Batch::write). The parts take effect in this order, independent of the order of the
 /// calls: snapshot, truncation, entries, hard state, commit, configuration, applied index,
 /// compaction.
+///
+/// A snapshot or entries delete the log after them. If they do not conflict with that log, the write fails
+/// with [`Error::AlreadyInLog`], unless it has a [`ready`](Batch::ready), a
+/// [`hard_state`](Batch::hard_state) that changes the stored one, as that of a `Ready` does, or a
+/// [`truncate`](Batch::truncate).
 #[must_use = "nothing is written before `write` is called"]
 pub struct Batch<'a> {
     log: &'a RaftLog,
@@ -44,6 +49,7 @@ impl<'a> Batch<'a> {
 
     /// Adds the snapshot, the entries and the hard state of a `Ready`.
     pub fn ready(mut self, ready: &'a Ready) -> Self {
+        self.write.is_ready = true;
         if !ready.snapshot().is_empty() {
             self.snapshot = Some(ready.snapshot());
         }

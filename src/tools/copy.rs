@@ -5,26 +5,18 @@ use std::io;
 use std::path::Path;
 
 use crate::error::{Error, Result};
-use crate::files::fs::{DATABASE_DIR, LOCK_FILE, list, list_if_present, make_dir, sync_dir};
+use crate::files::fs::{
+    DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, check_vacant, check_whole, list, make_dir, sync_dir,
+};
 use crate::files::{reserve, wal_dir};
 
 /// Files that never change after they get their final name.
 const IMMUTABLE: [&str; 3] = [".sst", ".blob", ".snap"];
 
-/// Refuses a directory that is not empty.
-pub(super) fn check_absent(dir: &Path) -> Result<()> {
-    if list_if_present(dir)?.is_empty() {
-        return Ok(());
-    }
-    Err(Error::InvalidOptions {
-        field: "dir",
-        reason: format!("{} is not empty; name a new directory", dir.display()),
-    })
-}
-
 /// Copies a closed store durably. The logs of the copy are next to its tables.
 pub(super) fn copy_store(from: &Path, to: &Path) -> Result<()> {
-    check_absent(to)?;
+    check_whole(from)?;
+    check_vacant(to, "dir")?;
     copy_dir(from, to)?;
     match wal_dir::outside(from)? {
         Some(_) => copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR)),
@@ -49,9 +41,18 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     sync_dir(to)
 }
 
-/// Returns whether `name` is a lock file, an info log of RocksDB, a reserve, or the file that names the directory of the logs.
+/// Returns whether `name` is a lock file, an info log of RocksDB, a reserve, `lost+found`, or the
+/// file that names the directory of the logs.
 fn is_omitted(name: &str) -> bool {
-    [LOCK_FILE, "LOCK", reserve::FILE, wal_dir::FILE].contains(&name) || name.starts_with("LOG")
+    [
+        LOCK_FILE,
+        "LOCK",
+        LOST_AND_FOUND,
+        reserve::FILE,
+        wal_dir::FILE,
+    ]
+    .contains(&name)
+        || name.starts_with("LOG")
 }
 
 fn copy_file(from: &Path, to: &Path) -> io::Result<()> {

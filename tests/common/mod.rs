@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
-use raft_rocks::{FsyncPolicy, RaftStore, StoreOptions};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::small_files;
 
 pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
@@ -149,4 +149,34 @@ pub fn snapshot_files(store: &Path) -> Vec<PathBuf> {
     paths
         .filter(|path| path.display().to_string().contains(".snap"))
         .collect()
+}
+
+/// Returns the paths and lengths of the tables in the directory of a database, which may be open.
+pub fn tables(database: &Path) -> Vec<(PathBuf, u64)> {
+    let listing = std::fs::read_dir(database).unwrap();
+    let paths = listing.map(|file| file.unwrap().path());
+    paths
+        .filter(|path| path.extension().is_some_and(|end| end == "sst"))
+        .filter_map(|path| path.metadata().ok().map(|file| (path, file.len())))
+        .collect()
+}
+
+pub fn table_bytes(database: &Path) -> u64 {
+    tables(database).iter().map(|(_, len)| len).sum()
+}
+
+/// Appends entries of term 1 and 16 KiB.
+pub fn append_mib(storage: &RaftMachineStorage, mib: u64) {
+    for _ in 0..mib {
+        let next = storage.log_range().end;
+        let entries = (next..next + 64).map(|index| entry(index, 1, vec![7; 16 << 10]));
+        storage.append(&entries.collect::<Vec<_>>()).unwrap();
+    }
+}
+
+/// Creates a snapshot of the whole log, and compacts all but `kept` entries.
+pub fn compact_keeping(storage: &RaftMachineStorage, kept: u64) {
+    let (end, voters) = (storage.log_range().end, conf_state(&[1]));
+    storage.create_snapshot(end - 1, &voters, b"state").unwrap();
+    storage.compact(end - kept).unwrap();
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use crate::common::{copy_store, database_dir, entries, hard_state, snapshot, unsynced};
 use raft::Storage;
 use raft::eraftpb::{ConfState, Entry, EntryType};
-use raft_rocks::record::SnapshotRecord;
+use raft_rocks::record::{AppliedConfState, SnapshotRecord};
 use raft_rocks::rocksdb::{DB, IteratorMode, Options as RocksOptions};
 use raft_rocks::{RaftStore, keys, record};
 
@@ -179,8 +179,12 @@ fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         .map(|item| item.unwrap())
         .map(|(key, value)| (keys::display(&key), value.into_vec()))
         .collect();
-    for random in ["/format", "/raft/creation_id", "/group/7/raft/creation_id"] {
-        assert!(all.remove(random).is_some());
+    assert!(all.remove("/format").is_some());
+    for (group, key) in [(0, "/raft/conf_state"), (7, "/group/7/raft/conf_state")] {
+        let bytes = all.get_mut(key).unwrap();
+        let mut decoded: AppliedConfState = record::decode_meta(group, bytes).unwrap();
+        assert!(decoded.creation_id.take().is_some());
+        *bytes = record::encode_meta(group, &decoded);
     }
     let named = all.get_mut("/group/7/raft/snapshot").unwrap();
     let mut decoded: SnapshotRecord = record::decode_meta(7, named).unwrap();

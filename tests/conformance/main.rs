@@ -10,6 +10,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod database_options;
 mod format_fixture;
 mod model;
 mod rocks;

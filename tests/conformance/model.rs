@@ -1,23 +1,33 @@
-//! Random scripts of all operations, compared with a model in memory.
+//! Random scripts of operations under random options, compared with a model in memory.
 //!
 //! A failure prints the shrunk script, its steps with their results, and two ways to repeat it:
 //! `RAFT_ROCKS_SEED` runs the same scripts, `RAFT_ROCKS_SCRIPT` this one alone.
 //! `RAFT_ROCKS_SCRIPTS` sets their number.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::common::environment::{seed, var};
 use proptest::strategy::{NewTree, Strategy, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
-use raft_rocks_testkit::model::{STEP_BYTES, Script, check};
+use raft_rocks_testkit::model::{Run, SETTINGS_BYTES, STEP_BYTES, Script, check};
 
-/// The scripts per run, and the steps of each.
-const SCRIPTS: u32 = 1_200;
+/// The scripts per run, and the steps of each. About half end at once, with refused options.
+const SCRIPTS: u32 = 1_600;
 const STEPS: usize = 40;
 
 /// Threads that run the scripts. The number is fixed, so that a seed gives the same scripts on
 /// every machine.
 const WORKERS: u32 = 4;
+
+/// The number of scripts by their end.
+#[derive(Debug, Default)]
+struct Counts {
+    complete_own: AtomicU32,
+    complete_with_db: AtomicU32,
+    refused: AtomicU32,
+    unsupported: AtomicU32,
+}
 
 /// The bytes of a script, printed as its steps and as text for a replay.
 #[derive(Clone)]
@@ -30,10 +40,18 @@ impl ScriptBytes {
         ScriptBytes(digits.map(byte).collect())
     }
 
-    fn check(&self) -> Result<(), TestCaseError> {
+    fn check(&self, counts: &Counts) -> Result<(), TestCaseError> {
         let dir = raft_rocks_testkit::scratch()?;
-        let played = check(&Script::from_bytes(&self.0), dir.path());
-        played.map_err(|divergence| TestCaseError::fail(divergence.to_string()))
+        let script = Script::from_bytes(&self.0);
+        let count = match check(&script, dir.path()) {
+            Ok(Run::Complete) if script.settings.database.is_none() => &counts.complete_own,
+            Ok(Run::Complete) => &counts.complete_with_db,
+            Ok(Run::Refused(_)) => &counts.refused,
+            Ok(Run::Unsupported(_)) => &counts.unsupported,
+            Err(divergence) => return Err(TestCaseError::fail(divergence.to_string())),
+        };
+        count.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 }
 
@@ -53,7 +71,7 @@ impl Strategy for Scripts {
     type Value = ScriptBytes;
 
     fn new_tree(&self, runner: &mut TestRunner) -> NewTree<Self> {
-        let bytes = 1 + STEPS * STEP_BYTES;
+        let bytes = SETTINGS_BYTES + STEPS * STEP_BYTES;
         let drawn = proptest::collection::vec(proptest::num::u8::ANY, bytes);
         let script = drawn.new_tree(runner)?.current();
         Ok(Shrinking {
@@ -88,12 +106,16 @@ impl Shrinking {
             self.trial.clone_from(&self.best);
             match self.next {
                 Move::Remove(0, _) => self.next = Move::Zero(0),
-                Move::Remove(steps, at) if 1 + (at + steps) * STEP_BYTES > self.best.len() => {
+                Move::Remove(steps, at)
+                    if SETTINGS_BYTES + (at + steps) * STEP_BYTES > self.best.len() =>
+                {
                     self.next = Move::Remove(steps / 2, 0);
                 }
                 Move::Remove(steps, at) => {
-                    self.trial
-                        .drain(1 + at * STEP_BYTES..1 + (at + steps) * STEP_BYTES);
+                    self.trial.drain(
+                        SETTINGS_BYTES + at * STEP_BYTES
+                            ..SETTINGS_BYTES + (at + steps) * STEP_BYTES,
+                    );
                     self.next = Move::Remove(steps, at + steps);
                     return true;
                 }
@@ -137,8 +159,9 @@ impl ValueTree for Shrinking {
 
 #[test]
 fn random_scripts_match_the_model() {
+    let counts = &Counts::default();
     if let Ok(script) = std::env::var("RAFT_ROCKS_SCRIPT") {
-        return ScriptBytes::from_hex(&script).check().unwrap();
+        return ScriptBytes::from_hex(&script).check(counts).unwrap();
     }
     let seed = seed();
     let scripts = var("RAFT_ROCKS_SCRIPTS")
@@ -146,12 +169,21 @@ fn random_scripts_match_the_model() {
         .div_ceil(WORKERS);
     std::thread::scope(|scope| {
         for worker in 0..WORKERS {
-            scope.spawn(move || run(scripts, seed, worker));
+            scope.spawn(move || run(scripts, seed, worker, counts));
         }
     });
+    println!("{counts:?}");
+    // About a quarter is expected for each. The margin keeps short runs from failing by chance.
+    let complete_min = (scripts * WORKERS / 7).saturating_sub(10);
+    for complete in [&counts.complete_own, &counts.complete_with_db] {
+        assert!(
+            complete.load(Ordering::Relaxed) >= complete_min,
+            "too few complete scripts: {counts:?}\nRAFT_ROCKS_SEED={seed}"
+        );
+    }
 }
 
-fn run(scripts: u32, seed: u64, worker: u32) {
+fn run(scripts: u32, seed: u64, worker: u32, counts: &Counts) {
     let config = Config {
         cases: scripts,
         rng_seed: RngSeed::Fixed(seed.wrapping_add(worker.into())),
@@ -159,7 +191,7 @@ fn run(scripts: u32, seed: u64, worker: u32) {
         max_shrink_iters: 2_000,
         ..Config::default()
     };
-    match TestRunner::new(config).run(&Scripts, |script| script.check()) {
+    match TestRunner::new(config).run(&Scripts, |script| script.check(counts)) {
         Ok(()) => {}
         Err(TestError::Fail(reason, script)) => {
             panic!("{reason}\n{script:?}\nRAFT_ROCKS_SEED={seed}");

@@ -142,7 +142,9 @@ impl StoreUnderTest for Rocks {
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Step {
-        Ok(self.storage().apply_snapshot(snapshot)?)
+        // The snapshot of a `Ready`, which also replaces a log that it matches.
+        let batch = self.storage().batch().snapshot(snapshot);
+        Ok(batch.truncate(snapshot.get_metadata().index + 1).write()?)
     }
 
     fn create_snapshot(&mut self, index: u64, conf_state: &ConfState, data: &[u8]) -> Step {

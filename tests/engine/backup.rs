@@ -230,7 +230,7 @@ fn failed_backup_overwrites_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open(dir.path().join("store"), options(false)).unwrap();
     let taken = dir.path().join("taken");
-    std::fs::create_dir(&taken).unwrap();
+    std::fs::create_dir_all(taken.join("other")).unwrap();
     let error = store.backup(&taken).unwrap_err();
     assert!(
         matches!(

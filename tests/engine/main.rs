@@ -14,6 +14,7 @@ mod process;
 
 mod async_fetch;
 mod backup;
+mod bounds;
 mod compression;
 mod errors;
 mod fsync;

@@ -1,17 +1,22 @@
 //! Damaged tables that an open does not read.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::common::{database_dir, entries, unsynced};
-use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions};
-use raft_rocks::{RaftMachineStorage, ScrubPosition, StoreOptions};
+use raft_rocks::rocksdb::{
+    BottommostLevelCompaction, CompactOptions, DB, Options, WaitForCompactOptions,
+};
+use raft_rocks::{RaftMachineStorage, RaftStore, ScrubPosition, StoreOptions};
 
 const FAMILY: &str = "application";
 const ROWS: u64 = 1_000;
+const MEMTABLE_BYTES: usize = 256 << 10;
 
 fn options() -> StoreOptions {
     let mut options = unsynced();
     options.column_families = vec![FAMILY.to_owned()];
+    options.memtable_bytes = MEMTABLE_BYTES;
     options
 }
 
@@ -33,16 +38,21 @@ fn make_store(dir: &Path) {
     RaftMachineStorage::open(dir, options()).unwrap();
 }
 
-fn damage_largest_table(dir: &Path) {
+fn damage_largest_table(dir: &Path) -> PathBuf {
     let tables = std::fs::read_dir(database_dir(dir)).unwrap();
     let tables = tables.map(|file| file.unwrap().path());
     let tables = tables.filter(|path| path.extension().is_some_and(|of| of == "sst"));
     let largest = tables.max_by_key(|path| path.metadata().unwrap().len());
     let largest = largest.unwrap();
-    let mut bytes = std::fs::read(&largest).unwrap();
+    flip_bit(&largest);
+    largest
+}
+
+fn flip_bit(table: &Path) {
+    let mut bytes = std::fs::read(table).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    std::fs::write(&largest, bytes).unwrap();
+    std::fs::write(table, bytes).unwrap();
 }
 
 #[test]
@@ -92,4 +102,141 @@ fn write_after_failed_compaction_reports_damage() {
         failed.as_ref().is_err_and(raft_rocks::Error::is_damage),
         "{failed:?}"
     );
+    drop(storage);
+    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    fill_memtables(&storage, 6);
+    assert_eq!(damaged(&storage), [FAMILY]);
+}
+
+/// Fills memtables whose keys overlap all tables, and lets RocksDB finish its work after each.
+fn fill_memtables(storage: &RaftMachineStorage, count: usize) {
+    for _ in 0..count {
+        let next = storage.log_range().end;
+        storage.append(&entries(next..next + 1, 1)).unwrap();
+        let batch = storage.batch().put(FAMILY, 0_u64.to_be_bytes(), vec![1]);
+        let batch = batch.put(FAMILY, ROWS.to_be_bytes(), vec![1; MEMTABLE_BYTES]);
+        batch.write().unwrap();
+        let database = storage.store().raw_database();
+        database
+            .wait_for_compact(&WaitForCompactOptions::default())
+            .unwrap();
+    }
+}
+
+fn damaged(storage: &RaftMachineStorage) -> Vec<String> {
+    let damage = storage.store().damage().into_iter();
+    damage.map(|damage| damage.family).collect()
+}
+
+fn tables(storage: &RaftMachineStorage, family: &str) -> usize {
+    let files = storage.store().raw_database().live_files().unwrap();
+    files
+        .iter()
+        .filter(|file| file.column_family_name == family)
+        .count()
+}
+
+fn scrub_fails(store: &RaftStore) -> bool {
+    store.scrub(&ScrubPosition::default(), u64::MAX).is_err()
+}
+
+/// The fourth flush started a compaction, which met the damage and poisoned the store.
+#[test]
+fn known_damage_does_not_stop_writes() {
+    let reads: [fn(&RaftStore) -> bool; 3] = [
+        scrub_fails,
+        |store| (0..ROWS).any(|row| store.database().get(FAMILY, row.to_be_bytes()).is_err()),
+        |store| {
+            store
+                .database()
+                .scan(FAMILY, ..)
+                .unwrap()
+                .any(|row| row.is_err())
+        },
+    ];
+    for finds_damage in reads {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
+        make_store(&store);
+        damage_largest_table(&store);
+        let storage = RaftMachineStorage::open(&store, options()).unwrap();
+        assert!(finds_damage(storage.store()));
+        fill_memtables(&storage, 31);
+        // Each flush was the store's own, also beyond the number of tables that delays writes.
+        assert!(tables(&storage, FAMILY) > 30);
+        assert!(tables(&storage, "default") < 10);
+        let database = storage.store().raw_database();
+        let delay = database.property_int_value("rocksdb.actual-delayed-write-rate");
+        assert_eq!(delay.unwrap(), Some(0));
+        storage.store().backup(&backup).unwrap();
+        drop(storage);
+        for dir in [store, backup] {
+            let storage = RaftMachineStorage::open(dir, options()).unwrap();
+            assert_eq!(damaged(&storage), [FAMILY]);
+            fill_memtables(&storage, 11);
+            assert!(tables(&storage, "default") < 10);
+        }
+    }
+}
+
+#[test]
+fn damaged_table_of_the_log_does_not_stop_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || RaftMachineStorage::open(dir.path(), options()).unwrap();
+    open().append(&entries(1..3_000, 1)).unwrap();
+    let storage = open();
+    damage_largest_table(dir.path());
+    assert!(storage.read_entries(1..3_000, None).is_err());
+    fill_memtables(&storage, 31);
+    assert_eq!(damaged(&storage), ["default"]);
+    assert!(tables(&storage, FAMILY) < 10);
+}
+
+#[test]
+fn compactions_resume_once_the_whole_family_is_intact() {
+    for reopens in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        make_store(dir.path());
+        let table = damage_largest_table(dir.path());
+        let mut storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+        assert!(scrub_fails(storage.store()));
+        let after_damage = ScrubPosition {
+            family: FAMILY.to_owned(),
+            key: (ROWS - 1).to_be_bytes().to_vec(),
+        };
+        storage.store().scrub(&after_damage, u64::MAX).unwrap();
+        fill_memtables(&storage, 11);
+        flip_bit(&table);
+        if reopens {
+            drop(storage);
+            storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+        } else {
+            let mut position = Some(ScrubPosition::default());
+            while let Some(from) = position {
+                position = storage.store().scrub(&from, 10_000).unwrap();
+            }
+        }
+        fill_memtables(&storage, 1);
+        assert!(damaged(&storage).is_empty());
+        assert!(tables(&storage, FAMILY) < 10);
+        assert!(!dir.path().join("damaged").exists());
+    }
+}
+
+#[test]
+fn known_damage_does_not_stop_writes_to_a_callers_database() {
+    let dir = tempfile::tempdir().unwrap();
+    make_store(dir.path());
+    damage_largest_table(dir.path());
+    let database = DB::open_cf(&Options::default(), database_dir(dir.path()), [FAMILY]);
+    let database = Arc::new(database.unwrap());
+    let store = RaftStore::with_db(Arc::clone(&database), "default", unsynced()).unwrap();
+    assert!(scrub_fails(&store));
+    // By default, RocksDB stops writes at 36 tables.
+    for _ in 0..40 {
+        fill_memtables(&store.group(0).unwrap(), 1);
+        database
+            .flush_cf(&database.cf_handle(FAMILY).unwrap())
+            .unwrap();
+    }
 }

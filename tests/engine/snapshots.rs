@@ -413,3 +413,83 @@ fn producer_can_use_the_storage_in_its_drop() {
     storage.set_snapshot_producer(Some(Arc::new(CompactsOnDrop(storage.clone()))));
     storage.set_snapshot_producer(None);
 }
+
+/// Returns a follower with the entries 1 to 10 of term 1, of which 7 are committed.
+fn follower_with_tail(dir: &std::path::Path) -> RaftMachineStorage {
+    let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
+    storage
+        .initialize_with_conf_state(conf_state(&[1, 2]))
+        .unwrap();
+    storage.append(&entries(1..11, 1)).unwrap();
+    storage.set_hard_state(&hard_state(1, 2, 7)).unwrap();
+    storage
+}
+
+/// `apply_snapshot` with a snapshot of the node's own state deleted the acknowledged entries after it.
+#[test]
+fn stand_alone_writes_keep_entries_without_a_conflict() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = follower_with_tail(dir.path());
+    let own = |index| snapshot(index, 1, &[1, 2], data(LARGE));
+    for result in [
+        storage.apply_snapshot(&own(7)),
+        storage.apply_snapshot(&own(9)),
+        storage
+            .batch()
+            .snapshot(&own(7))
+            .applied_index(7)
+            .submit(drop),
+        storage.append(&entries(5..9, 1)),
+        storage
+            .batch()
+            .snapshot(&own(7))
+            .hard_state(&storage.hard_state())
+            .write(),
+        storage
+            .batch()
+            .entries(&entries(5..9, 1))
+            .hard_state(&hard_state(1, 2, 6))
+            .write(),
+    ] {
+        let error = result.unwrap_err();
+        assert!(
+            matches!(error, Error::AlreadyInLog { last: 10, .. }),
+            "{error}"
+        );
+        assert!(error.to_string().contains("create_snapshot"), "{error}");
+    }
+    // A later term of the node instead of that of the entry.
+    let error = storage
+        .apply_snapshot(&snapshot(7, 2, &[1, 2], ""))
+        .unwrap_err();
+    assert!(matches!(error, Error::InvalidSnapshot { .. }), "{error}");
+    assert_eq!(
+        storage.read_entries(1..11, None).unwrap(),
+        entries(1..11, 1)
+    );
+    assert!(snapshot_files(dir.path()).is_empty());
+
+    storage
+        .apply_snapshot(&snapshot(8, 2, &[1, 2], "conflict"))
+        .unwrap();
+    assert_eq!(storage.log_range(), 9..9);
+}
+
+/// A follower that has requested a snapshot restores it even if its log matches.
+#[test]
+fn snapshot_of_a_ready_replaces_a_matching_log() {
+    use raft::eraftpb::{Message, MessageType};
+    let dir = tempfile::tempdir().unwrap();
+    let storage = follower_with_tail(dir.path());
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    let mut node = raft::RawNode::new(&raft::Config::new(1), storage.clone(), &logger).unwrap();
+    node.raft.become_follower(1, 2);
+    node.request_snapshot().unwrap();
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgSnapshot);
+    (message.from, message.to, message.term) = (2, 1, 1);
+    message.set_snapshot(snapshot(7, 1, &[1, 2], "state"));
+    node.step(message).unwrap();
+    storage.write_ready(&node.ready()).unwrap();
+    assert_eq!(storage.log_range(), 8..8);
+}

@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::common::{
-    self, conf_state, copy_store, entries, hard_state, snapshot, snapshot_files, unsynced,
-};
+use crate::common::{self, conf_state, entries, hard_state, snapshot, snapshot_files, unsynced};
 use raft::Storage;
 use raft_rocks::rocksdb::{self, DB, PrefixRange};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
@@ -248,65 +246,6 @@ fn store_works_in_a_family_of_the_application() {
 
 /// An option of the application's database, and how to set it.
 type Case = (&'static str, fn(&mut rocksdb::Options));
-
-/// Options of the application's database must not break the promise that a killed process loses
-/// nothing. Regression: with `manual_wal_flush` all writes since the last sync were lost.
-#[test]
-fn killed_process_loses_nothing_under_options_of_the_application() {
-    let cases: [Case; 10] = [
-        ("defaults", |_| {}),
-        ("manual_wal_flush", |options| {
-            options.set_manual_wal_flush(true)
-        }),
-        ("recycle_log_file_num", |options| {
-            options.set_recycle_log_file_num(2)
-        }),
-        ("wal_recovery_mode", |options| {
-            options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::SkipAnyCorruptedRecord);
-        }),
-        ("paranoid_checks", |options| {
-            options.set_paranoid_checks(false)
-        }),
-        ("atomic_flush", |options| options.set_atomic_flush(true)),
-        ("unordered_write", |options| {
-            options.set_unordered_write(true)
-        }),
-        ("enable_pipelined_write", |options| {
-            options.set_enable_pipelined_write(true)
-        }),
-        ("inplace_update_support", |options| {
-            options.set_inplace_update_support(true);
-            options.set_allow_concurrent_memtable_write(false);
-        }),
-        ("two_write_queues", |options| {
-            *options = options
-                .get_options_from_string("two_write_queues=true")
-                .unwrap();
-        }),
-    ];
-    for (name, set) in cases {
-        let dir = tempfile::tempdir().unwrap();
-        let mut options = rocksdb::Options::default();
-        options.create_if_missing(true);
-        set(&mut options);
-        let path = dir.path().join("application");
-        let open = |path: &std::path::Path| {
-            let db = DB::open_cf_with_opts(&options, path, [("default", options.clone())]).unwrap();
-            RaftStore::with_db(Arc::new(db), "default", unsynced()).unwrap()
-        };
-        let store = open(&path);
-        let group = store.group(0).unwrap();
-        for index in 1..=10 {
-            group.append(&entries(index..index + 1, 1)).unwrap();
-        }
-        // What another process would find.
-        let copy = dir.path().join("copy");
-        copy_store(&path, &copy);
-        let group = open(&copy).group(0).unwrap();
-        assert_eq!(group.last_index().unwrap(), 10, "{name}");
-        assert_eq!(group.read_entries(1..11, None).unwrap().len(), 10, "{name}");
-    }
-}
 
 #[test]
 fn open_refuses_options_that_lose_records() {

@@ -1,39 +1,53 @@
 //! Full disks. A failed write is not acknowledged. The store opens on the full disk, votes and
 //! compacts, and continues when there is free space.
 //!
-//! `RAFT_ROCKS_FULL_ROUNDS` sets the number of rounds per file system (1), `RAFT_ROCKS_SEED`
-//! repeats a run, and `RAFT_ROCKS_FULL_MEMTABLE` sets the size of memtable and reserve, with a disk
-//! of twelve times as much. Needs root, loop devices, ext4, and btrfs for quotas.
+//! `RAFT_ROCKS_FULL_ROUNDS` sets the number of rounds per file system (1), and `RAFT_ROCKS_SEED`
+//! repeats a run. Needs root, loop devices, ext4, and btrfs for quotas.
 
 use std::os::unix::fs::MetadataExt;
 
 use crate::common::environment::{seed, skip, var};
 use crate::common::groups::Group;
 use crate::common::workload::{Expected, Workload};
-use crate::common::{conf_state, entry, hard_state, report};
+use crate::common::{
+    append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, report, table_bytes,
+};
 use crate::disk::{Disk, FileSystem};
 use raft::Storage;
+use raft_rocks::rocksdb::WaitForCompactOptions;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::until_blocking;
 
 const GROUPS: u64 = 3;
 
-fn memtable_bytes() -> Option<u64> {
-    var("RAFT_ROCKS_FULL_MEMTABLE")
+/// The sizes of memtables and reserve. Small ones fill the disk at more different moments.
+#[derive(Clone, Copy, Debug)]
+enum Sizes {
+    Small,
+    Default,
 }
 
-fn reserve_bytes() -> u64 {
-    memtable_bytes().unwrap_or(4 << 20)
-}
+impl Sizes {
+    fn options(self, small_memtable: usize) -> StoreOptions {
+        let options = StoreOptions::default();
+        match self {
+            Sizes::Small => options
+                .with_memtable_bytes(small_memtable)
+                .with_reserve_bytes(4 << 20),
+            Sizes::Default => options,
+        }
+    }
 
-fn disk_bytes() -> u64 {
-    memtable_bytes().map_or(64 << 20, |bytes| 12 * bytes)
-}
+    fn reserve_bytes(self) -> u64 {
+        self.options(0).reserve_bytes
+    }
 
-fn options(memtable: usize) -> StoreOptions {
-    let mut options = StoreOptions::default();
-    options.memtable_bytes = memtable_bytes().map_or(memtable, |bytes| bytes as usize);
-    options.reserve_bytes = reserve_bytes();
-    options
+    fn disk_bytes(self) -> u64 {
+        match self {
+            Sizes::Small => 64 << 20,
+            Sizes::Default => 512 << 20,
+        }
+    }
 }
 
 /// Returns the disk space of the reserve.
@@ -49,10 +63,13 @@ fn groups(seed: u64) -> Vec<Group> {
 }
 
 /// Writes until the disk is full, and returns the number of acknowledged writes per group.
-fn write_until_full(store: &RaftStore, seed: u64) -> Vec<u64> {
+fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
     let mut groups = groups(seed);
     let mut acknowledged = vec![0; groups.len()];
     loop {
+        // The workload compacts, and would take minutes. After a failure, its next write fails too.
+        let (bulk, len) = (store.group(GROUPS).unwrap(), sizes.reserve_bytes() / 512);
+        let _ = bulk.append(&[entry(bulk.log_range().end, 1, vec![7; len as usize])]);
         for (n, group) in groups.iter_mut().enumerate() {
             let storage = store.group(group.id).unwrap();
             let last = storage.last_index().unwrap();
@@ -115,21 +132,21 @@ fn contents(store: &RaftStore) -> Vec<Expected> {
 }
 
 /// Fills the disk, opens the store on it, and frees space again.
-fn live(disk: &Disk, seed: u64) {
+fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
-    let options = options([64 << 10, 512 << 10, 1 << 20][random.usize(..3)]);
+    let options = sizes.options([64 << 10, 512 << 10, 1 << 20][random.usize(..3)]);
     let open = || RaftStore::open(disk.store(), options.clone());
 
     let store = open().unwrap();
-    assert!(reserved(disk) >= reserve_bytes());
+    assert!(reserved(disk) >= sizes.reserve_bytes());
     let filled = disk.fill();
-    disk.make_room(filled - random.u64(..reserve_bytes() / 2 * 3));
-    let acknowledged = write_until_full(&store, seed);
+    disk.make_room(filled.saturating_sub(random.u64(..sizes.reserve_bytes() / 2 * 3)));
+    let acknowledged = write_until_full(&store, sizes, seed);
     drop(store);
 
     disk.fill();
     assert!(
-        reserved(disk) >= reserve_bytes(),
+        reserved(disk) >= sizes.reserve_bytes(),
         "the reserve was deleted too early"
     );
     let store = open().unwrap();
@@ -156,7 +173,7 @@ fn live(disk: &Disk, seed: u64) {
     disk.make_room(0);
     let store = open().unwrap();
     assert!(
-        reserved(disk) >= reserve_bytes(),
+        reserved(disk) >= sizes.reserve_bytes(),
         "the reserve was not restored"
     );
     assert_eq!(contents(&store), before);
@@ -168,7 +185,14 @@ fn live(disk: &Disk, seed: u64) {
     store.close().unwrap();
 }
 
-fn on(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk, u64)) {
+fn on(name: &str, disk: impl Fn(Sizes) -> Result<Disk, String>, check: impl Fn(&Disk, Sizes, u64)) {
+    for sizes in [Sizes::Small, Sizes::Default] {
+        let name = format!("{name}, {sizes:?}");
+        run_rounds(&name, || disk(sizes), |disk, seed| check(disk, sizes, seed));
+    }
+}
+
+fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk, u64)) {
     let seed = seed();
     let rounds = var("RAFT_ROCKS_FULL_ROUNDS").unwrap_or(1);
     for round in 0..rounds {
@@ -184,21 +208,25 @@ fn on(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk,
 }
 
 /// Runs a check on a disk with free space that the store may not use.
-fn on_quota(check: impl Fn(&Disk, u64)) {
+fn on_quota(check: impl Fn(&Disk, Sizes, u64)) {
     if !FileSystem::Btrfs.is_in_kernel() {
         return eprintln!("NOT RUN: quotas need btrfs, which this kernel lacks");
     }
-    on("quota", || Disk::with_quota(disk_bytes()), check);
+    on("quota", |sizes| Disk::with_quota(sizes.disk_bytes()), check);
 }
 
 #[test]
 fn store_recovers_from_a_full_ext4() {
-    on("ext4", || Disk::new(FileSystem::Ext4, disk_bytes()), live);
+    on(
+        "ext4",
+        |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
+        live,
+    );
 }
 
 #[test]
 fn store_recovers_from_a_full_tmpfs() {
-    on("tmpfs", || Disk::tmpfs(disk_bytes()), live);
+    on("tmpfs", |sizes| Disk::tmpfs(sizes.disk_bytes()), live);
 }
 
 #[test]
@@ -209,14 +237,14 @@ fn store_recovers_from_a_full_quota() {
 /// Without a reserve the store opens only after space is freed.
 #[test]
 fn full_disk_without_a_reserve_loses_nothing() {
-    let check = |disk: &Disk, seed| {
-        let mut options = options(64 << 10);
+    let check = |disk: &Disk, sizes: Sizes, seed| {
+        let mut options = sizes.options(64 << 10);
         options.reserve_bytes = 0;
         let store = RaftStore::open(disk.store(), options.clone()).unwrap();
         assert_eq!(reserved(disk), 0);
         let filled = disk.fill();
         disk.make_room(filled - (1 << 20));
-        let acknowledged = write_until_full(&store, seed);
+        let acknowledged = write_until_full(&store, sizes, seed);
         drop(store);
         disk.fill();
         let error = RaftStore::open(disk.store(), options.clone()).unwrap_err();
@@ -228,15 +256,19 @@ fn full_disk_without_a_reserve_loses_nothing() {
             assert!(place.done >= acknowledged, "group {}: lost", group.id);
         }
     };
-    on("ext4", || Disk::new(FileSystem::Ext4, disk_bytes()), check);
+    on(
+        "ext4",
+        |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
+        check,
+    );
     on_quota(check);
 }
 
 /// A running store restores its reserve, too.
 #[test]
 fn compaction_restores_the_reserve() {
-    let check = |disk: &Disk, _| {
-        let open = || RaftStore::open(disk.store(), options(64 << 10)).unwrap();
+    let check = |disk: &Disk, sizes: Sizes, _| {
+        let open = || RaftStore::open(disk.store(), sizes.options(64 << 10)).unwrap();
         drop(open());
         disk.fill();
         let store = open();
@@ -251,18 +283,22 @@ fn compaction_restores_the_reserve() {
         disk.make_room(0);
         assert_eq!(reserved(disk), 0, "restored before the compaction");
         storage.compact(2).unwrap();
-        assert!(reserved(disk) >= reserve_bytes());
+        assert!(reserved(disk) >= sizes.reserve_bytes());
     };
-    on("ext4", || Disk::new(FileSystem::Ext4, disk_bytes()), check);
+    on(
+        "ext4",
+        |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
+        check,
+    );
 }
 
 /// The reserve must not take the last free space.
 #[test]
 fn nearly_full_disk_gets_no_reserve() {
-    let check = |disk: &Disk, _| {
+    let check = |disk: &Disk, sizes: Sizes, _| {
         let filled = disk.fill();
-        disk.make_room(filled - reserve_bytes());
-        let store = RaftStore::open(disk.store(), options(64 << 10)).unwrap();
+        disk.make_room(filled - sizes.reserve_bytes());
+        let store = RaftStore::open(disk.store(), sizes.options(64 << 10)).unwrap();
         assert_eq!(reserved(disk), 0);
         store
             .group(0)
@@ -270,22 +306,22 @@ fn nearly_full_disk_gets_no_reserve() {
             .append(&[entry(1, 1, "one")])
             .unwrap();
     };
-    on("tmpfs", || Disk::tmpfs(disk_bytes()), check);
+    on("tmpfs", |sizes| Disk::tmpfs(sizes.disk_bytes()), check);
     on_quota(check);
 }
 
 #[test]
 fn store_recovers_from_a_full_disk_of_its_logs() {
-    let check = |disk: &Disk, seed| {
+    let check = |disk: &Disk, sizes: Sizes, seed| {
         let dir = raft_rocks_testkit::scratch().unwrap();
-        let options = options(1 << 20).with_wal_dir(disk.store());
+        let options = sizes.options(1 << 20).with_wal_dir(disk.store());
         let open = || RaftStore::open(dir.path(), options.clone()).unwrap();
         let store = open();
         let reserve = raft_rocks::tools::wal_dir(dir.path())
             .unwrap()
             .join("reserve");
         disk.fill();
-        let acknowledged = write_until_full(&store, seed);
+        let acknowledged = write_until_full(&store, sizes, seed);
         drop(store);
 
         disk.fill();
@@ -300,5 +336,136 @@ fn store_recovers_from_a_full_disk_of_its_logs() {
         assert_eq!(contents(&open()), before);
         assert!(reserve.exists(), "the reserve was not restored");
     };
-    on("logs", || Disk::new(FileSystem::Ext4, disk_bytes()), check);
+    on(
+        "logs",
+        |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
+        check,
+    );
+}
+
+/// Runs a check with a store of default options that has a log of `mib` MiB, on a full disk.
+fn on_long_log(mib: u64, check: impl Fn(&Disk, RaftStore)) {
+    let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
+    run_rounds("long log", disk, |disk, _| {
+        let store = open_default(disk);
+        append_mib(&store.group(0).unwrap(), mib);
+        let wait = WaitForCompactOptions::default();
+        store.raw_database().wait_for_compact(&wait).unwrap();
+        disk.fill();
+        check(disk, store);
+    });
+}
+
+fn open_default(disk: &Disk) -> RaftStore {
+    RaftStore::open(disk.store(), StoreOptions::default()).unwrap()
+}
+
+fn reopen_full(disk: &Disk, store: RaftStore) -> RaftStore {
+    drop(store);
+    disk.fill();
+    open_default(disk)
+}
+
+fn has_space_returned(disk: &Disk) -> bool {
+    table_bytes(&database_dir(&disk.store())) < 10 << 20
+}
+
+/// The new log preallocated the space of the deleted reserve, and the compaction freed nothing. With
+/// 250 MiB, the open writes the fourth table, after which RocksDB would copy the whole log.
+#[test]
+fn full_disk_is_left_by_compacting() {
+    for mib in [270, 250] {
+        on_long_log(mib, |disk, store| {
+            let store = reopen_full(disk, store);
+            let storage = store.group(0).unwrap();
+            for _ in 0..300 {
+                compact_keeping(&storage, 0);
+                append_mib(&storage, 1);
+            }
+            until_blocking("space and reserve return", || {
+                (has_space_returned(disk) && reserved(disk) > 0).then_some(())
+            });
+        });
+    }
+}
+
+#[test]
+fn full_disk_is_left_by_destroying_a_group_before_the_close() {
+    on_long_log(200, |disk, store| {
+        let store = reopen_full(disk, store);
+        store.destroy_group(0).unwrap();
+        store.close().unwrap();
+        assert!(has_space_returned(disk));
+        assert!(reserved(disk) > 0);
+    });
+}
+
+/// A recycled log accepts the compaction although the disk is full.
+#[test]
+fn full_disk_is_left_without_a_restart() {
+    on_long_log(200, |disk, store| {
+        let storage = store.group(0).unwrap();
+        compact_keeping(&storage, 0);
+        until_blocking("space and reserve return", || {
+            (has_space_returned(disk) && reserved(disk) > 0).then_some(())
+        });
+        append_mib(&storage, 70);
+    });
+}
+
+/// The copy of the remaining entries would fill the disk.
+#[test]
+fn tables_are_not_compacted_until_the_disk_has_room() {
+    let disk = || Disk::new(FileSystem::Ext4, 128 << 20);
+    run_rounds("no room", disk, |disk, _| {
+        let open = || RaftStore::open(disk.store(), Sizes::Small.options(1 << 20)).unwrap();
+        append_mib(&open().group(0).unwrap(), 24);
+        disk.fill();
+        let storage = open().group(0).unwrap();
+        compact_keeping(&storage, 12 * 64);
+        storage.close().unwrap();
+        let database = database_dir(&disk.store());
+        let events = || std::fs::read_to_string(database.join("LOG")).unwrap();
+        assert!(!events().contains("compaction_started"));
+
+        let _store = open();
+        disk.make_room(0);
+        until_blocking("RocksDB compacts again", || {
+            let is_resumed = events().contains("disable_auto_compactions: false");
+            (is_resumed && table_bytes(&database) < 13 << 20).then_some(())
+        });
+    });
+}
+
+/// `statvfs` does not show a quota. A larger reserve cost the old one, and a rewrite poisoned the store.
+#[test]
+fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
+    run_rounds(
+        "quota",
+        || Disk::with_quota(96 << 20),
+        |disk, _| {
+            let open = |reserve_bytes| {
+                let options = Sizes::Small
+                    .options(1 << 20)
+                    .with_reserve_bytes(reserve_bytes);
+                RaftStore::open(disk.store(), options)
+                    .unwrap()
+                    .group(0)
+                    .unwrap()
+            };
+            let storage = open(2 << 20);
+            append_mib(&storage, 20);
+            // RocksDB then has no compaction of its own to do.
+            let all = None::<&[u8]>;
+            storage.store().raw_database().compact_range(all, all);
+            storage.close().unwrap();
+            disk.make_room(disk.fill() - (4 << 20));
+            let storage = open(8 << 20);
+            assert!(reserved(disk) >= 2 << 20);
+            compact_keeping(&storage, 12 * 64);
+            storage.close().unwrap();
+            let events = std::fs::read_to_string(database_dir(&disk.store()).join("LOG"));
+            assert!(!events.unwrap().contains("compaction_started"));
+        },
+    );
 }

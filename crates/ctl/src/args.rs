@@ -24,7 +24,7 @@ pub struct Common {
 
 #[derive(Args)]
 pub struct Store {
-    /// The store's directory, which contains `db`
+    /// The store's directory, which contains `db`, or the --dir of a server
     #[arg(value_name = "STORE")]
     pub dir: PathBuf,
 }
@@ -33,7 +33,7 @@ pub struct Store {
 pub struct CopyArgs {
     /// The directory to copy
     pub from: PathBuf,
-    /// The directory to create
+    /// The directory to create, or an empty one
     pub to: PathBuf,
 }
 

@@ -1,5 +1,7 @@
 //! The command line.
 
+use std::path::PathBuf;
+
 use clap::{Parser, Subcommand};
 
 use crate::args::{Common, CopyArgs, DumpArgs, RepairArgs, Store};
@@ -52,4 +54,19 @@ pub enum Command {
     Scrub(Target),
     /// Online: prints changes of leader, members and lag until interrupted
     Watch(WatchArgs),
+}
+
+impl Command {
+    /// Returns the argument that names an existing store.
+    pub fn store_mut(&mut self) -> Option<&mut PathBuf> {
+        match self {
+            Command::Inspect(store)
+            | Command::Verify(store)
+            | Command::Doctor(store)
+            | Command::Dump(DumpArgs { store, .. })
+            | Command::Repair(RepairArgs { store, .. }) => Some(&mut store.dir),
+            Command::Backup(args) => Some(&mut args.from),
+            _ => None,
+        }
+    }
 }

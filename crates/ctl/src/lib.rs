@@ -16,6 +16,7 @@ mod args;
 mod cli;
 mod commands;
 mod diagnosis;
+mod directory;
 mod exit;
 mod import;
 mod online;
@@ -39,7 +40,7 @@ pub fn command() -> clap::Command {
 
 /// Runs the program.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let mut cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(e) => {
             // clap's own exit code for usage errors, 2, has another meaning here.
@@ -52,20 +53,23 @@ pub fn main() -> ExitCode {
             };
         }
     };
-    match run(&cli) {
+    match run(&mut cli) {
         Ok(exit) => exit.into(),
         Err(e) => {
             // `raft-rocks-ctl .. | head` is no failure to report.
             let io = e.downcast_ref::<std::io::Error>();
             if io.is_none_or(|e| e.kind() != ErrorKind::BrokenPipe) {
-                eprintln!("raft-rocks-ctl: {e:#}");
+                eprintln!("raft-rocks-ctl: {}", raft_rocks::tools::describe(&*e));
             }
             Exit::from_anyhow(&e).into()
         }
     }
 }
 
-fn run(cli: &Cli) -> anyhow::Result<Exit> {
+fn run(cli: &mut Cli) -> anyhow::Result<Exit> {
+    if let Some(dir) = cli.command.store_mut() {
+        directory::find_store(dir)?;
+    }
     let common = &cli.common;
     match &cli.command {
         Command::Inspect(store) => commands::inspect::run(common, store),

@@ -8,8 +8,8 @@ use anyhow::Result;
 use raft_rocks::Error;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{
-    self, AppliedConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
-    SnapshotRecord, UncommitIndex,
+    self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotRecord,
+    UncommitIndex,
 };
 use raft_rocks::tools::View;
 
@@ -48,8 +48,6 @@ pub struct States {
     pub uncommit: Stored<UncommitIndex>,
     /// [`RecordFault::Missing`] is no fault here: a group can be without a snapshot.
     pub snapshot: Stored<SnapshotRecord>,
-    /// Missing in groups from before format 4.
-    pub creation_id: Stored<CreationId>,
 }
 
 impl States {
@@ -65,15 +63,13 @@ impl States {
             conf_state: read(view, group)?,
             uncommit: read(view, group)?,
             snapshot: read(view, group)?,
-            creation_id: read(view, group)?,
         })
     }
 
     /// Returns the faulty records.
     pub fn faults(&self) -> Vec<(Meta, &RecordFault)> {
-        let is_damage = |fault: &&RecordFault| **fault != RecordFault::Missing;
-        let snapshot = self.snapshot.as_ref().err().filter(is_damage);
-        let creation_id = self.creation_id.as_ref().err().filter(is_damage);
+        let snapshot = self.snapshot.as_ref().err();
+        let snapshot = snapshot.filter(|fault| **fault != RecordFault::Missing);
         let faults = [
             (Meta::FirstIndex, self.first.as_ref().err()),
             (Meta::LastIndex, self.last.as_ref().err()),
@@ -81,7 +77,6 @@ impl States {
             (Meta::ConfState, self.conf_state.as_ref().err()),
             (Meta::UncommitIndex, self.uncommit.as_ref().err()),
             (Meta::Snapshot, snapshot),
-            (Meta::CreationId, creation_id),
         ];
         let faults = faults.into_iter();
         faults

@@ -123,15 +123,17 @@ fn assert_unchanged(
 fn doctor_explains_each_damage() {
     let dir = tempfile::tempdir().unwrap();
     let mut texts = String::new();
-    // Checksums depend on the store's random id, and names of snapshot files, whose length changes
+    // Checksums depend on random ids, and names of snapshot files, whose length changes
     // the size of a table, on the number of snapshots that the process has written.
     let varying = Regex::new(r"(?<before> = | size )\d+|[0-9a-f]+(?<after>\.snap)").unwrap();
+    let checksum = Regex::new("0x[0-9a-f]{8}").unwrap();
     for damage in damage::ALL {
         let store = dir.path().join(damage.name);
         damage::make(damage.name, &store);
         let output = on(&store, &["doctor"]).stdout;
         let output = output.replace(store.to_str().unwrap(), "STORE");
         let output = varying.replace_all(&output, "${before}N${after}");
+        let output = checksum.replace_all(&output, "CRC");
         texts += &format!("## {}\n\n{output}\n", damage.name);
     }
     expect_file!["golden/doctor.txt"].assert_eq(&texts);

@@ -69,7 +69,7 @@ impl Places {
         let output = self.import(layout, options);
         assert_eq!(output.code, 1, "{output}");
         assert!(!self.store.exists(), "{output}");
-        let _ = std::fs::remove_dir_all(self.store.with_extension("partial"));
+        assert!(!self.store.with_extension("raft-rocks-partial").exists());
         let dir = self.source.parent().unwrap().to_str().unwrap();
         let text = output.stderr.replace(dir, "DIR");
         text.lines().next().unwrap().to_owned() + "\n"

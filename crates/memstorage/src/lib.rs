@@ -188,6 +188,9 @@ impl MemStorageCore {
 
     /// Replaces the log by a snapshot.
     ///
+    /// As in raft-rs, and unlike `RaftMachineStorage::apply_snapshot`, it also deletes later entries that do
+    /// not conflict. Pass only the snapshot of a `Ready`, never one of this node's own state.
+    ///
     /// # Errors
     /// [`StorageError::SnapshotOutOfDate`]: the snapshot is older than the log, or than its commit index.
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) -> Result<()> {
@@ -195,7 +198,14 @@ impl MemStorageCore {
         if is_old || snapshot.get_metadata().index < self.storage.hard_state().commit {
             return Err(Error::Store(StorageError::SnapshotOutOfDate));
         }
-        stored(self.storage.apply_snapshot(&snapshot));
+        let end = snapshot.get_metadata().index.saturating_add(1);
+        stored(
+            self.storage
+                .batch()
+                .snapshot(&snapshot)
+                .truncate(end)
+                .write(),
+        );
         self.read_hard_state();
         Ok(())
     }
@@ -223,10 +233,16 @@ impl MemStorageCore {
 
     /// Appends entries, and replaces existing ones from the first of their indexes on.
     ///
+    /// As in raft-rs, and unlike `RaftMachineStorage::append`, it also deletes later entries that do not
+    /// conflict. Pass only the entries of a `Ready`.
+    ///
     /// # Errors
     /// None: it panics if the entries do not continue the log.
     pub fn append(&mut self, entries: &[Entry]) -> Result<()> {
-        stored(self.storage.append(entries));
+        if let Some(last) = entries.last() {
+            let batch = self.storage.batch().truncate(last.index.saturating_add(1));
+            stored(batch.entries(entries).write());
+        }
         self.store_commit();
         Ok(())
     }

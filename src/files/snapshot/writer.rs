@@ -158,7 +158,9 @@ impl Write for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
+        self.dir.forget(&format!("{}{TMP_SUFFIX}", self.name));
         if !self.finished {
+            self.dir.forget(&format!("{}{FINAL_SUFFIX}", self.name));
             remove_or_warn(&self.tmp_path());
         }
     }

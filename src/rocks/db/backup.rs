@@ -7,6 +7,7 @@ use std::sync::Arc;
 use rocksdb::checkpoint::Checkpoint;
 
 use super::Db;
+use super::suspensions::Suspensions;
 use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::{DATABASE_DIR, sync_dir};
@@ -51,6 +52,9 @@ impl Db {
             .and_then(|checkpoint| checkpoint.create_checkpoint_with_log_size(&path, NO_FLUSH))
             .map_err(Error::rocks(RocksOp::Checkpoint))?;
         unlink_logs(&path)?;
+        if !self.damage().is_empty() {
+            Suspensions::new(Some(dir)).create_file();
+        }
         // RocksDB copies the logs into the same directory as the tables.
         let marker = slot::Record::new(synced.store_id, synced.sequence);
         sync_marker::write_new(dir, &marker)

@@ -3,21 +3,27 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use super::compaction::ample_bytes;
+use super::suspensions::Suspensions;
 use super::{Database, Db, FamilyClaim, WalSwitch};
 use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Result};
-use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock, make_dir, remove_file};
-use crate::files::reserve::{Reserve, logs_len, open_with_room};
+use crate::files::fs::{
+    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_whole, make_dir, remove_file,
+};
+use crate::files::reserve::{Reserve, files_len, open_with_room};
 use crate::files::sync_marker::{self, SyncMarker, slot};
 use crate::files::wal_dir;
 use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::rocks::check::{Check, check_absent};
-use crate::rocks::options::{database_options, open};
+use crate::rocks::compactions::Compactions;
+use crate::rocks::options::{database_options, open, without_preallocation};
 use crate::rocks::{foreign, format_record, manifest, rocksdb_version};
 
 impl Db {
     /// Opens or creates the database of a store that owns its directory.
     pub(crate) fn open(dir: &Path, options: &StoreOptions) -> Result<Db> {
+        check_whole(dir)?;
         make_dir(dir)?;
         // RocksDB's own lock would come too late: the checks must not read a database that another
         // process writes to.
@@ -68,12 +74,19 @@ impl Db {
         let logs_lock = wal_dir::lock(dir)?;
         // First of all: everything below may need the space.
         let bytes = options.reserve_bytes;
-        let mut reserves = vec![Reserve::make_room(dir, logs_len(&logs)?, bytes)?];
+        let logs_len = files_len(&logs, "log")?;
+        let mut reserves = vec![Reserve::make_room(dir, logs_len, bytes)?];
         if logs != path {
             reserves.push(Reserve::make_room(&logs, 0, bytes)?);
         }
+        let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
+        let ample = [tables_len, 0].map(|len| ample_bytes(len, options.memtable_bytes as u64));
         let open = || {
-            let opened = Db::open_database(dir, &path, &logs, options);
+            let is_nearly_full = reserves
+                .iter()
+                .zip(ample)
+                .any(|(reserve, ample)| reserve.lacks(ample));
+            let opened = Db::open_database(dir, &path, &logs, options, is_nearly_full);
             opened.map_err(|e| rocksdb_version::explain(&path, &logs, e))
         };
         let mut db = open_with_room(&reserves, &open)?;
@@ -83,7 +96,13 @@ impl Db {
         Ok(db)
     }
 
-    fn open_database(dir: &Path, path: &Path, logs: &Path, options: &StoreOptions) -> Result<Db> {
+    fn open_database(
+        dir: &Path,
+        path: &Path,
+        logs: &Path,
+        options: &StoreOptions,
+        is_nearly_full: bool,
+    ) -> Result<Db> {
         let marker = sync_marker::read(dir)?;
         let recorded = marker.as_ref().map(|(record, _)| record);
         let (existing, has_batches) = if manifest::has_current(path)? {
@@ -106,7 +125,15 @@ impl Db {
             .iter()
             .filter(|name| !existing.contains(name));
         let families: Vec<&String> = existing.iter().chain(wanted).collect();
-        let rocks_options = database_options(options, logs);
+        let suspensions = options.compacts_tables.then(|| Suspensions::new(Some(dir)));
+        let was_damaged = options.compacts_tables && dir.join(DAMAGE_FILE).exists();
+        let mut options = options.clone();
+        options.compacts_tables &= !was_damaged && !is_nearly_full;
+        let options = &options;
+        let mut rocks_options = database_options(options, logs);
+        if is_nearly_full {
+            rocks_options = without_preallocation(rocks_options)?;
+        }
         let mut rocks = open(path, &rocks_options, options, families.iter().copied())?;
         let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
         if others().next().is_some() && (families.len() > existing.len() || has_batches) {
@@ -122,6 +149,11 @@ impl Db {
         let switched = others()
             .map(|name| name.as_str())
             .chain([RAFT_COLUMN_FAMILY]);
+        db.compactions = Compactions::new(is_nearly_full);
+        db.suspensions = suspensions;
+        if was_damaged {
+            db.resume_intact(switched.clone())?;
+        }
         db.wal_switch = Some(WalSwitch::new(switched.map(str::to_owned), options));
         db.start_marker(dir, marker, options.sync_marker)?;
         Ok(db)
@@ -142,17 +174,23 @@ impl Db {
                 ),
             });
         }
-        foreign::check(rocks.path(), column_family)?;
+        foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
         let claim = FamilyClaim::new(&rocks, column_family)?;
         let mut db = Db::start(rocks, column_family, None)?;
         db.claim = Some(claim);
+        db.suspensions = Some(Suspensions::new(None));
         db.compress_bytes_min = options.compress_bytes_min;
         let found = db.format()?;
+        // Only now is the family known to have no keys of the application.
+        let is_writable = foreign::check_range_deletion(&db.rocks, column_family)?;
         let is_new = found.is_none();
         let mut format = found.map_or_else(format_record::generate, Ok)?;
         if is_new || format.version != STORE_VERSION {
             format.version = STORE_VERSION;
             db.write_format(&format)?;
+        } else if is_writable {
+            // An earlier store in this database may have left unsynced writes, and callers act on them.
+            db.sync()?;
         }
         Ok(db)
     }

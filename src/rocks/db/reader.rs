@@ -46,7 +46,7 @@ impl<'a> DatabaseReader<'a> {
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let handle = self.db.application_family(family)?;
         let value = self.db.rocks.get_cf_opt(&handle, key, &self.options());
-        value.map_err(|e| self.db.reading(e))
+        value.map_err(|e| self.db.read_failed(family, e))
     }
 
     /// Returns the rows whose keys are in `range`, in the order of their keys: `..`, `low..high`,
@@ -67,7 +67,7 @@ impl<'a> DatabaseReader<'a> {
         let handle = self.db.application_family(family)?;
         let mode = IteratorMode::Start;
         let rows = self.db.rocks.iterator_cf_opt(&handle, options, mode);
-        Ok(rows.map(|row| row.map_err(|e| self.db.reading(e))))
+        Ok(rows.map(move |row| row.map_err(|e| self.db.read_failed(family, e))))
     }
 
     fn options(&self) -> ReadOptions {

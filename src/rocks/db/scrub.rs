@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rocksdb::{AsColumnFamilyRef, DBRawIterator};
 
 use super::{Db, scan_options};
-use crate::error::Result;
+use crate::error::{Result, RocksOp};
 
 /// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,6 @@ pub struct ScrubPosition {
 
 impl Db {
     /// Reads all tables of one column family.
-    #[cfg(feature = "tools")]
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
         let handle = self.rocks.cf_handle(name);
         handle.map_or(Ok(()), |handle| {
@@ -27,7 +26,7 @@ impl Db {
             while rows.valid() {
                 rows.next();
             }
-            rows.status().map_err(|e| self.reading(e))
+            rows.status().map_err(|e| self.read_failed(name, e))
         })
     }
 
@@ -36,9 +35,14 @@ impl Db {
         from: &ScrubPosition,
         bytes_max: u64,
     ) -> Result<Option<ScrubPosition>> {
-        let files = self.rocks.live_files().map_err(|e| self.reading(e))?;
+        let files = self
+            .rocks
+            .live_files()
+            .map_err(self.failed(RocksOp::Read))?;
         let families = files.into_iter().map(|file| file.column_family_name);
-        let families: BTreeSet<String> = families.collect();
+        // A damaged family may have lost all of its tables since.
+        let damaged = self.damage().into_iter().map(|damage| damage.family);
+        let families: BTreeSet<String> = families.chain(damaged).collect();
         let mut bytes = 0;
         for family in families.range(from.family.clone()..) {
             let Some(handle) = self.rocks.cf_handle(family) else {
@@ -46,19 +50,27 @@ impl Db {
                 continue;
             };
             let mut rows = self.scrub_rows(&handle);
-            match *family == from.family {
-                true => rows.seek(&from.key),
-                false => rows.seek_to_first(),
+            let low: &[u8] = if *family == from.family {
+                &from.key
+            } else {
+                &[]
+            };
+            if low.is_empty() {
+                rows.seek_to_first();
+            } else {
+                rows.seek(low);
             }
             while let Some((key, value)) = rows.item() {
                 if bytes >= bytes_max {
+                    self.record_intact(family, low, Some(key));
                     let (family, key) = (family.clone(), key.to_vec());
                     return Ok(Some(ScrubPosition { family, key }));
                 }
                 bytes += (key.len() + value.len()) as u64;
                 rows.next();
             }
-            rows.status().map_err(|e| self.reading(e))?;
+            rows.status().map_err(|e| self.read_failed(family, e))?;
+            self.record_intact(family, low, None);
         }
         Ok(None)
     }
@@ -69,8 +81,8 @@ impl Db {
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
     )]
-    fn scrub_rows(&self, family: &impl AsColumnFamilyRef) -> DBRawIterator<'_> {
-        let mut options = scan_options();
+    pub(super) fn scrub_rows(&self, family: &impl AsColumnFamilyRef) -> DBRawIterator<'_> {
+        let mut options = scan_options(u64::MAX);
         options.set_ignore_range_deletions(true);
         self.rocks.raw_iterator_cf_opt(family, options)
     }

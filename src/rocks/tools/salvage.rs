@@ -62,7 +62,8 @@ pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
 pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let path = dir.join(DATABASE_DIR);
     let families = list_families(&path)?;
-    let options = StoreOptions::default();
+    let mut options = StoreOptions::default();
+    options.compacts_tables = false;
     let mut rocks_options = database_options(&options, &wal_dir::find(dir)?);
     // The MANIFEST lists the former lengths of cut logs. This option deletes those entries.
     rocks_options.set_track_and_verify_wals_in_manifest(false);

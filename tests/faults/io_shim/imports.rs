@@ -47,6 +47,8 @@ const HARMLESS: &[(&str, &str)] = &[
     ("sprintf", "writes to memory"),
     ("__snprintf_chk", "writes to memory"),
     ("__vsnprintf_chk", "writes to memory"),
+    ("printf", "writes to the standard output"),
+    ("puts", "writes to the standard output"),
     ("msync", "the shim refuses writable mappings"),
     ("chmod", "permissions"),
     ("fchmod", "permissions"),
@@ -54,6 +56,10 @@ const HARMLESS: &[(&str, &str)] = &[
     ("fcntl", "locks, flags and lifetime hints"),
     ("fcntl64", "locks, flags and lifetime hints"),
 ];
+
+/// Imports of the shared library for compression, and for its command line tools, which a static
+/// build omits.
+const UNUSED_FOR_FILES: [&str; 4] = ["LZ4_", "ZSTD_", "ofstream", "fputs"];
 
 /// Returns the functions that `program` imports, that can change files, and that `shim` does not
 /// cover.
@@ -63,7 +69,16 @@ const HARMLESS: &[(&str, &str)] = &[
 /// Names what the machine lacks.
 pub fn unknown_to(shim: &Path, program: &Path) -> Result<Vec<String>, String> {
     let known = symbols(shim, "--defined-only")?;
-    let imported = symbols(program, "--undefined-only")?;
+    let mut imported = symbols(program, "--undefined-only")?;
+    // A prebuilt RocksDB has imports of its own.
+    let maps = std::fs::read_to_string("/proc/self/maps").map_err(|e| e.to_string())?;
+    let mut paths = maps.lines().filter_map(|line| line.get(line.find('/')?..));
+    if let Some(library) = paths.find(|path| path.contains("/librocksdb.so")) {
+        let mut own = symbols(Path::new(library), "--undefined-only")?;
+        own.retain(|name| !UNUSED_FOR_FILES.iter().any(|part| name.contains(part)));
+        imported.extend(own);
+        imported.retain(|name| !name.starts_with("rocksdb_"));
+    }
     if !imported.iter().any(|name| name == "fdatasync") {
         return Err(format!("{}: not linked with libc", program.display()));
     }
@@ -81,7 +96,7 @@ fn is_suspect(name: &str) -> bool {
         return name.contains("ofstream") || name.contains("basic_fstream");
     }
     // Read-write locks, and the creation of threads.
-    let is_thread = name.starts_with("pthread_");
+    let is_thread = name.contains("pthread_");
     !is_thread && (SUSPECT.iter().any(|part| name.contains(part)) || SUSPECT_WHOLE.contains(&name))
 }
 

@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, bail};
 use raft_rocks::{RaftStore, StoreOptions, tools};
 
 use crate::args::{Common, CopyArgs};
+use crate::directory::{check_destination, check_owner};
 use crate::exit::Exit;
 use crate::output::hex;
 
@@ -15,6 +16,8 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
             args.from.display()
         );
     }
+    // An open writes to the store.
+    check_owner(&args.from)?;
     let mut options = StoreOptions::default();
     options.snapshot_dir.clone_from(&common.snapshots);
     options.wal_dir = Some(tools::wal_dir(&args.from).context("opening the store")?);
@@ -30,6 +33,7 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
 }
 
 pub fn restore(args: &CopyArgs) -> Result<Exit> {
+    check_destination(&args.to)?;
     tools::restore(&args.from, &args.to).context("restoring the backup")?;
     let store =
         RaftStore::open(&args.to, StoreOptions::default()).context("opening the new store")?;

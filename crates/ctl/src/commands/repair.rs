@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::read::Reading;
 use crate::args::{Common, RepairArgs};
 use crate::diagnosis::Diagnosis;
+use crate::directory::check_owner;
 use crate::exit::Exit;
 use crate::output;
 use crate::repair_plan::{RepairPlan, StoreRepair};
@@ -28,6 +29,7 @@ enum Outcome {
 
 pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     let dir = &args.store.dir;
+    check_owner(dir)?;
     let locked = Locked::take(dir).with_context(|| format!("locking {}", dir.display()))?;
     let reading = Reading::locked(common, &locked)?;
     let scans = reading.scan()?;

@@ -240,7 +240,6 @@ fn meaning_of_record(meta: Meta) -> &'static str {
             "members and applied index are lost: the node could count votes of the wrong members \
              and apply entries twice"
         }
-        Meta::CreationId => "the group cannot be told from an earlier one with the same id",
         Meta::UncommitIndex => "the record follows from the hard state; nothing is lost",
         Meta::Snapshot => {
             "a state machine that starts from the snapshot cannot start, and lagging followers \

@@ -11,7 +11,7 @@ use raft_rocks::record::{ConfState, HardState, SnapshotRecord};
 pub struct Paths {
     /// The directory to read
     pub source: PathBuf,
-    /// The store's directory, which must not exist
+    /// The store's directory, which must be missing or empty
     pub store: PathBuf,
 }
 

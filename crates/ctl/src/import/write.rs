@@ -1,14 +1,14 @@
 //! Writes the new store and compares it with the source.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use indicatif::ProgressBar;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{
     self, AppliedConfState, FirstIndex, LastIndex, MetaRecord, UncommitIndex,
 };
-use raft_rocks::tools::{Change, Editor};
+use raft_rocks::tools::{self, Change, Editor};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 use super::layout::{Group, Layout};
@@ -18,28 +18,17 @@ use crate::output::progress_bar;
 /// Entries per write and per comparison.
 const ENTRIES_PER_WRITE: u64 = 1000;
 
-/// Creates the store under a temporary name, compares it, and renames it to `dir`.
+/// Creates the store under a temporary name, compares it, and moves it to `dir`.
 pub fn import(layout: &impl Layout, dir: &Path) -> Result<Exit> {
-    ensure!(
-        !dir.exists(),
-        "{} exists; name a new directory",
-        dir.display()
-    );
     let groups = layout.groups()?;
     ensure!(!groups.is_empty(), "the source has no groups");
-    let partial = partial(dir);
-    if partial.exists() {
-        bail!(
-            "{} remains from an earlier import; delete it",
-            partial.display()
-        );
-    }
     let entries: u64 = groups.iter().map(|group| group.last - group.base.0).sum();
     let bar = progress_bar(2 * entries)?;
-    copy(layout, &groups, &partial, &bar)?;
-    compare(layout, &groups, &partial, &bar)?;
+    tools::create(dir, |partial| {
+        copy(layout, &groups, partial, &bar)?;
+        compare(layout, &groups, partial, &bar)
+    })?;
     bar.finish_and_clear();
-    std::fs::rename(&partial, dir).with_context(|| format!("renaming {}", partial.display()))?;
     for group in &groups {
         outln!(
             "group {}: entries [{}, {}), commit {}, applied {}: copied and compared",
@@ -51,12 +40,6 @@ pub fn import(layout: &impl Layout, dir: &Path) -> Result<Exit> {
         );
     }
     Ok(Exit::Sound)
-}
-
-fn partial(dir: &Path) -> PathBuf {
-    let mut name = dir.as_os_str().to_owned();
-    name.push(".partial");
-    name.into()
 }
 
 fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -> Result<()> {
@@ -102,6 +85,8 @@ fn states(group: &Group, last_term: u64) -> Vec<Change> {
         commit: group.hard_state.commit,
     };
     let applied = AppliedConfState {
+        // The store is new, so no earlier group had its id.
+        creation_id: None,
         conf_state: group.conf_state.clone(),
         applied: group.applied,
     };

@@ -74,9 +74,6 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     if let Err(RecordFault::Damaged(_)) = states.snapshot {
         return Err("the snapshot record is damaged".into());
     }
-    if let Err(RecordFault::Damaged(_)) = states.creation_id {
-        return Err("the creation id is damaged".into());
-    }
     if scan.metadata_damage.is_some() {
         return Err("a metadata record is damaged".into());
     }

@@ -7,9 +7,10 @@ use raft::eraftpb::{Entry, Snapshot};
 use raft::util::limit_size;
 use raft::{GetEntriesContext, Storage, StorageError};
 
+use super::database::FAMILY;
 use super::group::{Group, Refusal};
-use super::harness::{Checked, FAMILY, Play};
-use super::resolve::{show_conf_state, show_entries, show_hard_state, show_snapshot};
+use super::harness::{Checked, Play};
+use super::resolve::{NAMES, show_conf_state, show_entries, show_hard_state, show_snapshot};
 use raft_rocks::{RaftMachineStorage, RaftMessage, SnapshotReference, keys};
 
 /// The keys that a script may write, and one more.
@@ -29,6 +30,7 @@ impl Play {
             self.compare_keys(*id, group)?;
             self.compare_bounds(&storage, group)?;
             self.compare_states(&storage, group)?;
+            self.compare_metadata(&storage, group)?;
             self.compare_terms(&storage, group)?;
             self.compare_entries(&storage, group)?;
             self.compare_limited_entries(&storage, group)?;
@@ -70,7 +72,7 @@ impl Play {
     fn compare_keys(&self, id: u64, group: &Group) -> Checked {
         let (low, high) = (keys::entry(id, 0), keys::entries_end(id));
         let database = self.store()?.database();
-        let rows = self.must("the keys", database.scan("default", low..high))?;
+        let rows = self.must("the keys", database.scan(self.log_family(), low..high))?;
         let mut found = Vec::new();
         for row in rows {
             let (key, _) = self.must("the keys of entries", row)?;
@@ -120,6 +122,24 @@ impl Play {
             }
             Err(error) => self.differ("initial_state", "success", error),
         }
+    }
+
+    fn compare_metadata(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
+        self.same("creation_id", &group.creation_id, &storage.creation_id())?;
+        // All records, and a name that differs between steps.
+        for name in NAMES
+            .first()
+            .into_iter()
+            .chain(NAMES.get(self.number() % NAMES.len()))
+        {
+            let found = self.must("metadata", storage.metadata(name))?;
+            self.same("metadata", &group.metadata.get(*name), &found.as_ref())?;
+            let mut expected = Vec::from_iter(group.metadata.clone());
+            expected.retain(|(other, _)| other.starts_with(name));
+            let found = self.must("metadata_with_prefix", storage.metadata_with_prefix(name))?;
+            self.same("metadata_with_prefix", &expected, &found)?;
+        }
+        Ok(())
     }
 
     fn compare_terms(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
@@ -240,7 +260,7 @@ impl Play {
 
     /// Returns whether the data of raft's snapshot matches `expected`.
     fn carries(&self, found: &Snapshot, expected: &Snapshot) -> bool {
-        if !self.settings.reference {
+        if !self.has_references() {
             return found.data == expected.data;
         }
         let metadata = expected.get_metadata();

@@ -1,5 +1,7 @@
 //! The expected state of a group: a list of entries, a few fields, and the rules of the store.
 
+use std::collections::BTreeMap;
+
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 
 use raft_rocks::Error;
@@ -12,6 +14,7 @@ pub(super) enum Refusal {
     Unavailable,
     EntryTerm,
     CommittedEntry,
+    AlreadyInLog,
     HardStateOutOfDate,
     AlreadyVoted,
     AppliedOutOfDate,
@@ -33,6 +36,7 @@ impl Refusal {
             Error::Unavailable { .. } => Some(Refusal::Unavailable),
             Error::EntryTerm { .. } => Some(Refusal::EntryTerm),
             Error::CommittedEntry { .. } => Some(Refusal::CommittedEntry),
+            Error::AlreadyInLog { .. } => Some(Refusal::AlreadyInLog),
             Error::HardStateOutOfDate { .. } => Some(Refusal::HardStateOutOfDate),
             Error::AlreadyVoted { .. } => Some(Refusal::AlreadyVoted),
             Error::AppliedOutOfDate { .. } => Some(Refusal::AppliedOutOfDate),
@@ -60,6 +64,7 @@ pub(super) struct Write {
     pub commit: Option<u64>,
     pub conf_state: Option<(ConfState, u64)>,
     pub applied: Option<u64>,
+    pub metadata: Option<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
 /// The expected state of a group.
@@ -74,6 +79,9 @@ pub(super) struct Group {
     pub conf_state: ConfState,
     pub applied: u64,
     pub snapshot: Option<Snapshot>,
+    pub metadata: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The id that the store has chosen with the first write.
+    pub creation_id: Option<[u8; 16]>,
     /// Lost when the store is closed.
     pub has_producer: bool,
 }
@@ -222,6 +230,7 @@ impl Group {
 
     /// Applies all parts, or none.
     pub(super) fn write(&mut self, write: &Write) -> Outcome {
+        let old = self.clone();
         if let Some(snapshot) = &write.snapshot {
             self.install(snapshot)?;
         }
@@ -240,6 +249,30 @@ impl Group {
         }
         if let Some(applied) = write.applied {
             self.set_applied(applied)?;
+        }
+        match write.metadata.clone() {
+            Some((name, Some(value))) => drop(self.metadata.insert(name, value)),
+            Some((name, None)) => drop(self.metadata.remove(&name)),
+            None => {}
+        }
+        let changes = |new: &HardState| {
+            new.term > old.hard_state.term
+                || new.vote != old.hard_state.vote
+                || new.commit > old.commit()
+        };
+        if write.hard_state.as_ref().is_some_and(changes) || write.truncate.is_some() {
+            return Ok(());
+        }
+        // Without them, only a conflict after the commit index deletes entries.
+        if self
+            .term(old.commit())
+            .is_ok_and(|term| old.term(old.commit()) != Ok(term))
+        {
+            return Err(Refusal::InvalidSnapshot);
+        }
+        let last = self.last_index();
+        if (self.commit()..old.last_index()).contains(&last) && old.term(last) == self.term(last) {
+            return Err(Refusal::AlreadyInLog);
         }
         Ok(())
     }

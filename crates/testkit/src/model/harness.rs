@@ -1,26 +1,38 @@
 //! Runs a script on a store and on the model.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Display};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use raft::eraftpb::Snapshot;
 
 use super::GROUPS;
+use super::database::{FAMILY, LOG_FAMILY, open_database};
 use super::group::{Group, Outcome, Refusal, Write};
+use super::kill::Files;
 use super::resolve::{
-    conf_state, place, show_conf_state, show_entries, show_hard_state, show_outcome, show_snapshot,
+    NAMES, conf_state, place, show_conf_state, show_entries, show_hard_state, show_outcome,
+    show_snapshot,
 };
-use super::script::{Image, Op, Parts, Script, Settings, Step};
+use super::script::{Image, Op, Parts, Script, Step};
+use super::settings::{Settings, Stop};
 use raft_rocks::{
-    FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer, SnapshotRequest,
-    StagedSnapshot, StoreOptions, VerifyOnOpen,
+    Batch, Error, FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer,
+    SnapshotRequest, StagedSnapshot, StoreOptions,
 };
 
-/// The column family of the application keys.
-pub(super) const FAMILY: &str = "application";
+/// The end of a script without a difference between store and model.
+#[derive(Debug)]
+pub enum Run {
+    /// All steps ran.
+    Complete,
+    /// The store refused the options of the database, and wrote nothing.
+    Refused(Error),
+    /// RocksDB refused to create a database with these options.
+    Unsupported(raft_rocks::rocksdb::Error),
+}
 
 /// The first difference between store and model, with the steps before it.
 pub struct Divergence {
@@ -57,34 +69,43 @@ pub(super) type Checked<T = ()> = Result<T, Divergence>;
 /// # Errors
 ///
 /// [`Divergence`]: the first difference.
-pub fn check(script: &Script, dir: &Path) -> Result<(), Divergence> {
+pub fn check(script: &Script, dir: &Path) -> Result<Run, Divergence> {
     let mut play = Play {
-        dir: dir.join("store"),
-        settings: script.settings,
+        dir: dir.to_owned(),
+        settings: script.settings.clone(),
+        options: script.settings.options(dir),
         store: None,
         groups: (0..GROUPS).map(|id| (id, Group::default())).collect(),
         application: BTreeMap::new(),
+        creation_ids: BTreeSet::new(),
         played: Vec::new(),
         durable: true,
     };
-    play.open()?;
+    if let Some(refusal) = play.open()? {
+        return Ok(refusal);
+    }
     for step in &script.steps {
         play.step(step)?;
+        play.learn_creation_id(step.group)?;
         play.compare()?;
     }
-    play.log("the end: close and open");
-    play.reopen(true)?;
-    play.compare()
+    play.reopen(script.settings.end, None)?;
+    play.compare()?;
+    Ok(Run::Complete)
 }
 
 pub(super) struct Play {
     dir: PathBuf,
-    pub settings: Settings,
+    settings: Settings,
+    /// The options of the open store.
+    options: StoreOptions,
     store: Option<RaftStore>,
     /// The model of each group.
     pub groups: BTreeMap<u64, Group>,
     /// The model of the application keys.
     pub application: BTreeMap<u8, u8>,
+    /// The ids of all groups, also of destroyed ones.
+    creation_ids: BTreeSet<[u8; 16]>,
     played: Vec<String>,
     /// Whether all writes are durable after the last step.
     pub durable: bool,
@@ -115,7 +136,11 @@ impl Play {
         })
     }
 
-    pub(super) fn must<T>(&self, what: impl Display, outcome: raft_rocks::Result<T>) -> Checked<T> {
+    pub(super) fn must<T>(
+        &self,
+        what: impl Display,
+        outcome: Result<T, impl Display>,
+    ) -> Checked<T> {
         outcome.or_else(|error| self.differ(what, "success", error))
     }
 
@@ -130,53 +155,105 @@ impl Play {
         self.must(format!("group({id})"), self.store()?.group(id))
     }
 
-    fn open(&mut self) -> Checked {
-        let mut options = StoreOptions::default();
-        options.fsync = if self.settings.sync_always {
-            FsyncPolicy::Always
-        } else {
-            FsyncPolicy::Never
-        };
-        // The directory may be in memory, where allocation is slow.
-        options.reserve_bytes = 0;
-        options.verify = if self.settings.verify_full {
-            VerifyOnOpen::Full
-        } else {
-            VerifyOnOpen::Bounds
-        };
-        if self.settings.reference {
-            options.snapshot_payload = SnapshotPayload::Reference;
-        }
-        options.entry_cache_bytes = self.settings.cache_bytes;
-        options.snapshot_inline_bytes_max = self.settings.inline_bytes_max;
-        options.memtable_bytes = 64 << 10;
-        options.column_families = vec![FAMILY.to_owned()];
-        self.store = Some(self.must("open", RaftStore::open(&self.dir, options))?);
-        Ok(())
+    /// Returns whether raft's snapshots carry references.
+    pub(super) fn has_references(&self) -> bool {
+        self.options.snapshot_payload == SnapshotPayload::Reference
     }
 
-    fn reopen(&mut self, close: bool) -> Checked {
-        if let Some(store) = self.store.take()
-            && close
-        {
-            self.must("close", store.close())?;
+    /// Returns the column family of raft's records.
+    pub(super) fn log_family(&self) -> &'static str {
+        self.settings
+            .database
+            .as_ref()
+            .map_or("default", |_| LOG_FAMILY)
+    }
+
+    /// Opens the store, or returns why its options are refused.
+    fn open(&mut self) -> Checked<Option<Run>> {
+        let (path, options) = (self.dir.join("store"), self.options.clone());
+        let Some(database) = &self.settings.database else {
+            self.store = Some(self.must("open", RaftStore::open(path, options))?);
+            return Ok(None);
+        };
+        let db = match open_database(&path, database) {
+            Ok(db) => db,
+            Err(error) => return Ok(Some(Run::Unsupported(error))),
+        };
+        let before = db.latest_sequence_number();
+        match RaftStore::with_db(Arc::clone(&db), LOG_FAMILY, options) {
+            Err(error @ Error::InvalidOptions { .. }) if db.latest_sequence_number() == before => {
+                return Ok(Some(Run::Refused(error)));
+            }
+            opened => self.store = Some(self.must("with_db", opened)?),
+        }
+        Ok(None)
+    }
+
+    fn reopen(&mut self, stop: Stop, change: Option<(u8, u8)>) -> Checked {
+        self.log(format!("{stop:?} and open"));
+        match (stop, self.store.take()) {
+            (Stop::Close, Some(store)) => self.must("close", store.close())?,
+            (Stop::Kill, store) => {
+                let files = self.must("reading the files", Files::read(&self.dir))?;
+                drop(store);
+                self.must("restoring the files", files.restore(&self.dir))?;
+            }
+            (_, store) => drop(store),
+        }
+        if let Some((number, byte)) = change {
+            self.options = self.settings.change(number, byte, &self.dir, &self.options);
+            self.log(format!("with {:?}", self.options));
         }
         for group in self.groups.values_mut() {
             group.has_producer = false;
         }
         self.durable = true;
-        self.open()
+        match self.open()? {
+            None => Ok(()),
+            Some(refusal) => self.differ("open", "success", format!("{refusal:?}")),
+        }
+    }
+
+    /// Records the id of a group that the last step has created. No earlier group may have had it.
+    fn learn_creation_id(&mut self, id: u64) -> Checked {
+        let found = self.storage(id)?.creation_id();
+        let group = self.groups.entry(id).or_default();
+        if group.exists && group.creation_id.is_none() {
+            group.creation_id = found;
+            if !found.is_some_and(|found| self.creation_ids.insert(found)) {
+                return self.differ("creation_id", "a new one", format!("{found:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, compact: bool) -> Checked {
+        self.log(format!("flush, compact {compact}"));
+        let db = self.store()?.raw_database();
+        // The application's family is not flushed, so the write-ahead log stays.
+        let Some(family) = db.cf_handle(self.log_family()) else {
+            return self.differ("the log's family", "open", "missing");
+        };
+        self.must("flush", db.flush_cf(&family))?;
+        if compact {
+            db.compact_range_cf(&family, None::<&[u8]>, None::<&[u8]>);
+        }
+        Ok(())
     }
 
     fn step(&mut self, step: &Step) -> Checked {
         let id = step.group;
         let group = self.groups.get(&id).cloned().unwrap_or_default();
-        self.durable = self.settings.sync_always;
+        self.durable = self.options.fsync == FsyncPolicy::Always;
         match &step.op {
             Op::Append(tail) => {
                 let entries = tail.resolve(&group, self.number());
                 let what = format!("append {}", show_entries(&entries));
-                self.change(id, &what, |s| s.append(&entries), |g| g.append(&entries))?;
+                let write = Write {
+                    entries,
+                    ..Write::default()
+                };
+                self.change(id, &what, |s| s.append(&write.entries), |g| g.write(&write))?;
             }
             Op::SetHardState(ballot) => {
                 let state = ballot.resolve(&group);
@@ -224,6 +301,13 @@ impl Play {
                 },
             )?,
             Op::Batch(parts) => self.batch(id, &group, parts)?,
+            Op::Metadata { name, value } => {
+                let parts = Parts {
+                    metadata: Some((*name, *value)),
+                    ..Parts::default()
+                };
+                self.batch(id, &group, &parts)?;
+            }
             Op::Initialize { conf } => {
                 let conf = conf_state(*conf);
                 let what = format!("initialize {}", show_conf_state(&conf));
@@ -245,15 +329,9 @@ impl Play {
                 self.must("sync", self.store()?.sync())?;
                 self.durable = true;
             }
-            Op::Reopen { close } => {
-                self.log(if *close {
-                    "close and open"
-                } else {
-                    "drop and open"
-                });
-                self.reopen(*close)?;
-            }
-            Op::Destroy => self.destroy(id)?,
+            Op::Flush { compact } => self.flush(*compact)?,
+            Op::Reopen { stop, change } => self.reopen(*stop, *change)?,
+            Op::Destroy { is_closed } => self.destroy(id, *is_closed)?,
         }
         Ok(())
     }
@@ -320,13 +398,13 @@ impl Play {
         if let (Some(image), Some(snapshot)) = (&parts.snapshot, &mut carried) {
             if image.staged {
                 let file = self.stage(id, snapshot)?;
-                if self.settings.reference {
+                if self.has_references() {
                     snapshot.data = file.reference().to_bytes().into();
                 }
                 staged = Some(file);
             }
             // With references, only an empty snapshot needs no file.
-            let fits = if self.settings.reference {
+            let fits = if self.has_references() {
                 image.staged || snapshot.data.is_empty()
             } else {
                 !image.staged
@@ -360,12 +438,21 @@ impl Play {
             if let Some(commit) = write.commit {
                 batch = batch.commit_index(commit);
             }
-            match parts.put {
+            batch = match write.metadata.clone() {
+                Some((name, Some(value))) => batch.put_metadata(name, value),
+                Some((name, None)) => batch.delete_metadata(name),
+                None => batch,
+            };
+            batch = match parts.put {
                 Some((key, value)) if removes(value) => batch.delete(FAMILY, [key]),
                 Some((key, value)) => batch.put(FAMILY, [key], [value]),
                 None => batch,
+            };
+            if parts.submit {
+                submit(batch)
+            } else {
+                batch.write()
             }
-            .write()
         };
         let on_model = |group: &mut Group| match refused {
             Some(refusal) => Err(refusal),
@@ -382,17 +469,29 @@ impl Play {
         Ok(())
     }
 
-    fn destroy(&mut self, id: u64) -> Checked {
+    fn destroy(&mut self, id: u64, is_closed: bool) -> Checked {
+        if is_closed {
+            self.reopen(Stop::Drop, None)?;
+        }
         self.log(format!("group {id}: destroy_group"));
-        let held = self.storage(id)?;
+        let held = (!is_closed).then(|| self.storage(id)).transpose()?;
         self.must("destroy_group", self.store()?.destroy_group(id))?;
         self.groups.insert(id, Group::default());
+        let Some(held) = held else { return Ok(()) };
         match held.set_commit(0) {
             Err(error) if Refusal::of(&error) == Some(Refusal::GroupDestroyed) => Ok(()),
             Err(error) => self.differ("a write to the destroyed group", "GroupDestroyed", error),
             Ok(()) => self.differ("a write to the destroyed group", "GroupDestroyed", "ok"),
         }
     }
+}
+
+/// Submits a write, and waits for its result.
+fn submit(batch: Batch<'_>) -> raft_rocks::Result<()> {
+    let (sender, result) = mpsc::channel();
+    batch.submit(move |result| drop(sender.send(result)))?;
+    let cause = "the store has dropped the callback".into();
+    result.recv().unwrap_or(Err(Error::Poisoned { cause }))
 }
 
 /// Resolves every part in the state after the parts before it.
@@ -445,6 +544,13 @@ fn resolve(parts: &Parts, group: &Group, number: usize) -> (Write, String) {
     if let Some((key, value)) = parts.put {
         let change = if removes(value) { "delete" } else { "put" };
         shown += &format!(", {change} {key}={value}");
+    }
+    if let Some((name, value)) = parts.metadata
+        && let Some(name) = NAMES.get(usize::from(name) % NAMES.len())
+    {
+        let value = (!removes(value)).then(|| vec![value; usize::from(value % 3)]);
+        shown += &format!(", metadata {name:?}={value:?}");
+        write.metadata = Some((name.to_vec(), value));
     }
     (write, shown)
 }

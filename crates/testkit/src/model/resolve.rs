@@ -5,6 +5,9 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use super::group::{Group, Outcome};
 use super::script::{Ballot, Image, Tail};
 
+/// Names of metadata records: some are prefixes of others, and some end with the highest byte.
+pub(super) const NAMES: [&[u8]; 5] = [b"", b"a", b"a\xff", b"b", b"\xff\xff"];
+
 /// See [`Op`](super::Op).
 pub(super) fn place(floor: u64, ceiling: u64, at: u8) -> u64 {
     let places = ceiling.saturating_sub(floor) + 3;

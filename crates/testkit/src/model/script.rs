@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use super::settings::{SETTINGS_BYTES, Settings, Stop};
+
 /// The groups of a script.
 pub const GROUPS: u64 = 3;
 
@@ -10,21 +12,6 @@ pub const STEP_BYTES: usize = 12;
 
 /// Further steps are ignored: a long script finds no more than two short ones, but is slower.
 const STEPS_MAX: usize = 100;
-
-/// The options of the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// [`FsyncPolicy::Always`](raft_rocks::FsyncPolicy::Always) instead of `Never`.
-    pub sync_always: bool,
-    /// [`VerifyOnOpen::Full`](raft_rocks::VerifyOnOpen::Full) instead of `Bounds`.
-    pub verify_full: bool,
-    /// [`StoreOptions::entry_cache_bytes`](raft_rocks::StoreOptions::entry_cache_bytes).
-    pub cache_bytes: usize,
-    /// [`SnapshotPayload::Reference`](raft_rocks::SnapshotPayload::Reference) instead of `Inline`.
-    pub reference: bool,
-    /// [`StoreOptions::snapshot_inline_bytes_max`](raft_rocks::StoreOptions::snapshot_inline_bytes_max).
-    pub inline_bytes_max: usize,
-}
 
 /// A sequence of operations on a new store.
 #[derive(Clone, PartialEq, Eq)]
@@ -84,6 +71,13 @@ pub enum Op {
     ApplySnapshot(Image),
     /// Writes several parts at once.
     Batch(Parts),
+    /// Changes a metadata record alone.
+    Metadata {
+        /// The number of its name.
+        name: u8,
+        /// Its new value; an even value deletes it.
+        value: u8,
+    },
     /// Sets the first configuration.
     Initialize {
         /// The number of the configuration.
@@ -96,13 +90,23 @@ pub enum Op {
     },
     /// Syncs.
     Sync,
-    /// Closes the store and opens it again.
+    /// Makes RocksDB write its memtables to tables.
+    Flush {
+        /// Whether it also compacts all tables.
+        compact: bool,
+    },
+    /// Stops the store and opens it again.
     Reopen {
-        /// Whether to call `close`, or to drop every handle.
-        close: bool,
+        /// How the store stops.
+        stop: Stop,
+        /// The number of an option of the store, and the byte that selects its new value.
+        change: Option<(u8, u8)>,
     },
     /// Destroys the group. The next operation on it creates a new one.
-    Destroy,
+    Destroy {
+        /// Whether the store is reopened first, so that the group is not open.
+        is_closed: bool,
+    },
 }
 
 /// Entries to append.
@@ -166,30 +170,31 @@ pub struct Parts {
     pub applied: Option<u8>,
     /// An application key and its new value; an even value deletes the key.
     pub put: Option<(u8, u8)>,
+    /// The number of a metadata record and its new value; an even value deletes the record.
+    pub metadata: Option<(u8, u8)>,
+    /// Whether to submit the write and wait for its callback.
+    pub submit: bool,
     /// Whether to request a sync.
     pub must_sync: bool,
 }
 
 impl Script {
-    /// Decodes any bytes: one for the settings, then [`STEP_BYTES`] for each step. An incomplete
-    /// step at the end is ignored.
+    /// Decodes any bytes: [`SETTINGS_BYTES`] for the settings, then [`STEP_BYTES`] for each step.
+    /// Incomplete settings and an incomplete step at the end are ignored.
     ///
     /// Zeros select the simplest values, so tools that shrink bytes also shrink the script.
     pub fn from_bytes(bytes: &[u8]) -> Script {
-        let (settings, steps) = match bytes.split_first() {
-            Some((settings, steps)) => (*settings, steps),
-            None => (0, bytes),
-        };
-        Script {
-            settings: Settings::from_byte(settings),
-            steps: steps
-                .as_chunks()
-                .0
-                .iter()
-                .take(STEPS_MAX)
-                .map(Step::from_bytes)
-                .collect(),
+        let (settings, steps) = bytes
+            .split_first_chunk()
+            .unwrap_or((&[0; SETTINGS_BYTES], &[]));
+        let settings = Settings::from_bytes(*settings);
+        let steps = steps.as_chunks().0.iter().take(STEPS_MAX);
+        let steps = steps.map(|bytes| Step::without(settings.omitted, *bytes));
+        let mut steps: Vec<Step> = steps.collect();
+        if let (true, [first, rest @ ..]) = (settings.has_one_group, &mut *steps) {
+            rest.iter_mut().for_each(|step| step.group = first.group);
         }
+        Script { steps, settings }
     }
 }
 
@@ -203,24 +208,43 @@ impl fmt::Debug for Script {
     }
 }
 
-impl Settings {
-    fn from_byte(byte: u8) -> Settings {
-        Settings {
-            sync_always: byte >> 5 == 7,
-            verify_full: byte & 16 == 0,
-            cache_bytes: match byte & 3 {
-                0 => 1 << 20,
-                1 => 0,
-                2 => 400,
-                _ => 4_000,
-            },
-            reference: byte >> 5 == 6,
-            inline_bytes_max: if byte & 12 == 12 { 0 } else { 100 },
+impl Op {
+    /// Returns the bit that omits this kind of operation from a script. Appends have none.
+    fn bit(&self) -> u16 {
+        1 << match self {
+            Op::Append(_) => return 0,
+            Op::SetHardState(_) => 0,
+            Op::SetCommit { .. } => 1,
+            Op::SetConfState { .. } => 2,
+            Op::SetApplied { .. } => 3,
+            Op::Compact { .. } => 4,
+            Op::CreateSnapshot(_) => 5,
+            Op::ApplySnapshot(_) => 6,
+            Op::Batch(_) => 7,
+            Op::Initialize { .. } => 8,
+            Op::SetProducer { .. } => 9,
+            Op::Sync => 10,
+            Op::Flush { .. } => 11,
+            Op::Reopen { .. } => 12,
+            Op::Destroy { .. } => 13,
+            Op::Metadata { .. } => 14,
         }
     }
 }
 
 impl Step {
+    /// Decodes a step, and replaces an omitted kind of operation by another.
+    fn without(omitted: u16, mut bytes: [u8; STEP_BYTES]) -> Step {
+        loop {
+            let step = Step::from_bytes(&bytes);
+            if step.op.bit() & omitted == 0 {
+                return step;
+            }
+            // This sequence visits all 256 values.
+            bytes[0] = bytes[0].wrapping_mul(37).wrapping_add(1);
+        }
+    }
+
     fn from_bytes(bytes: &[u8; STEP_BYTES]) -> Step {
         let [
             kind,
@@ -260,7 +284,14 @@ impl Step {
             staged: flags % 4 == 3,
         };
         let op = match kind {
-            0..=87 => Op::Append(tail),
+            0..=65 => Op::Append(tail),
+            66..=75 => Op::Metadata {
+                name: at,
+                value: size,
+            },
+            76..=83 => Op::Flush {
+                compact: flags % 4 == 3,
+            },
             88..=109 => Op::SetHardState(ballot),
             110..=123 => Op::SetCommit { to: commit },
             124..=135 => Op::SetConfState { conf, applied: at },
@@ -280,6 +311,8 @@ impl Step {
                 conf_state: (conf % 4 == 3).then_some((conf / 4, at)),
                 applied: (at % 4 == 3).then_some(at / 4),
                 put: (extra % 2 == 1).then_some((extra / 2 % 4, size)),
+                metadata: (flags & 64 != 0).then_some((conf, count)),
+                submit: flags & 128 != 0,
                 must_sync: flags & 16 != 0,
             }),
             232..=235 => Op::Initialize { conf },
@@ -288,9 +321,16 @@ impl Step {
             },
             240..=243 => Op::Sync,
             244..=253 => Op::Reopen {
-                close: flags % 2 == 1,
+                stop: match flags % 4 {
+                    0 => Stop::Drop,
+                    1 => Stop::Close,
+                    _ => Stop::Kill,
+                },
+                change: (flags & 4 != 0).then_some((at, extra)),
             },
-            254..=255 => Op::Destroy,
+            84..=87 | 254..=255 => Op::Destroy {
+                is_closed: flags % 4 == 3,
+            },
         };
         Step {
             group: u64::from(group) % GROUPS,
@@ -355,7 +395,7 @@ mod tests {
 
     #[test]
     fn zero_bytes_are_the_simplest_script() {
-        let script = Script::from_bytes(&[0; 1 + 2 * STEP_BYTES]);
+        let script = Script::from_bytes(&[0; SETTINGS_BYTES + 2 * STEP_BYTES]);
         let simplest = Tail {
             start: 0,
             count: 1,
@@ -374,7 +414,10 @@ mod tests {
     fn bytes_of_any_length_are_a_script() {
         for length in 0..200 {
             let script = Script::from_bytes(&vec![0xa5; length]);
-            assert_eq!(script.steps.len(), length.saturating_sub(1) / STEP_BYTES);
+            assert_eq!(
+                script.steps.len(),
+                length.saturating_sub(SETTINGS_BYTES) / STEP_BYTES
+            );
         }
         let long = vec![7; 1 + 500 * STEP_BYTES];
         assert_eq!(Script::from_bytes(&long).steps.len(), STEPS_MAX);
@@ -388,6 +431,6 @@ mod tests {
             bytes[0] = kind;
             drawn.insert(std::mem::discriminant(&Step::from_bytes(&bytes).op));
         }
-        assert_eq!(drawn.len(), 14);
+        assert_eq!(drawn.len(), 16);
     }
 }

@@ -1,0 +1,125 @@
+//! Directories as operators have them: mount points, those of other users, that of a server.
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod common;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Command;
+
+use common::{contents, make_store, on};
+use raft_rocks::{Error, RaftStore, StoreOptions};
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+/// A mount point cannot be replaced by a rename.
+#[test]
+fn copies_keep_an_existing_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut from = dir.path().join("store");
+    make_store(&from);
+    let expected = on(&from, &["dump"]).stdout;
+    let cases = [
+        ("restore", false),
+        ("restore", true),
+        ("backup", true),
+        ("restore", false),
+    ];
+    for (case, (command, is_ext4)) in cases.into_iter().enumerate() {
+        let to = dir.path().join(case.to_string());
+        fs::create_dir(&to).unwrap();
+        if is_ext4 {
+            fs::create_dir(to.join("lost+found")).unwrap();
+        }
+        let inode = to.metadata().unwrap().ino();
+        let copied = on(&from, &[command, text(&to)]);
+        assert_eq!(copied.code, 0, "{copied}");
+        assert_eq!(to.metadata().unwrap().ino(), inode);
+        assert_eq!(to.join("lost+found").exists(), is_ext4);
+        assert_eq!(on(&to, &["dump"]).stdout, expected);
+        from = to;
+    }
+}
+
+#[test]
+fn restore_accepts_a_trailing_slash() {
+    let dir = tempfile::tempdir().unwrap();
+    let from = dir.path().join("store");
+    make_store(&from);
+    let restored = on(&from, &["restore", text(&dir.path().join("new/"))]);
+    assert_eq!(restored.code, 0, "{restored}");
+}
+
+#[test]
+fn interrupted_restore_does_not_open_and_can_be_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let (from, to) = (dir.path().join("store"), dir.path().join("new"));
+    fs::create_dir_all(to.join(".raft-rocks-partial/db")).unwrap();
+    let opened = RaftStore::open(&to, StoreOptions::default());
+    assert!(
+        matches!(opened, Err(Error::InvalidOptions { .. })),
+        "{opened:?}"
+    );
+    assert_eq!(on(&from, &["restore", text(&to)]).code, 1);
+    assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
+    make_store(&from);
+    assert_eq!(on(&from, &["restore", text(&to)]).code, 0);
+}
+
+/// After a repair by root, the service could not open its files.
+#[test]
+fn commands_create_no_files_for_another_user() {
+    let dir = tempfile::tempdir().unwrap();
+    if dir.path().metadata().unwrap().uid() != 0 {
+        eprintln!("skipped: only root can give files to another user");
+        return;
+    }
+    let (sound, damaged) = (dir.path().join("sound"), dir.path().join("damaged"));
+    make_store(&sound);
+    make_store(&damaged);
+    fs::remove_file(damaged.join("db/CURRENT")).unwrap();
+    let changed = Command::new("chown")
+        .args(["-R", "4321", text(dir.path())])
+        .status();
+    assert!(changed.unwrap().success());
+    let (before, new) = (contents(dir.path()), dir.path().join("new/store"));
+    for refused in [
+        on(&damaged, &["repair", "--yes"]),
+        on(&sound, &["backup", text(&new)]),
+        on(&sound, &["restore", text(&new)]),
+        common::ctl(["import", "json", text(&sound), text(&new)]),
+    ] {
+        assert_eq!(refused.code, 1, "{refused}");
+        assert!(refused.stderr.contains("sudo -u '#4321'"), "{refused}");
+    }
+    for command in ["doctor", "verify", "inspect", "dump"] {
+        assert_eq!(on(&sound, &[command]).code, 0);
+    }
+    assert_eq!(contents(dir.path()), before);
+}
+
+#[test]
+fn commands_find_the_store_in_the_directory_of_a_server() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
+    make_store(&store);
+    let commands = ["doctor", "verify", "inspect", "dump", "repair"].map(|name| vec![name]);
+    for args in commands.into_iter().chain([vec!["backup", text(&backup)]]) {
+        let output = on(dir.path(), &args);
+        assert_eq!(output.code, 0, "{output}");
+        assert!(output.stderr.contains(text(&store)), "{output}");
+    }
+}
+
+#[test]
+fn errors_name_their_cause_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (missing, new) = (dir.path().join("missing"), dir.path().join("new"));
+    let failed = on(&missing, &["restore", text(&new)]);
+    assert_eq!(failed.stderr.matches("os error").count(), 1, "{failed}");
+    let failed = on(dir.path(), &["doctor"]);
+    assert!(failed.stderr.contains("no store in"), "{failed}");
+}

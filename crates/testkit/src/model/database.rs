@@ -1,0 +1,144 @@
+//! Databases of an application, with options in RocksDB's text form.
+//!
+//! The lists are independent of the engine's table of options. Random scripts draw from all three, and
+//! require only that the store refuses the database or matches the model.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_rocks::rocksdb::{Cache, DB, Error, Options};
+
+/// The column family of raft's records in an application's database.
+pub const LOG_FAMILY: &str = "raft";
+
+/// The column family of the application keys.
+pub(super) const FAMILY: &str = "application";
+
+/// Makes an open cheap, and flushes frequent.
+const BASE: &str = "create_if_missing=true;create_missing_column_families=true;write_buffer_size=65536;\
+    manifest_preallocation_size=4096;max_file_opening_threads=1;info_log_level=HEADER_LEVEL";
+
+/// Options that the store accepts.
+pub const ACCEPTED: &[&str] = &[
+    "wal_recovery_mode=kTolerateCorruptedTailRecords",
+    "wal_recovery_mode=kAbsoluteConsistency",
+    "WAL_size_limit_MB=1;WAL_ttl_seconds=1",
+    "allow_2pc=true",
+    "avoid_flush_during_shutdown=true",
+    "background_close_inactive_wals=true",
+    "manual_wal_flush=true",
+    "max_manifest_file_size=1;max_manifest_space_amp_pct=0",
+    "max_total_wal_size=20000",
+    "open_files_async=true;skip_stats_update_on_db_open=true",
+    "recycle_log_file_num=2",
+    "track_and_verify_wals_in_manifest=true",
+    "wal_dir",
+    "allow_concurrent_memtable_write=false",
+    "atomic_flush=true",
+    "db_write_buffer_size=60000",
+    "enable_pipelined_write=true",
+    "allow_fallocate=false;write_buffer_size=67108864",
+    "allow_mmap_reads=true",
+    "avoid_unnecessary_blocking_io=true",
+    "bytes_per_sync=4096;wal_bytes_per_sync=4096;strict_bytes_per_sync=true;use_fsync=true",
+    "max_open_files=20",
+    "use_direct_io_for_compaction_reads=true",
+    "use_direct_io_for_flush_and_compaction=true;use_direct_reads=true",
+    "max_sequential_skip_in_iterations=1",
+    "max_write_buffer_number=4;min_write_buffer_number_to_merge=2",
+    "max_write_buffer_size_to_maintain=200000",
+    "memtable_op_scan_flush_trigger=8;memtable_avg_op_scan_flush_trigger=2",
+    "memtable_insert_with_hint_prefix_extractor=capped:8",
+    "memtable_max_range_deletions=1",
+    "memtable_prefix_bloom_size_ratio=0.1;memtable_whole_key_filtering=true",
+    "prefix_extractor=fixed:20;memtable_prefix_bloom_size_ratio=0.1",
+    "prefix_extractor=capped:35;table.filter_policy=bloomfilter:10;table.whole_key_filtering=false",
+    "prefix_extractor=capped:8;prefix_seek_opt_in_only=true",
+    "optimize_filters_for_hits=true;table.filter_policy=ribbonfilter:10",
+    "compaction_style=kCompactionStyleUniversal",
+    "compaction_style=kCompactionStyleUniversal;compaction_options_universal={allow_trivial_move=true}",
+    "compaction_pri=kRoundRobin;level0_file_num_compaction_trigger=1",
+    "disable_auto_compactions=true",
+    "level_compaction_dynamic_level_bytes=false;max_bytes_for_level_base=8192",
+    "target_file_size_base=4096;max_subcompactions=2",
+    "merge_operator=stringappend",
+    "num_levels=2",
+    "periodic_compaction_seconds=1;ttl=1",
+    "compression=kNoCompression;bottommost_compression=kLZ4HCCompression",
+    "compression_per_level=kNoCompression:kLZ4Compression;compression_opts={max_dict_bytes=1024}",
+    "enable_blob_files=true;enable_blob_garbage_collection=true",
+    "enable_blob_files=true;min_blob_size=100;blob_compression_type=kLZ4Compression",
+    "block_protection_bytes_per_key=8;paranoid_file_checks=true",
+    "memtable_protection_bytes_per_key=8;memtable_verify_per_key_checksum_on_seek=true;paranoid_memory_checks=true",
+    "table.checksum=kCRC32c;table.format_version=2",
+    "table.checksum=kxxHash;table.format_version=5",
+    "table.checksum=kxxHash64;table.format_version=6",
+    "table.block_align=true;compression=kNoCompression",
+    "table.block_size=128;table.block_restart_interval=2;table.index_block_restart_interval=4",
+    "table.data_block_index_type=kDataBlockBinaryAndHash",
+    "table.index_block_search_type=kInterpolation;table.block_size=128",
+    "table.index_block_search_type=kAuto;table.uniform_cv_threshold=10;table.block_size=128",
+    "table.index_shortening=kShortenSeparatorsAndSuccessor;table.enable_index_compression=false",
+    "table.index_type=kBinarySearchWithFirstKey;table.index_shortening=kNoShortening",
+    "table.index_type=kTwoLevelIndexSearch;table.partition_filters=true;table.metadata_block_size=128;\
+     table.decouple_partitioned_filters=false;table.filter_policy=bloomfilter:10",
+    "table.separate_key_value_in_data_block=true",
+    "table.super_block_alignment_size=8192",
+    "table.use_delta_encoding=false;table.format_version=3",
+    "table.cache_index_and_filter_blocks=true;table.prepopulate_block_cache=kFlushOnly",
+    "table.no_block_cache=true;table.format_version=4",
+];
+
+/// Options that the store refuses unless the first one is accepted by name.
+pub const DOUBTFUL: &[&str] = &[
+    "wal_recovery_mode=kSkipAnyCorruptedRecords",
+    "paranoid_checks=false",
+    "track_and_verify_wals=true",
+    "reuse_manifest_on_open=true",
+    "optimize_manifest_for_recovery=true",
+    "cf_allow_ingest_behind=true",
+    "memtable_factory=vector;allow_concurrent_memtable_write=false",
+    "table.checksum=kNoChecksum",
+];
+
+/// Options that the store always refuses because of the first one.
+pub const UNSAFE: &[&str] = &[
+    "best_efforts_recovery=true",
+    "inplace_update_support=true;allow_concurrent_memtable_write=false",
+    "enable_blob_direct_write=true;enable_blob_files=true;allow_concurrent_memtable_write=false",
+    "min_tombstones_for_range_conversion=2",
+    "disallow_memtable_writes=true",
+    "compaction_style=kCompactionStyleFIFO;compaction_options_fifo={max_table_files_size=1}",
+    "table.index_type=kHashSearch;prefix_extractor=fixed:20",
+    "avoid_flush_during_recovery=true",
+    "row_cache",
+];
+
+/// Opens the database at `path`. `text` has the options of the database and of [`LOG_FAMILY`], separated
+/// by semicolons. Those of tables begin with `table.`; `wal_dir` and `row_cache` have no value.
+///
+/// # Errors
+/// RocksDB refuses the options, or cannot open the database.
+pub fn open_database(path: &Path, text: &str) -> Result<Arc<DB>, Error> {
+    let base = Options::default().get_options_from_string(BASE)?;
+    let mut options = base.clone();
+    let (mut general, mut table) = (Vec::new(), Vec::new());
+    for option in text.split(';') {
+        match (option, option.strip_prefix("table.")) {
+            ("", _) => {}
+            ("wal_dir", _) => options.set_wal_dir(path.with_extension("logs")),
+            ("row_cache", _) => options.set_row_cache(&Cache::new_lru_cache(1 << 20)),
+            (_, Some(option)) => table.push(option),
+            (_, None) => general.push(option),
+        }
+    }
+    let table = format!("block_based_table_factory={{{}}}", table.join(";"));
+    general.push(&table);
+    let options = options.get_options_from_string(general.join(";"))?;
+    let families = [
+        ("default", base.clone()),
+        (FAMILY, base),
+        (LOG_FAMILY, options.clone()),
+    ];
+    DB::open_cf_with_opts(&options, path, families).map(Arc::new)
+}

@@ -1,0 +1,193 @@
+//! The options and the subset of operations that a script draws.
+
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_rocks::FsyncPolicy::{Always, Interval, Never};
+use raft_rocks::SnapshotPayload::{Inline, Reference};
+use raft_rocks::{MemoryBudget, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
+
+use super::database::{ACCEPTED, DOUBTFUL, FAMILY, UNSAFE};
+
+/// The bytes of the settings at the start of a script.
+pub const SETTINGS_BYTES: usize = 40;
+
+/// The first of them: one for each option of the store.
+const OPTION_BYTES: usize = 28;
+
+/// Defines `draw`, which selects a value for each field by one byte, and a pattern of all fields.
+macro_rules! options {
+    (|$dir:ident| $($field:ident: $values:expr,)*; excused: $($excused:ident),*) => {
+        const FIELDS: usize = [$(stringify!($field)),*].len();
+
+        fn draw(bytes: [u8; OPTION_BYTES], $dir: &Path) -> StoreOptions {
+            let [$($field,)* ..] = bytes;
+            let mut options = StoreOptions::default();
+            $(options.$field = pick($field, &$values).unwrap_or(options.$field);)*
+            options
+        }
+
+        /// Expands to a pattern of the fields of `StoreOptions` that scripts draw or excuse. Only the
+        /// engine can match the struct exhaustively, so one of its unit tests does.
+        #[macro_export]
+        macro_rules! drawn_fields {
+            ($type:ident) => { $type { $($field: _,)* $($excused: _,)* } };
+        }
+    };
+}
+
+// Files are small, because the directory may be in memory, where allocation is slow.
+options! { |dir|
+    entry_cache_bytes: [32 << 20, 0, 400, 4_000],
+    verify: [VerifyOnOpen::Full, VerifyOnOpen::Bounds],
+    snapshot_inline_bytes_max: [100, 0, 100, 64 << 10],
+    snapshot_payload: [Inline, Inline, Inline, Reference],
+    fsync: [Never, Always, Interval(Duration::from_millis(1))],
+    sync_marker: [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict],
+    write_queue_bytes: [64 << 20, 64 << 10],
+    memtable_bytes: [64 << 10, 64 << 10, 1 << 20],
+    memory: [None, Some(MemoryBudget::new(64 << 10, 16 << 10))],
+    compress_bytes_min: [None, Some(0), Some(500)],
+    snapshot_dir: [None, Some(dir.join("snapshots"))],
+    column_families: [names(&[FAMILY]), names(&["unused", FAMILY])],
+    wal_dir: [None, None, None, None, Some(dir.join("logs")), Some(dir.join("other-logs"))],
+    recycle_wal: [true, false],
+    reserve_bytes: [0, 64 << 10],
+    statistics: [false, true],
+    // The recovery options matter only after damage, and the last name must have no effect.
+    accepted_db_options: [
+        names(&[]),
+        names(&["wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
+    ],
+    // Private fields.
+    ; excused: is_for_group_zero, compacts_tables
+}
+
+/// Draws all options of a store in `dir/store` from random bytes.
+pub fn draw_options(dir: &Path, mut byte: impl FnMut() -> u8) -> StoreOptions {
+    draw(std::array::from_fn(|_| byte()), dir)
+}
+
+fn pick<T: Clone>(byte: u8, values: &[T]) -> Option<T> {
+    values.get(usize::from(byte) % values.len()).cloned()
+}
+
+fn option_names(choice: &str) -> impl Iterator<Item = &str> {
+    choice
+        .split(';')
+        .filter_map(|option| option.split('=').next())
+}
+
+fn names(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// The end of an open store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// Every handle is dropped.
+    Drop,
+    /// `close` is called.
+    Close,
+    /// The files remain as they are at this moment, as if the process were killed.
+    Kill,
+}
+
+/// The options of a script's store, and the operations that it omits.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Settings {
+    options: [u8; OPTION_BYTES],
+    /// The options of the application's database for [`open_database`](super::open_database); `None`
+    /// if the store has its own.
+    pub database: Option<String>,
+    /// A bit for each omitted kind of operation.
+    pub(super) omitted: u16,
+    /// Whether all steps use one group, which then has a longer history.
+    pub(super) has_one_group: bool,
+    /// How the store stops before the last comparison.
+    pub end: Stop,
+}
+
+impl Settings {
+    pub(super) fn from_bytes(bytes: [u8; SETTINGS_BYTES]) -> Settings {
+        let [
+            options @ ..,
+            a,
+            b,
+            c,
+            d,
+            e,
+            f,
+            owner,
+            risk,
+            subset,
+            high,
+            low,
+            end,
+        ] = bytes;
+        let accepted = [a, b, c, d, e, f].map(|byte| pick(byte.checked_sub(1)?, ACCEPTED));
+        // A refused database costs little, and few scripts reveal a wrongly accepted one.
+        let risk = match risk {
+            0..=79 => None,
+            80..=95 => pick(risk, DOUBTFUL),
+            96..=255 => pick(risk, UNSAFE),
+        };
+        // The options of one choice belong together, so no other choice may replace one of them.
+        let mut database: Vec<&str> = Vec::new();
+        for choice in [risk].into_iter().chain(accepted).flatten() {
+            let mut taken = database.iter().copied().flat_map(option_names);
+            if !taken.any(|taken| option_names(choice).any(|name| name == taken)) {
+                database.push(choice);
+            }
+        }
+        Settings {
+            options,
+            database: (owner % 4 != 0).then(|| database.join(";")),
+            omitted: if subset % 4 == 0 {
+                0
+            } else {
+                u16::from_be_bytes([high, low])
+            },
+            has_one_group: subset >= 128,
+            end: if end % 2 == 0 {
+                Stop::Close
+            } else {
+                Stop::Kill
+            },
+        }
+    }
+
+    /// Returns the options of a store in `dir/store`.
+    pub(super) fn options(&self, dir: &Path) -> StoreOptions {
+        draw(self.options, dir)
+    }
+
+    /// Draws one option again, and returns those for the next open of a store that had `old`.
+    pub(super) fn change(
+        &mut self,
+        number: u8,
+        byte: u8,
+        dir: &Path,
+        old: &StoreOptions,
+    ) -> StoreOptions {
+        if let Some(option) = self.options.get_mut(usize::from(number) % FIELDS) {
+            *option = byte;
+        }
+        let mut new = self.options(dir);
+        // The store does not move its snapshots, and the database keeps its options.
+        new.snapshot_dir.clone_from(&old.snapshot_dir);
+        new.accepted_db_options.clone_from(&old.accepted_db_options);
+        if old.wal_dir.is_some() {
+            new.wal_dir.get_or_insert_with(|| dir.join("store/db"));
+        }
+        new
+    }
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let options = self.options(Path::new(""));
+        write!(f, "{options:?}\nwith_db: {:?}", self.database)
+    }
+}

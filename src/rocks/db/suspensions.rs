@@ -1,0 +1,55 @@
+//! The record of damaged column families, in memory and for the next open.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use crate::error::Error;
+use crate::files::fs::{DAMAGE_FILE, remove_file, sync_parent};
+
+/// The column families whose compactions are suspended.
+///
+/// Invariants:
+/// 1. RocksDB starts no compaction in a listed family. It then also ignores the number of the
+///    family's tables when it decides to delay writes (`GetWriteStallConditionAndCause`).
+/// 2. The damage file exists while a family is listed, unless the disk refused it. An open that finds
+///    it reads each family before compacting it. The file is empty, so it needs no free block.
+/// 3. A family leaves the list only after it was read from start to end without damage.
+pub(super) struct Suspensions {
+    /// `None` for a caller's database.
+    file: Option<PathBuf>,
+    pub(super) families: Mutex<BTreeMap<String, Suspension>>,
+}
+
+pub(super) struct Suspension {
+    pub(super) cause: String,
+    /// The scrub has read all keys below this one since damage was last found.
+    pub(super) intact_below: Vec<u8>,
+}
+
+impl Suspensions {
+    /// `dir` is the directory of a store that owns its database.
+    pub(super) fn new(dir: Option<&Path>) -> Self {
+        Suspensions {
+            file: dir.map(|dir| dir.join(DAMAGE_FILE)),
+            families: Mutex::default(),
+        }
+    }
+
+    /// Makes the next open look for damage.
+    pub(super) fn create_file(&self) {
+        let Some(path) = &self.file else { return };
+        let created = File::create(path).map_err(|e| Error::io("create", path, e));
+        if let Err(e) = created.and_then(|_| sync_parent(path)) {
+            log::warn!("the next open will not know of the damaged table: {e}");
+        }
+    }
+
+    pub(super) fn remove_file(&self) {
+        if let Some(Err(e)) = self.file.as_deref().map(remove_file) {
+            log::warn!("the next open will read all tables: {e}");
+        }
+    }
+}

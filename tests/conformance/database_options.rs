@@ -1,0 +1,362 @@
+//! The options that `with_db` accepts, and the evidence for its table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_rocks::rocksdb::statistics::Ticker;
+use raft_rocks::rocksdb::{CompactionDecision, DB, Env, Options};
+use raft_rocks::{Error, RaftStore};
+use raft_rocks_testkit::model::{
+    ACCEPTED, DOUBTFUL, LOG_FAMILY, Run, SETTINGS_BYTES, STEP_BYTES, Script, UNSAFE, check,
+    open_database,
+};
+use raft_rocks_testkit::scratch;
+
+use crate::common::environment::{seed, var};
+use crate::common::unsynced;
+use table::{Class, classes};
+
+#[path = "../../src/rocks/foreign/table.rs"]
+mod table;
+
+/// Steps that every value runs before the random ones; `script.rs` of the model explains the bytes.
+#[rustfmt::skip]
+const LIFE_CYCLE: [[u8; STEP_BYTES]; 27] = {
+    const APPEND_85: [u8; STEP_BYTES] = [0, 0, 0, 0, 255, 0, 120, 0, 0, 0, 0, 0];
+    const APPEND_6: [u8; STEP_BYTES] = [0, 0, 0, 0, 5, 0, 9, 0, 0, 0, 0, 0];
+    const REPLACE_68: [u8; STEP_BYTES] = [0, 0, 0, 240, 0, 150, 9, 0, 0, 0, 0, 0];
+    const REPLACE_4: [u8; STEP_BYTES] = [0, 0, 0, 155, 0, 150, 9, 0, 0, 0, 0, 0];
+    const FILL_MEMTABLE: [u8; STEP_BYTES] = [0, 0, 0, 0, 208, 0, 255, 0, 0, 0, 0, 0];
+    const CLOSE: [u8; STEP_BYTES] = [244, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    const VOTE: [u8; STEP_BYTES] = [88, 0, 0, 0, 0, 0, 0, 21, 0, 0, 0, 0];
+    const SNAPSHOT: [u8; STEP_BYTES] = [180, 0, 0, 0, 0, 0, 0, 0, 0, 15, 0, 240];
+    const COMPACT: [u8; STEP_BYTES] = [158, 0, 0, 0, 0, 0, 0, 0, 0, 12, 0, 0];
+    const INSTALL: [u8; STEP_BYTES] = [198, 0, 0, 0, 0, 150, 0, 0, 0, 2, 0, 9];
+    const FLUSH: [u8; STEP_BYTES] = [76, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    const COMPACT_TABLES: [u8; STEP_BYTES] = [76, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    const KILL: [u8; STEP_BYTES] = [244, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    const DESTROY: [u8; STEP_BYTES] = [254, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    [
+        FILL_MEMTABLE, FILL_MEMTABLE, FILL_MEMTABLE, DESTROY, VOTE, CLOSE, DESTROY,
+        VOTE, APPEND_85, REPLACE_68, APPEND_6, KILL, REPLACE_4, APPEND_6, FLUSH, SNAPSHOT, COMPACT,
+        COMPACT_TABLES, INSTALL, APPEND_6, FLUSH, VOTE, KILL, DESTROY, APPEND_6, VOTE, KILL,
+    ]
+};
+
+fn options_files(path: &Path) -> BTreeSet<PathBuf> {
+    let files = fs::read_dir(path).unwrap().map(|file| file.unwrap());
+    let options = files.filter(|file| file.file_name().to_str().unwrap().starts_with("OPTIONS-"));
+    options.map(|file| file.path()).collect()
+}
+
+fn edit_options(path: &Path, edit: impl FnOnce(String) -> String) {
+    let file = options_files(path).pop_last().unwrap();
+    fs::write(&file, edit(fs::read_to_string(&file).unwrap())).unwrap();
+}
+
+/// Returns the options that RocksDB has recorded for the database and the log's family.
+fn recorded(path: &Path) -> BTreeMap<String, String> {
+    let text = fs::read_to_string(options_files(path).last().unwrap()).unwrap();
+    let family = format!("{LOG_FAMILY:?}]");
+    let sections = text.split("\n[");
+    let sections = sections.filter(|text| text.starts_with("DBOptions") || text.contains(&family));
+    let options = sections
+        .flat_map(str::lines)
+        .filter_map(|line| line.trim().split_once('='));
+    options
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+fn classified() -> impl Iterator<Item = (&'static str, Class)> {
+    [table::DATABASE, table::FAMILY, table::TABLE]
+        .into_iter()
+        .flat_map(classes)
+}
+
+fn first_name(options: &str) -> &str {
+    options
+        .trim_start_matches("table.")
+        .split('=')
+        .next()
+        .unwrap()
+}
+
+fn open(db: &Arc<DB>, accepted: &[&str]) -> raft_rocks::Result<RaftStore> {
+    let options = unsynced().with_accepted_db_options(accepted.iter().copied());
+    RaftStore::with_db(Arc::clone(db), LOG_FAMILY, options)
+}
+
+/// Asserts that the store refuses `name` and writes nothing, and returns the error's field.
+fn refusal(db: &Arc<DB>, name: &str, accepted: &[&str]) -> &'static str {
+    let before = db.latest_sequence_number();
+    let opened = open(db, accepted);
+    let Err(Error::InvalidOptions { field, reason }) = opened else {
+        panic!("{name} is not refused: {opened:?}");
+    };
+    assert!(reason.contains(name), "{name}: {reason}");
+    assert_eq!(db.latest_sequence_number(), before, "{name}");
+    field
+}
+
+fn assert_doubtful(db: &Arc<DB>, name: &str) {
+    assert_eq!(refusal(db, name, &["another"]), "accepted_db_options");
+    open(db, &[name]).unwrap();
+}
+
+fn assert_unsafe(db: &Arc<DB>, name: &str) {
+    assert_ne!(refusal(db, name, &[name, "OPTIONS"]), "accepted_db_options");
+}
+
+/// Opens a database whose `family` has other options than RocksDB's defaults.
+fn database(path: &Path, family: &str, set: impl FnOnce(&mut Options)) -> Arc<DB> {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    set(&mut options);
+    let families = BTreeMap::from([(LOG_FAMILY, Options::default()), (family, options.clone())]);
+    Arc::new(DB::open_cf_with_opts(&options, path, families).unwrap())
+}
+
+/// After an upgrade of RocksDB, read the documentation of each new option and classify it.
+#[test]
+fn table_classifies_each_option_of_rocksdb_once() {
+    let dir = scratch().unwrap();
+    let _db = open_database(dir.path(), "").unwrap();
+    let mut options: BTreeSet<String> = recorded(dir.path()).into_keys().collect();
+    // RocksDB omits empty values.
+    let empty = "compression_per_level daily_offpeak_time_utc db_log_dir listeners \
+                 table_properties_collectors wal_dir";
+    options.extend(empty.split(' ').map(str::to_owned));
+    assert!(classes(table::OTHER_FAMILY).all(|(name, _)| options.contains(name)));
+    for (name, _) in classified() {
+        assert!(
+            options.remove(name),
+            "{name} is listed twice, or RocksDB has removed it"
+        );
+    }
+    assert!(options.is_empty(), "unclassified: {options:?}");
+}
+
+/// Runs the model with `options`, and returns the values that RocksDB has used.
+fn run_model(options: &str, random: &mut fastrand::Rng) -> BTreeMap<String, String> {
+    let mut bytes = vec![0; SETTINGS_BYTES];
+    // Without a cache, RocksDB serves every read.
+    bytes[0] = 1;
+    // `FsyncPolicy::Always`, because options change how RocksDB syncs.
+    bytes[4] = 1;
+    bytes.extend(LIFE_CYCLE.as_flattened());
+    bytes.extend((0..20 * STEP_BYTES).map(|_| random.u8(..)));
+    let mut script = Script::from_bytes(&bytes);
+    assert!(format!("{:?}", script.settings).contains("fsync: Always"));
+    script.settings.database = Some(options.to_owned());
+    // Before Linux 6.6, a file system in memory has no direct I/O.
+    let dir = if options.contains("use_direct") {
+        tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+    } else {
+        scratch().unwrap()
+    };
+    let run = check(&script, dir.path());
+    assert!(matches!(run, Ok(Run::Complete)), "{options}: {run:?}");
+    recorded(&dir.path().join("store"))
+}
+
+/// An earlier test only appended, and passed with in-place updates, which lose replaced entries.
+#[test]
+fn tested_values_match_the_model() {
+    let mut random = fastrand::Rng::with_seed(seed());
+    let mut runs = vec![run_model("", &mut random)];
+    for _ in 0..var("RAFT_ROCKS_OPTION_ROUNDS").unwrap_or(1) {
+        runs.extend(
+            ACCEPTED
+                .iter()
+                .map(|options| run_model(options, &mut random)),
+        );
+    }
+    for (name, class) in classified() {
+        let values = runs
+            .iter()
+            .map(|run| run.get(name).map_or("", String::as_str));
+        let values: BTreeSet<&str> = values.collect();
+        match class {
+            Class::Irrelevant => {}
+            Class::Tested => assert!(values.len() > 1, "{name} ran only with {values:?}"),
+            Class::Doubtful(tested, _) | Class::Unsafe(tested, _) => {
+                assert_eq!(values, tested.iter().copied().collect(), "{name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn defaults_and_presets_of_rocksdb_are_accepted() {
+    let presets: [fn(&mut Options); 6] = [
+        |_| {},
+        |options| options.optimize_for_point_lookup(8),
+        |options| options.optimize_level_style_compaction(1 << 20),
+        |options| options.optimize_universal_style_compaction(1 << 20),
+        |options| options.prepare_for_bulk_load(),
+        |options| {
+            options.enable_statistics();
+            options.set_ratelimiter(1 << 30, 100_000, 10);
+            options.add_compact_on_deletion_collector_factory(100, 10, 0.5);
+            options.set_merge_operator_associative("first", |_, old, _| old.map(<[u8]>::to_vec));
+        },
+    ];
+    for set in presets {
+        let dir = tempfile::tempdir().unwrap();
+        open(&database(&dir.path().join("db"), LOG_FAMILY, set), &[]).unwrap();
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let mut db = DB::open_default(dir.path().join("db")).unwrap();
+    db.create_cf(LOG_FAMILY, &Options::default()).unwrap();
+    open(&Arc::new(db), &[]).unwrap();
+}
+
+/// `best_efforts_recovery` lost term, vote and log at each open, `inplace_update_support` the entries after
+/// a long truncation, and `enable_blob_direct_write` acknowledged entries without a sync.
+#[test]
+fn unsafe_values_are_refused_even_if_accepted() {
+    for options in UNSAFE {
+        let dir = scratch().unwrap();
+        let db = open_database(&dir.path().join("db"), options).unwrap();
+        assert_unsafe(&db, first_name(options));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{options}");
+    }
+}
+
+/// Only the file is edited: RocksDB runs with its defaults.
+#[test]
+fn untested_values_are_refused() {
+    let check = |name: &str, assert: fn(&Arc<DB>, &str)| {
+        let dir = scratch().unwrap();
+        let db = open_database(&dir.path().join("db"), "").unwrap();
+        edit_options(db.path(), |text| {
+            text.replace(&format!(" {name}=false"), &format!(" {name}=true"))
+        });
+        assert(&db, name);
+    };
+    check("allow_mmap_writes", assert_doubtful);
+    check("two_write_queues", assert_doubtful);
+    check("unordered_write", assert_doubtful);
+    check("persist_stats_to_disk", assert_unsafe);
+    check("partition_filters", assert_unsafe);
+}
+
+#[test]
+fn existing_store_is_synced_at_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut statistics = Options::default();
+    let db = database(&dir.path().join("db"), LOG_FAMILY, |options| {
+        options.enable_statistics();
+        statistics = options.clone();
+    });
+    open(&db, &[]).unwrap();
+    let before = statistics.get_ticker_count(Ticker::WalFileSynced);
+    let _store = open(&db, &[]).unwrap();
+    assert_eq!(
+        statistics.get_ticker_count(Ticker::WalFileSynced),
+        before + 1
+    );
+}
+
+/// The store sets this option after damage.
+#[test]
+fn suspended_compactions_are_accepted() {
+    let dir = scratch().unwrap();
+    let db = open_database(&dir.path().join("db"), "").unwrap();
+    let family = db.cf_handle(LOG_FAMILY).unwrap();
+    db.set_options_cf(&family, &[("disable_auto_compactions", "true")])
+        .unwrap();
+    open(&db, &[]).unwrap();
+}
+
+#[test]
+fn doubtful_values_are_refused_unless_accepted() {
+    for options in DOUBTFUL {
+        let dir = scratch().unwrap();
+        let db = open_database(&dir.path().join("db"), options).unwrap();
+        assert_doubtful(&db, first_name(options));
+    }
+}
+
+#[test]
+fn options_are_checked_at_each_open() {
+    for options in [
+        "best_efforts_recovery=true",
+        "min_tombstones_for_range_conversion=2",
+        "row_cache",
+    ] {
+        let dir = scratch().unwrap();
+        let path = dir.path().join("db");
+        let db = open_database(&path, "").unwrap();
+        open(&db, &[]).unwrap();
+        // Each change raises the number of the file, without a record in the MANIFEST.
+        for _ in 0..20 {
+            db.set_options(&[("max_write_buffer_number", "3")]).unwrap();
+        }
+        drop(db);
+        assert_unsafe(&open_database(&path, options).unwrap(), first_name(options));
+    }
+}
+
+#[test]
+fn unknown_options_are_refused_unless_accepted() {
+    for known in ["  use_fsync=", "  num_levels=", "  block_align="] {
+        let dir = scratch().unwrap();
+        let db = open_database(&dir.path().join("db"), "").unwrap();
+        edit_options(db.path(), |text| {
+            text.replace(known, &format!("  novelty=1\n{known}"))
+        });
+        assert_doubtful(&db, "novelty");
+    }
+}
+
+#[test]
+fn unrecorded_options_are_refused_unless_accepted() {
+    let dir = scratch().unwrap();
+    let db = open_database(&dir.path().join("db"), "").unwrap();
+    edit_options(db.path(), |text| {
+        text.replace("best_efforts_recovery=false", "")
+    });
+    assert_doubtful(&db, "best_efforts_recovery");
+    edit_options(db.path(), |_| String::new());
+    assert_doubtful(&db, "OPTIONS");
+    options_files(db.path())
+        .iter()
+        .try_for_each(fs::remove_file)
+        .unwrap();
+    assert_doubtful(&db, "OPTIONS");
+
+    let in_memory = |options: &mut Options| options.set_env(&Env::mem_env().unwrap());
+    let db = database(&dir.path().join("memory"), LOG_FAMILY, in_memory);
+    refusal(&db, "OPTIONS", &[]);
+
+    let unnamed = |options: &mut Options| {
+        options.set_compaction_filter(c"", |_, _, _| CompactionDecision::Remove);
+    };
+    let db = database(&dir.path().join("filter"), LOG_FAMILY, unnamed);
+    refusal(&db, "compaction_filter", &[]);
+}
+
+#[test]
+fn other_families_are_refused_only_if_they_affect_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let with = |text: &str| {
+        database(&dir.path().join(first_name(text)), "other", |options| {
+            options.set_allow_concurrent_memtable_write(false);
+            *options = options.get_options_from_string(text).unwrap();
+        })
+    };
+    open(&with("compaction_style=kCompactionStyleFIFO"), &[]).unwrap();
+    assert_doubtful(
+        &with("inplace_update_support=true"),
+        "inplace_update_support",
+    );
+    let conversion = "min_tombstones_for_range_conversion";
+    assert_unsafe(&with(&format!("{conversion}=2")), conversion);
+    let blobs = with("enable_blob_direct_write=true;enable_blob_files=true");
+    assert_unsafe(&blobs, "enable_blob_direct_write");
+}

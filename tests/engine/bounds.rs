@@ -1,0 +1,286 @@
+//! Space, files and work follow the live data of a store, not its history or its other groups.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::common::{
+    append_mib, compact_keeping, conf_state, copy_store, database_dir, entries, entry, snapshot,
+    snapshot_files, table_bytes, tables, unsynced,
+};
+use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
+use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_testkit::{scratch, until_blocking};
+
+const FAMILY: &str = "application";
+const LOG_MIB: u64 = 32;
+
+fn options() -> StoreOptions {
+    unsynced().with_column_families([FAMILY])
+}
+
+fn settle(store: &RaftStore) {
+    let wait = WaitForCompactOptions::default();
+    store.raw_database().wait_for_compact(&wait).unwrap();
+}
+
+/// Returns a store whose groups share their tables.
+fn filled(dir: &Path, groups: u64) -> RaftStore {
+    let store = RaftStore::open(dir, options()).unwrap();
+    for id in (0..groups).cycle().take(LOG_MIB as usize + 1) {
+        let group = store.group(id).unwrap();
+        append_mib(&group, 1);
+        group.batch().put(FAMILY, "key", "value").write().unwrap();
+    }
+    settle(&store);
+    store
+}
+
+fn wait_for_tables(database: &Path, percent: u64) {
+    let bytes_max = (LOG_MIB << 20) * percent / 100;
+    until_blocking("the space returns", || {
+        (table_bytes(database) <= bytes_max).then_some(())
+    });
+}
+
+/// Checks that the tables shrink after `delete`, and that a kill then loses nothing.
+fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
+    let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+    let store = filled(dir.path(), groups);
+    delete(&store);
+    let logs = |store: &RaftStore| -> Vec<_> {
+        let groups = (0..groups).map(|id| store.group(id).unwrap());
+        let logs = groups.map(|group| group.read_entries(group.log_range(), None).unwrap());
+        logs.collect()
+    };
+    let before = logs(&store);
+    wait_for_tables(&database_dir(dir.path()), percent);
+    store.group(99).unwrap().append(&entries(1..3, 1)).unwrap();
+    store.raw_database().cancel_all_background_work(true);
+    copy_store(dir.path(), killed.path());
+    let store = RaftStore::open(&killed, options()).unwrap();
+    assert!(logs(&store) == before);
+    assert_eq!(store.group(99).unwrap().log_range(), 1..3);
+}
+
+/// The tables of a compacted log of 2 GiB stayed until another 64 MiB were written.
+#[test]
+fn space_returns_after_compaction() {
+    check_space_returns(1, 5, |store| compact_keeping(&store.group(0).unwrap(), 10));
+}
+
+#[test]
+fn space_returns_after_compactions_of_few_entries() {
+    check_space_returns(1, 5, |store| {
+        let group = store.group(0).unwrap();
+        for kept in (0..group.log_range().end).rev().step_by(8) {
+            compact_keeping(&group, kept);
+        }
+    });
+}
+
+#[test]
+fn space_returns_after_destroy() {
+    check_space_returns(1, 5, |store| store.destroy_group(0).unwrap());
+}
+
+#[test]
+fn space_returns_after_snapshot_install() {
+    check_space_returns(1, 5, |store| {
+        let group = store.group(0).unwrap();
+        group
+            .apply_snapshot(&snapshot(700, 2, &[1], "state"))
+            .unwrap();
+    });
+}
+
+#[test]
+fn space_returns_after_truncation() {
+    check_space_returns(1, 5, |store| {
+        store.group(0).unwrap().append(&entries(5..9, 2)).unwrap();
+    });
+}
+
+#[test]
+fn space_returns_from_tables_that_groups_share() {
+    check_space_returns(16, 60, |store| {
+        for id in (0..16).step_by(4) {
+            compact_keeping(&store.group(id).unwrap(), 1);
+            store.destroy_group(id + 2).unwrap();
+        }
+    });
+}
+
+#[test]
+fn space_returns_after_restart_without_opening_a_group() {
+    let dir = scratch().unwrap();
+    let store = filled(dir.path(), 2);
+    compact_keeping(&store.group(0).unwrap(), 10);
+    store.destroy_group(1).unwrap();
+    store.close().unwrap();
+    let _store = RaftStore::open(&dir, options()).unwrap();
+    wait_for_tables(&database_dir(dir.path()), 5);
+}
+
+#[test]
+fn space_returns_after_pinned_reader_is_dropped() {
+    let dir = scratch().unwrap();
+    let store = filled(dir.path(), 1);
+    let database = database_dir(dir.path());
+    let (reader, old) = (store.database().pinned(), tables(&database));
+    store.destroy_group(0).unwrap();
+    until_blocking("a compaction", || {
+        old.iter().any(|(path, _)| !path.exists()).then_some(())
+    });
+    drop(reader);
+    wait_for_tables(&database, 5);
+}
+
+#[test]
+fn space_returns_in_database_of_the_application() {
+    let dir = scratch().unwrap();
+    let path = database_dir(dir.path());
+    let mut rocks = rocksdb::Options::default();
+    rocks.create_if_missing(true);
+    rocks.create_missing_column_families(true);
+    rocks.set_compression_type(rocksdb::DBCompressionType::None);
+    let db = Arc::new(DB::open_cf_with_opts(&rocks, &path, [("raft", rocks.clone())]).unwrap());
+    let flush = || db.flush_cf(&db.cf_handle("raft").unwrap()).unwrap();
+    let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    append_mib(&store.group(3).unwrap(), LOG_MIB);
+    flush();
+    compact_keeping(&store.group(3).unwrap(), 10);
+    wait_for_tables(&path, 5);
+    append_mib(&store.group(3).unwrap(), 1);
+    store.close().unwrap();
+    // The store leaves the background work of this database running.
+    flush();
+    assert_eq!(Arc::strong_count(&db), 1);
+}
+
+/// RocksDB refuses all writes once a compaction has met a damaged block.
+#[test]
+fn damage_in_deleted_entries_does_not_stop_writes() {
+    use std::os::unix::fs::FileExt;
+    let dir = scratch().unwrap();
+    let store = filled(dir.path(), 1);
+    let tables = tables(&database_dir(dir.path())).into_iter();
+    let (path, len) = tables.max_by_key(|(_, len)| *len).unwrap();
+    let file = std::fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(b"damaged!", len / 2).unwrap();
+    let group = store.group(0).unwrap();
+    compact_keeping(&group, 10);
+    until_blocking("the damage is found", || store.damage().pop());
+    append_mib(&group, LOG_MIB);
+}
+
+/// Each flush left a table and a descriptor: RocksDB merges only tables that overlap.
+#[test]
+fn rising_keys_leave_few_tables_and_a_short_manifest() {
+    let dir = scratch().unwrap();
+    let options = options().with_memtable_bytes(64 << 10);
+    let store = RaftStore::open(&dir, options.clone()).unwrap();
+    let group = store.group(0).unwrap();
+    for index in 1..=400u64 {
+        let entries = [entry(index, 1, vec![7; 64 << 10])];
+        let batch = group.batch().entries(&entries);
+        batch.put(FAMILY, index.to_be_bytes(), "v").write().unwrap();
+        compact_keeping(&group, 0);
+    }
+    let database = database_dir(dir.path());
+    until_blocking("few tables", || {
+        (tables(&database).len() < 50).then_some(())
+    });
+    drop((group, store));
+    let manifest = std::fs::read_to_string(database.join("CURRENT")).unwrap();
+    let len = database.join(manifest.trim()).metadata().unwrap().len();
+    assert!(len < 150 << 10, "a MANIFEST of {len} bytes");
+    let store = RaftStore::open(&dir, options).unwrap();
+    assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 400);
+}
+
+/// Each open writes tables, a MANIFEST, a log, an info log and an OPTIONS file.
+#[test]
+fn restarts_leave_few_files() {
+    let dir = scratch().unwrap();
+    for id in 1..=60u64 {
+        let store = RaftStore::open(&dir, options()).unwrap();
+        let (group, entries) = (store.group(id).unwrap(), entries(1..2, 1));
+        let batch = group.batch().entries(&entries);
+        batch.put(FAMILY, id.to_be_bytes(), "v").write().unwrap();
+        settle(&store);
+    }
+    let files = std::fs::read_dir(database_dir(dir.path())).unwrap().count();
+    assert!(files < 60, "{files} files");
+}
+
+/// Opening 4,000 groups took 52 s: each listed the snapshot files of all.
+#[cfg(target_os = "linux")]
+#[test]
+fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
+    use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+    let dir = scratch().unwrap();
+    let open = || RaftStore::open(&dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
+    let store = open();
+    for group in (0..20).map(|id| store.group(id).unwrap()) {
+        group.append(&entries(1..3, 1)).unwrap();
+        group
+            .create_snapshot(1, &conf_state(&[1]), b"state")
+            .unwrap();
+    }
+    store.close().unwrap();
+    let watch = Inotify::init(InitFlags::IN_NONBLOCK).unwrap();
+    let path = dir.path().join("snapshots");
+    watch.add_watch(&path, AddWatchFlags::IN_ACCESS).unwrap();
+    let store = open();
+    for id in 0..20 {
+        if id % 2 == 0 {
+            store.group(id).unwrap();
+        }
+        store.destroy_group(id).unwrap();
+    }
+    let events = std::iter::from_fn(|| watch.read_events().ok()).flatten();
+    assert_eq!(events.filter(|event| event.name.is_none()).count(), 1);
+    assert!(snapshot_files(dir.path()).is_empty());
+}
+
+/// Opening 20,000 groups read 10 GiB of 6 MiB of tables: each scan read 256 KiB ahead.
+#[cfg(target_os = "linux")]
+#[test]
+fn opening_all_groups_reads_the_tables_a_few_times() {
+    let bytes_read = || -> u64 {
+        let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+        counts.split_whitespace().nth(1).unwrap().parse().unwrap()
+    };
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    for id in 0..2_000 {
+        store.group(id).unwrap().append(&entries(1..4, 1)).unwrap();
+    }
+    store.close().unwrap();
+    let before = bytes_read();
+    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    for id in store.groups().unwrap() {
+        store.group(id).unwrap().read_entries(1..4, None).unwrap();
+    }
+    let times = (bytes_read() - before) / table_bytes(&database_dir(dir.path()));
+    assert!(times < 20, "the tables were read {times} times");
+}
+
+#[test]
+#[ignore = "writes 4 GiB"]
+fn space_of_2_gib_returns_with_default_sizes() {
+    for groups in [1, 256] {
+        let dir = scratch().unwrap();
+        let store = RaftStore::open(&dir, StoreOptions::default()).unwrap();
+        for id in (0..groups).cycle().take(2048) {
+            append_mib(&store.group(id).unwrap(), 1);
+        }
+        settle(&store);
+        (0..groups).for_each(|id| compact_keeping(&store.group(id).unwrap(), 10));
+        let start = std::time::Instant::now();
+        let left = until_blocking("the space returns", || {
+            Some(table_bytes(&database_dir(dir.path())) >> 20).filter(|mib| *mib <= 4 + groups / 6)
+        });
+        eprintln!("{groups} groups: {left} MiB after {:?}", start.elapsed());
+    }
+}
