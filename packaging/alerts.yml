@@ -57,6 +57,15 @@ groups:
           description: Read the kernel log and check the disk. The node continues when the disk does.
           runbook: docs/operations.md#hanging-disks
 
+      - alert: RaftRocksSnapshotsFail
+        expr: raft_rocks_server_snapshot_failures > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value }} attempts to make or send a snapshot have failed"
+          description: Read the node's log. Sender and receiver each need free space for a copy of the data.
+          runbook: docs/operations.md#administration
+
       - alert: RaftRocksDiskSlow
         expr: histogram_quantile(0.99, rate(raft_rocks_server_wal_fsync_duration_seconds_bucket[5m])) > 0.25
         for: 10m

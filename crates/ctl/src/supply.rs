@@ -77,7 +77,8 @@ fn fetch_group(
 
 /// Returns the cluster of a group, `None` if the application does not use the driver.
 fn cluster_id(view: &View, group: u64) -> Result<Option<Vec<u8>>> {
-    let identity = Identity::read(group, |family, key| {
+    let metadata = |name: &[u8]| view.metadata(group, name);
+    let identity = Identity::read(group, metadata, |family, key| {
         match view.application_value(family, key) {
             Err(Error::ColumnFamily { .. }) => Ok(None),
             value => value,

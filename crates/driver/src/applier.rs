@@ -21,14 +21,17 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use super::digest::{Digest, Digester};
 use super::error::{Error, Result};
-use super::log_store::{DRIVER_FAMILY, LogStore, Writes};
+use super::log_store::{LogStore, METADATA, Writes};
 use super::membership::Membership;
+use super::options::NodeOptions;
 use super::peer::{AppliedEntry, ChangeResult, Committed};
 use super::request::{RequestKey, Session};
+use super::retention::{Checkpoint, LogLimits, LogUsage};
 use super::sessions::{CommandContext, CommandResult, SESSIONS_MAX, SessionRecord, Sessions};
 use super::state_machine::{Command, Durability, StateMachine};
 
 const MEMBERSHIP_KEY: &[u8] = b"book";
+/// The applied index in 8 bytes, followed by the [`LogUsage`].
 const MACHINE_KEY: &[u8] = b"machine";
 /// Commands that the machine applies at once. Their changes are in memory, and can be much larger than they are.
 const COMMANDS_MAX: usize = 64;
@@ -48,8 +51,8 @@ pub struct Applier<S, M> {
     conf_state: ConfState,
     membership: Membership,
     sessions: Sessions,
-    /// Entries and bytes applied since the last snapshot began, or the last compaction without one.
-    since_snapshot: (u64, u64),
+    limits: LogLimits,
+    usage: LogUsage,
     /// The store has a newer snapshot; nothing is applied until the machine is restored from it.
     overtaken: bool,
     digester: Digester,
@@ -67,7 +70,8 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             conf_state: store.initial_state()?.conf_state,
             membership: Membership::default(),
             sessions: Sessions::default(),
-            since_snapshot: (0, 0),
+            limits: LogLimits::default(),
+            usage: LogUsage::default(),
             overtaken: false,
             digester: Digester::default(),
             digests: Vec::new(),
@@ -92,17 +96,19 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
     }
 
     fn load_shared(&mut self) -> Result<()> {
-        let Some(index) = self.store.get(DRIVER_FAMILY, MACHINE_KEY)? else {
+        let Some(record) = self.store.get(METADATA, MACHINE_KEY)? else {
             return Ok(());
         };
-        let index = <[u8; 8]>::try_from(&index[..])
-            .map_err(|_| Error::format("applied index", format!("{} bytes", index.len())))?;
-        self.applied = u64::from_be_bytes(index);
-        if let Some(membership) = self.store.get(DRIVER_FAMILY, MEMBERSHIP_KEY)? {
+        let (index, usage) = record
+            .split_first_chunk()
+            .ok_or_else(|| Error::format("applied index", format!("{} bytes", record.len())))?;
+        self.applied = u64::from_be_bytes(*index);
+        self.usage = LogUsage::decode(usage).map_err(|e| Error::format("size of the log", e))?;
+        if let Some(membership) = self.store.get(METADATA, MEMBERSHIP_KEY)? {
             self.membership =
                 Membership::decode(&membership[..]).map_err(|e| Error::format("membership", e))?;
         }
-        let records = self.store.scan(DRIVER_FAMILY, SESSION_PREFIX)?;
+        let records = self.store.scan(METADATA, SESSION_PREFIX)?;
         let records = records
             .iter()
             .map(|(_, record)| SessionRecord::decode(&record[..]));
@@ -142,21 +148,35 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         &mut self.machine
     }
 
-    /// Returns the entries and bytes applied since the last snapshot began, since the last
-    /// compaction without one, or since the start.
-    pub fn since_snapshot(&self) -> (u64, u64) {
-        self.since_snapshot
+    /// Adopts the interval of digests and the limits of the log. Returns the last checkpoint, whose
+    /// compaction a crash may have prevented.
+    pub fn configure(&mut self, options: &NodeOptions) -> Checkpoint {
+        self.set_digest_entries(options.digest_entries);
+        self.limits = LogLimits {
+            snapshot_entries: options.snapshot_entries,
+            snapshot_bytes: options.snapshot_bytes,
+            keep_entries: options.keep_entries,
+            keep_entries_max: options.keep_entries_max,
+            keep_bytes_max: options.keep_bytes_max,
+        };
+        if self.usage.is_due(self.applied, &self.limits) {
+            self.usage.advance(self.applied, 0);
+        }
+        self.checkpoint()
     }
 
-    /// Returns the applied index if the log may be compacted to it without a snapshot, because the
-    /// machine's state is in the same store. Then the count of
-    /// [`since_snapshot`](Self::since_snapshot) begins again.
-    pub fn compactable(&mut self) -> Option<u64> {
-        let is_stored = self.machine.durability() == Durability::Shared && !self.overtaken;
-        is_stored.then(|| {
-            self.since_snapshot = (0, 0);
-            self.applied
-        })
+    /// Makes the applied index a checkpoint if enough entries or bytes follow the last one.
+    pub fn take_checkpoint(&mut self) -> Result<Option<Checkpoint>> {
+        if self.overtaken || !self.usage.is_due(self.applied, &self.limits) {
+            return Ok(None);
+        }
+        self.usage.advance(self.applied, self.store.first_index()?);
+        Ok(Some(self.checkpoint()))
+    }
+
+    fn checkpoint(&self) -> Checkpoint {
+        let needs_snapshot = self.machine.durability() != Durability::Shared;
+        self.usage.checkpoint(self.limits, needs_snapshot)
     }
 
     /// Returns whether a newer snapshot is stored: nothing is applied until the machine is
@@ -171,7 +191,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
     }
 
     /// Computes a digest of every `entries` applied entries; 0: none.
-    pub fn set_digest_entries(&mut self, entries: u64) {
+    fn set_digest_entries(&mut self, entries: u64) {
         self.digester = Digester::new(entries);
     }
 
@@ -197,8 +217,8 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
                 return Err(Error::format(COMMITTED, found));
             }
             step.last = Some(entry.index);
-            self.since_snapshot.0 += 1;
-            self.since_snapshot.1 += (entry.data.len() + entry.context.len()) as u64;
+            let bytes = (entry.data.len() + entry.context.len()) as u64;
+            self.usage.add(entry.index, bytes, &self.limits);
             self.digester.add_entry(entry);
             if entry.get_entry_type() != EntryType::EntryNormal {
                 self.apply_change(entry, committed.changes.get(&entry.index), &mut step)?;
@@ -268,7 +288,8 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             let staged = step.clients.len();
             let may_forget = self.sessions.len() + staged >= SESSIONS_MAX
                 && self.sessions.is_among_oldest(session.client, staged);
-            if step.clients.contains(&session.client) || may_forget {
+            let may_expire = self.sessions.may_expire(session, staged);
+            if step.clients.contains(&session.client) || may_forget || may_expire {
                 self.run_commands(step)?;
                 // The machine must read its own writes.
                 self.record(entry.index - 1, step)?;
@@ -350,7 +371,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         if let Some(forgotten) = self.sessions.record(record)
             && is_shared
         {
-            step.writes.delete(DRIVER_FAMILY, session_key(forgotten));
+            step.writes.delete(METADATA, session_key(forgotten));
         }
     }
 
@@ -373,6 +394,15 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         Ok(())
     }
 
+    /// Adds the records of a shared machine at `applied`, and the membership if it has changed.
+    fn put_records(&self, applied: u64, membership: Option<&Membership>, writes: &mut Writes) {
+        let record = [&applied.to_be_bytes()[..], &self.usage.encode_to_vec()].concat();
+        writes.put(METADATA, MACHINE_KEY, record);
+        if let Some(membership) = membership {
+            writes.put(METADATA, MEMBERSHIP_KEY, membership.encode_to_vec());
+        }
+    }
+
     /// Writes the records of a shared machine at `applied`. Returns `false`, with nothing written,
     /// if a newer snapshot was stored meanwhile; the machine is about to be restored from it.
     fn write_applied(
@@ -381,7 +411,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         changed: Option<&(ConfState, Membership)>,
         mut writes: Writes,
     ) -> Result<bool> {
-        put_records(applied, changed.map(|changed| &changed.1), &mut writes);
+        self.put_records(applied, changed.map(|changed| &changed.1), &mut writes);
         let conf_state = changed.map(|changed| &changed.0);
         match self.store.record_applied(applied, conf_state, &writes) {
             Ok(()) => Ok(true),
@@ -421,21 +451,13 @@ impl Step<'_> {
     }
 }
 
-/// Adds the records of a shared machine at `applied`, and the membership if it has changed.
-fn put_records(applied: u64, membership: Option<&Membership>, writes: &mut Writes) {
-    writes.put(DRIVER_FAMILY, MACHINE_KEY, applied.to_be_bytes());
-    if let Some(membership) = membership {
-        writes.put(DRIVER_FAMILY, MEMBERSHIP_KEY, membership.encode_to_vec());
-    }
-}
-
 fn session_key(client: u64) -> Vec<u8> {
     [SESSION_PREFIX, &client.to_be_bytes()].concat()
 }
 
 fn put_session(record: &SessionRecord, writes: &mut Writes) {
     let key = session_key(record.client);
-    writes.put(DRIVER_FAMILY, key, record.encode_to_vec());
+    writes.put(METADATA, key, record.encode_to_vec());
 }
 
 #[cfg(test)]
@@ -453,7 +475,11 @@ mod tests {
         entry.index = index;
         entry.term = 1;
         entry.data = vec![1].into();
-        let session = Some(Session { client, sequence });
+        let session = Some(Session {
+            client,
+            sequence,
+            since: 1,
+        });
         let context = CommandContext::of(&Proposal::new(session, entry.data.to_vec()));
         entry.context = context.encode_to_vec().into();
         entry
@@ -617,5 +643,7 @@ mod tests {
         let together = applied(&[&full, &[newcomer.clone(), again.clone()]]);
         let apart = applied(&[&full, &[newcomer], &[again]]);
         assert_eq!(together, apart);
+        let late = (1..5).map(|n| command(max + n, max + n, 1));
+        assert_eq!(applied(&[&full, &late.collect::<Vec<_>>()]), max + 2);
     }
 }

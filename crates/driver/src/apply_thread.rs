@@ -1,6 +1,5 @@
 //! The thread of the state machine, and the thread that writes its snapshots.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 
 use raft::GetEntriesContext;
@@ -12,7 +11,7 @@ use super::error::{Error, Result};
 use super::identity;
 use super::log_store::LogStore;
 use super::mailbox::Event;
-use super::peer::Committed;
+use super::peer::{Committed, SnapshotOutcome};
 use super::shared::Shared;
 use super::state_machine::StateMachine;
 
@@ -35,8 +34,6 @@ pub(crate) struct ApplyThread<S: LogStore, M: StateMachine> {
     pub queue: Arc<ApplyQueue<M>>,
     pub shared: Arc<Shared>,
     pub jobs: mpsc::Sender<Job>,
-    /// A snapshot is being written.
-    pub snapshotting: Arc<AtomicBool>,
 }
 
 impl<S: LogStore, M: StateMachine> ApplyThread<S, M> {
@@ -79,13 +76,8 @@ impl<S: LogStore, M: StateMachine> ApplyThread<S, M> {
         for digest in self.applier.take_digests() {
             self.shared.report_digest(digest);
         }
-        let (entries, bytes) = self.applier.since_snapshot();
-        let options = &self.shared.options;
-        if entries >= options.snapshot_entries || bytes >= options.snapshot_bytes {
-            match self.applier.compactable() {
-                Some(index) => self.send(Event::Compactable(index)),
-                None => self.snapshot(),
-            }
+        if let Some(checkpoint) = self.applier.take_checkpoint()? {
+            self.send(Event::Checkpoint(checkpoint));
         }
         Ok(())
     }
@@ -117,21 +109,16 @@ impl<S: LogStore, M: StateMachine> ApplyThread<S, M> {
         Ok(())
     }
 
-    /// Freezes the state for a snapshot, unless one is being written already.
+    /// Freezes the state for a snapshot.
     fn snapshot(&mut self) {
-        if self.snapshotting.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        let is_started = match self.applier.snapshot() {
-            Ok(job) => job.is_some_and(|job| self.jobs.send(Job::Snapshot(job)).is_ok()),
+        match self.applier.snapshot() {
+            // Refused once the snapshot thread has stopped the node.
+            Ok(Some(job)) => drop(self.jobs.send(Job::Snapshot(job))),
+            Ok(None) => self.send(Event::SnapshotMade(SnapshotOutcome::Skipped)),
             Err(e) => {
                 log::warn!("snapshot postponed: {e}");
-                false
+                self.send(Event::SnapshotMade(SnapshotOutcome::Failed));
             }
-        };
-        if !is_started {
-            self.snapshotting.store(false, Ordering::Release);
-            self.send(Event::SnapshotMade(None));
         }
     }
 
@@ -146,7 +133,6 @@ pub(crate) fn run_jobs<S: LogStore>(
     store: &S,
     jobs: &mpsc::Receiver<Job>,
     shared: &Shared,
-    snapshotting: &AtomicBool,
 ) -> Result<()> {
     for job in jobs {
         match job {
@@ -160,11 +146,10 @@ pub(crate) fn run_jobs<S: LogStore>(
             Job::Snapshot(job) => {
                 let index = job.index();
                 let made = job.run(store);
-                snapshotting.store(false, Ordering::Release);
                 if let Err(e) = &made {
                     log::warn!("no snapshot at {index}: {e}");
                 }
-                let made = made.ok().map(|()| index);
+                let made = made.map_or(SnapshotOutcome::Failed, |()| SnapshotOutcome::Stored);
                 shared.mailbox.send(Event::SnapshotMade(made));
             }
         }

@@ -1,9 +1,9 @@
-//! The identity of a node, the first record in its store.
+//! The identity of a node, the first record in its group.
 
 use prost::Message;
 
 use super::error::{Error, Result};
-use super::log_store::{DRIVER_FAMILY, LogStore, Writes};
+use super::log_store::{DRIVER_FAMILY, LogStore, METADATA, METADATA_PREFIX, Writes};
 use super::membership::NodeInfo;
 
 const IDENTITY_KEY: &[u8] = b"identity";
@@ -17,7 +17,7 @@ pub struct Identity {
     /// The node's cluster.
     #[prost(bytes = "vec", tag = "2")]
     pub cluster_id: Vec<u8>,
-    /// The store's id when this was written; a restored copy has another one.
+    /// The [store id](LogStore::store_id) when this was written; a restored copy has another one.
     #[prost(bytes = "vec", tag = "3")]
     pub store_id: Vec<u8>,
     /// The initial members of the cluster, or the members that this node knew when it joined.
@@ -43,16 +43,20 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Reads the identity of a group's node in a closed store, if there is one. `get` returns the value
-    /// of a key in a column family.
+    /// Reads the identity of a group's node in a closed store, if there is one. `metadata` returns a
+    /// metadata record of the group, and `get` the value of a key in a column family.
     ///
     /// # Errors
-    /// The error of `get`, or the record cannot be decoded.
+    /// The errors of these functions, or the record cannot be decoded.
     pub fn read(
         group: u64,
+        metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
         get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
     ) -> Result<Option<Identity>> {
-        // The groups of a store share the family: its keys begin with the group's id.
+        if let Some(identity) = decode(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
+            return Ok(Some(identity));
+        }
+        // The node has not started since the upgrade to format 4.
         let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
         decode(get(DRIVER_FAMILY, &key)?)
     }
@@ -64,14 +68,14 @@ fn decode(bytes: Option<Vec<u8>>) -> Result<Option<Identity>> {
 }
 
 /// Reads the identity, if the store has one.
-pub(crate) fn load<S: LogStore>(store: &S) -> Result<Option<Identity>> {
-    decode(store.get(DRIVER_FAMILY, IDENTITY_KEY)?)
+pub fn load<S: LogStore>(store: &S) -> Result<Option<Identity>> {
+    decode(store.get(METADATA, IDENTITY_KEY)?)
 }
 
 /// Writes the identity, synced.
-pub(crate) fn save<S: LogStore>(store: &S, identity: &Identity) -> Result<()> {
+pub fn save<S: LogStore>(store: &S, identity: &Identity) -> Result<()> {
     let mut writes = Writes::default();
-    writes.put(DRIVER_FAMILY, IDENTITY_KEY, identity.encode_to_vec());
+    writes.put(METADATA, IDENTITY_KEY, identity.encode_to_vec());
     Ok(store.write(&writes)?)
 }
 

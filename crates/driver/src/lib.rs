@@ -31,6 +31,7 @@ mod pending;
 mod proposals;
 mod raft_task;
 mod reads;
+mod replica;
 mod request;
 mod retention;
 mod routes;
@@ -50,13 +51,14 @@ mod wire;
 pub use error::Error;
 pub use identity::Identity;
 pub use lifecycle::{Builder, JoinOptions, StartError};
-pub use log_store::{LogStore, OnFetched, Writes};
+pub use log_store::{LogStore, METADATA, OnFetched, Writes};
 pub use membership::{
     MemberChange, Membership, MembershipError, NodeInfo, TRANSACTIONS, node_number,
 };
 pub use node::{Node, NodeStatus};
 pub use options::{NodeOptions, store_options};
 pub use peer::{Consistency, PeerOptions, PeerProgress, RaftStatus};
+pub use replica::destroy_replica;
 pub use request::{Applied, RequestError, Session};
 pub use shared::Leadership;
 pub use state_machine::{Command, Durability, Preprocessor, SnapshotSource, StateMachine};
@@ -74,7 +76,9 @@ pub mod core {
     pub use crate::comparison::{Compared, Comparison, DigestReport};
     pub use crate::digest::Digest;
     pub use crate::forwarding::{ForwardedRequests, ReceivedRequests};
+    pub use crate::identity::{load as load_identity, save as save_identity};
     pub use crate::membership::TRACED_COMMANDS;
-    pub use crate::peer::{CanWait, Committed, Output, Peer};
+    pub use crate::peer::{CanWait, Committed, Output, Peer, SnapshotOutcome};
     pub use crate::request::{Proposal, RequestKey};
+    pub use crate::retention::Checkpoint;
 }

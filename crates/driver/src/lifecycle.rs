@@ -3,7 +3,8 @@
 //! Invariants:
 //! 1. The identity is the first record in a store.
 //! 2. A store takes part only under its own id and in one cluster. A restored copy is another
-//!    store.
+//!    store, and so is a group that was destroyed and created again.
+//! 3. The data that a machine has from an earlier replica is never read or replicated.
 
 mod force;
 
@@ -20,10 +21,11 @@ use super::log_store::LogStore;
 use super::membership::{Membership, MembershipError, NodeInfo, node_number};
 use super::node::Node;
 use super::options::NodeOptions;
+use super::replica;
 use super::request::{Request, RequestError, RequestResult, Response};
 use super::runtime;
 use super::shared::Shared;
-use super::state_machine::StateMachine;
+use super::state_machine::{Durability, StateMachine};
 use super::transport::Transport;
 use super::transport_handle::TransportHandle;
 
@@ -65,6 +67,12 @@ pub enum StartError {
     /// The store has a log but no node.
     #[error("store has a log but belongs to no node; use an empty directory")]
     NotEmpty,
+    /// The log is empty, but the state machine has applied the entries of another one.
+    #[error(
+        "state machine has the data of an earlier replica; open the store of that replica, or \
+         delete the data with destroy_replica"
+    )]
+    LeftoverData,
     /// An attempt to force a new cluster is incomplete.
     #[error("forcing a new cluster was interrupted; repeat it")]
     ForceInterrupted,
@@ -105,6 +113,10 @@ pub struct JoinOptions {
     /// role, and removes the former member once this node has caught up. It refuses while that one is
     /// running.
     pub replaces: Option<u64>,
+    /// Whether a future voter without an id [replaces](Self::replaces) a silent member that has its
+    /// address. Other nodes get [`MembershipError::AddressInUse`]. Turn it off if an empty store may
+    /// be a disk that is not mounted. Default: yes.
+    pub replaces_by_address: bool,
 }
 
 impl Default for JoinOptions {
@@ -113,6 +125,7 @@ impl Default for JoinOptions {
             id: None,
             promote: true,
             replaces: None,
+            replaces_by_address: true,
         }
     }
 }
@@ -129,7 +142,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Prepares a node.
     ///
     /// # Errors
-    /// [`StartError::InvalidOption`]; [`StartError::Node`]: no random bytes.
+    /// [`StartError::InvalidOption`]; [`StartError::Node`]: the store failed, or no random bytes.
     pub fn new(
         store: S,
         machine: M,
@@ -139,6 +152,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         options
             .check()
             .map_err(|(name, rule)| invalid(name, rule))?;
+        replica::adopt_records(&store)?;
         let shared = Shared::new(options, u64::from_be_bytes(random()?), transport);
         Ok(Builder {
             store,
@@ -152,7 +166,8 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         TransportHandle::new(&self.shared)
     }
 
-    /// Returns this node's description for the others, under this id.
+    /// Returns this node's description for the others, under this id. An empty group is stored first,
+    /// with nothing but its creation id, so that the description stays true over a restart.
     ///
     /// # Errors
     /// The store's id could not be read.
@@ -178,8 +193,10 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Starts a new cluster with this node as its only member.
     ///
     /// # Errors
-    /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; or the store failed.
+    /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; [`StartError::LeftoverData`]; or
+    /// the store failed.
     pub fn bootstrap(self, id: u64) -> Result<Node<M>, StartError> {
+        self.check_founder()?;
         let members = vec![self.node_info(id)?];
         let cluster_id = random()?;
         self.bootstrap_with(id, cluster_id, members)
@@ -197,7 +214,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         cluster_id: [u8; 16],
         members: Vec<NodeInfo>,
     ) -> Result<Node<M>, StartError> {
-        self.check_empty()?;
+        self.check_founder()?;
         for (at, member) in members.iter().enumerate() {
             let mut earlier = members.iter().take(at);
             if member.id == 0
@@ -209,8 +226,12 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
                 ));
             }
         }
-        if !members.iter().any(|member| member.id == id) {
+        let Some(own) = members.iter().find(|member| member.id == id) else {
             return Err(invalid("members", "must include this node"));
+        };
+        if !own.store_id.is_empty() && own.store_id != self.store.store_id()? {
+            let rule = "must name this node's store; a node that has lost its store must join";
+            return Err(invalid("members", rule));
         }
         self.start_as(Identity {
             node_id: id,
@@ -222,10 +243,13 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 
     /// Joins the cluster of the members at these addresses. If the store belongs to a node, opens
-    /// it instead.
+    /// it instead. After a failure the group belongs to no node, but keeps its creation id, by which
+    /// the leader recognises a repeated request.
     ///
     /// # Errors
-    /// As [`open`](Builder::open); [`StartError::Join`].
+    /// As [`open`](Builder::open); [`StartError::Join`]. [`StartError::LeftoverData`]: only with
+    /// [`Durability::Own`]. The leader's snapshot replaces data in the store, and reads are
+    /// [dropped](RequestError::Dropped) until then.
     pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
         // It blocks, and may restore a machine: unsuited for an executor.
         let (sender, started) = oneshot::channel();
@@ -256,7 +280,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             store_id: node.store_id.clone(),
             ..Identity::default()
         });
-        let (id, membership) = self.request_to_join(seeds, node, join.replaces)?;
+        let (id, membership) = self.request_to_join(seeds, node, join)?;
         self.start_as(Identity {
             node_id: id,
             cluster_id: membership.cluster_id,
@@ -269,8 +293,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         &self,
         seeds: &[String],
         mut node: NodeInfo,
-        replaces: Option<u64>,
+        join: &JoinOptions,
     ) -> Result<(u64, Membership), StartError> {
+        let replaces = join.replaces;
         let responses = mpsc::channel();
         let deadline = Instant::now() + self.shared.options.join_timeout;
         let mut last = RequestError::NotLeader { leader: None };
@@ -288,6 +313,18 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
                         MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
                     )) if node.id == id && replaces == Some(id) => {
                         (node.id, node.replaces) = (0, id);
+                    }
+                    Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
+                        if !(join.replaces_by_address && join.promote && node.id == 0) {
+                            return Err(StartError::Join(e));
+                        }
+                        (node.replaces, last) = (id, e);
+                    }
+                    // The member at this address is running, or was removed meanwhile.
+                    Err(RequestError::InvalidChange(_))
+                        if node.replaces != 0 && replaces.is_none() =>
+                    {
+                        node.replaces = 0;
                     }
                     Err(e @ RequestError::InvalidChange(MembershipError::RetiredId(_))) => {
                         return Err(StartError::Join(e));
@@ -400,10 +437,24 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         })
     }
 
+    /// Checks the store of an initial member, whose machine's state becomes the first snapshot.
+    fn check_founder(&self) -> Result<(), StartError> {
+        self.check_empty()?;
+        let is_shared = self.machine.durability() == Durability::Shared;
+        if is_shared && replica::has_machine_data(&self.store)? {
+            return Err(StartError::LeftoverData);
+        }
+        Ok(())
+    }
+
     fn check_empty(&self) -> Result<(), StartError> {
+        // Such a machine would skip the entries up to its applied index.
+        let has_applied = self.machine.durability() == Durability::Own
+            && self.machine.applied_index().is_some_and(|index| index > 0);
         match self.identity()? {
             Some(identity) => Err(StartError::HasIdentity(identity.node_id)),
             None if !self.is_empty()? => Err(StartError::NotEmpty),
+            None if has_applied => Err(StartError::LeftoverData),
             None => Ok(()),
         }
     }

@@ -11,7 +11,13 @@ use raft_rocks::{
     SnapshotWriter, StagedSnapshot,
 };
 
-/// The column family of the driver's own records: part of
+/// Stands for a column family in the driver's own records, which are metadata of their group.
+pub const METADATA: &str = "raft-metadata";
+
+/// Separates the driver's metadata from that of the application.
+pub(crate) const METADATA_PREFIX: &[u8] = b"driver/";
+
+/// The column family of the driver's records that outlive their group: part of
 /// [`StoreOptions::column_families`](raft_rocks::StoreOptions::column_families) of every store
 /// with a driver.
 pub const DRIVER_FAMILY: &str = "raft-driver";
@@ -92,8 +98,8 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns the metadata of the stored snapshot.
     fn snapshot_metadata(&self) -> Option<SnapshotMetadata>;
 
-    /// Returns the store's id: random bytes created with the store, and new ones in a restored
-    /// copy.
+    /// Returns the id of the replica's storage: random bytes that change when the log is destroyed
+    /// or restored from a backup, and never otherwise. The first call may write them.
     fn store_id(&self) -> Result<[u8; 16]>;
 
     /// Creates a snapshot file.
@@ -128,6 +134,10 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
 
     /// Makes all earlier writes durable.
     fn sync(&self) -> Result<()>;
+
+    /// Deletes log, states, snapshot and the keys of [`METADATA`] atomically and durably. Returns
+    /// the empty log in their place; the keys of other families remain.
+    fn destroy(self) -> Result<Self>;
 }
 
 impl LogStore for RaftMachineStorage {
@@ -177,19 +187,26 @@ impl LogStore for RaftMachineStorage {
 
     fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let key = group_key(self, family, key);
+        if family == METADATA {
+            return self.metadata(key);
+        }
         self.store().database().get(family, key)
     }
 
     fn scan(&self, family: &str, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let low = group_key(self, family, prefix);
-        let group_len = low.len() - prefix.len();
-        let database = self.store().database();
-        let rows = database.scan(family, PrefixRange(&*low))?.map(|row| {
-            let (key, value) = row?;
-            let key = key.get(group_len..).unwrap_or_default();
-            Ok((key.to_vec(), value.into()))
-        });
-        rows.collect()
+        let mut rows = if family == METADATA {
+            self.metadata_with_prefix(&low)?
+        } else {
+            let database = self.store().database();
+            let rows = database.scan(family, PrefixRange(&*low))?;
+            let rows = rows.map(|row| row.map(|(key, value)| (key.into(), value.into())));
+            rows.collect::<Result<_>>()?
+        };
+        for (key, _) in &mut rows {
+            key.drain(..key.len().min(low.len() - prefix.len()));
+        }
+        Ok(rows)
     }
 
     fn snapshot_metadata(&self) -> Option<SnapshotMetadata> {
@@ -197,7 +214,15 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn store_id(&self) -> Result<[u8; 16]> {
-        self.store().store_id()
+        if self.creation_id().is_none() {
+            // Other nodes learn the id before the first write of raft.
+            let batch = self.batch().put_metadata(METADATA_PREFIX, []);
+            batch.must_sync(true).write()?;
+        }
+        // Groups from before creation ids have zero, and so keep the id that their cluster knows.
+        let creation_id = u128::from_be_bytes(self.creation_id().unwrap_or_default());
+        let store_id = u128::from_be_bytes(self.store().store_id()?);
+        Ok((store_id ^ creation_id).to_be_bytes())
     }
 
     fn stage_snapshot(
@@ -247,6 +272,13 @@ impl LogStore for RaftMachineStorage {
     fn sync(&self) -> Result<()> {
         RaftMachineStorage::sync(self)
     }
+
+    fn destroy(self) -> Result<Self> {
+        // Fails on the handle of a destroyed group, whose id a later one may have.
+        self.batch().write()?;
+        self.store().destroy_group(self.group_id())?;
+        self.store().group(self.group_id())
+    }
 }
 
 /// The driver notices by itself that a follower needs a snapshot.
@@ -260,6 +292,8 @@ fn with_writes<'a>(batch: Batch<'a>, storage: &RaftMachineStorage, writes: &Writ
     writes.iter().fold(batch, |batch, (family, key, value)| {
         let key = group_key(storage, family, key);
         match value {
+            Some(value) if family == METADATA => batch.put_metadata(key, value),
+            None if family == METADATA => batch.delete_metadata(key),
             Some(value) => batch.put(family, key, value),
             None => batch.delete(family, key),
         }
@@ -268,9 +302,9 @@ fn with_writes<'a>(batch: Batch<'a>, storage: &RaftMachineStorage, writes: &Writ
 
 /// The groups of a store share the driver's family: its keys begin with the group's id.
 fn group_key(storage: &RaftMachineStorage, family: &str, key: &[u8]) -> Vec<u8> {
-    if family == DRIVER_FAMILY {
-        [&storage.group_id().to_be_bytes()[..], key].concat()
-    } else {
-        key.to_vec()
+    match family {
+        METADATA => [METADATA_PREFIX, key].concat(),
+        DRIVER_FAMILY => [&storage.group_id().to_be_bytes()[..], key].concat(),
+        _ => key.to_vec(),
     }
 }

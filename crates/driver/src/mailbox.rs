@@ -19,8 +19,9 @@ use raft::GetEntriesContext;
 use raft::eraftpb::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::peer::{AppliedEntry, CanWait, Consistency, RaftStatus};
+use super::peer::{AppliedEntry, CanWait, Consistency, RaftStatus, SnapshotOutcome};
 use super::request::Request;
+use super::retention::Checkpoint;
 use super::routes::Responder;
 use super::transport::bytes_of;
 
@@ -48,10 +49,10 @@ pub(crate) enum Event {
     Campaign,
     CommitZones(BTreeMap<u64, u64>),
     Status(oneshot::Sender<RaftStatus>),
-    /// The log is no longer needed up to this index, for this node.
-    Compactable(u64),
-    /// A snapshot at this index is stored, or could not be made.
-    SnapshotMade(Option<u64>),
+    Checkpoint(Checkpoint),
+    /// The application asks for a snapshot.
+    MakeSnapshot,
+    SnapshotMade(SnapshotOutcome),
     /// The snapshot stream to a node has ended.
     SnapshotSent {
         to: u64,

@@ -14,10 +14,7 @@ use std::collections::BTreeSet;
 use std::iter::successors;
 
 use prost::Message;
-use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry,
-    EntryType,
-};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType};
 use raft_rocks::RaftMessage;
 
 use super::error::{Error, Result};
@@ -31,7 +28,7 @@ pub struct NodeInfo {
     /// The address for other nodes. Only the transport interprets it.
     #[prost(string, tag = "2")]
     pub address: String,
-    /// The id of its store, 16 random bytes created with the store.
+    /// The [id of its storage](crate::LogStore::store_id), 16 random bytes.
     #[prost(bytes = "vec", tag = "3")]
     pub store_id: Vec<u8>,
     /// Data of the application about this node, such as the address for clients.
@@ -48,7 +45,7 @@ pub struct NodeInfo {
 
 /// The protocol level of this version. An earlier version may lead at any time during an upgrade, so a
 /// feature that all members must support gets a level, and is used once that is in force.
-pub(crate) const LEVEL: u32 = CONDITIONAL_CHANGES;
+pub(crate) const LEVEL: u32 = EXPIRING_SESSIONS;
 /// The level at which the leader removes a member whose [replacement](NodeInfo::replaces) has caught up.
 pub(crate) const REPLACEMENTS: u32 = 1;
 /// The level at which `raft-rocks-server` supports transactions.
@@ -57,6 +54,12 @@ pub const TRANSACTIONS: u32 = 2;
 pub const TRACED_COMMANDS: u32 = 3;
 /// The level at which a leader checks [`MembershipChange::seen`].
 pub(crate) const CONDITIONAL_CHANGES: u32 = 4;
+/// The level at which the commands of forgotten sessions are refused.
+pub(crate) const EXPIRING_SESSIONS: u32 = 5;
+/// The level at which only conditional changes alter the address of a member.
+pub(crate) const CONDITIONAL_MOVES: u32 = 5;
+/// The level at which followers report their priorities.
+pub(crate) const REPORTED_PRIORITIES: u32 = 5;
 
 /// The ids of a node that has lost its store differ by multiples of this number.
 const REPLACEMENT: u64 = 1_000_000_000;
@@ -106,6 +109,9 @@ pub enum MembershipError {
          new id"
     )]
     StoreMismatch(u64),
+    /// The address of a new node belongs to this member.
+    #[error("the address belongs to member {0}; replace or remove it, or use another address")]
+    AddressInUse(u64),
     /// The node is not a member, and the change does not describe it.
     #[error("node {0} is not a member; to add it, include its NodeInfo")]
     UnknownNode(u64),
@@ -137,10 +143,13 @@ pub enum MembershipError {
     Raft(String),
 }
 
-/// A part of a membership change.
+/// A part of a membership change. A member keeps its stored address and context, unless a
+/// [conditional change](crate::Node::change_membership_from) repeats its role, as
+/// [`publish_address`](crate::Node::publish_address) does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
-    /// Adds a node that replicates the log without a vote, or demotes a voter.
+    /// Adds a node that replicates the log without a vote, or demotes a voter, which then stays a
+    /// learner until it is promoted on request.
     Learner(NodeInfo),
     /// Adds a node with a vote.
     Voter(NodeInfo),
@@ -292,6 +301,29 @@ impl Membership {
         Ok(())
     }
 
+    /// Refuses new nodes at the address of a member that stays: that member would count for the
+    /// quorum but never respond. Only the leader checks this, because older logs have such changes.
+    pub(crate) fn check_addresses(
+        &self,
+        change: &ConfChangeV2,
+        added: &[NodeInfo],
+    ) -> Result<(), MembershipError> {
+        for new in added.iter().filter(|node| self.node(node.id).is_none()) {
+            // A replacement adds no member, and may get the address that another one has left.
+            if !self.replaced_by(new).is_empty() {
+                continue;
+            }
+            let holder = self.nodes.iter().chain(added).rfind(|other| {
+                let is_removed = changes(change, other.id, ConfChangeType::RemoveNode);
+                other.id != new.id && other.address == new.address && !is_removed
+            });
+            if let Some(holder) = holder {
+                return Err(MembershipError::AddressInUse(holder.id));
+            }
+        }
+        Ok(())
+    }
+
     /// Follows a change that led to `conf_state`. A node stays until it is in neither half of a
     /// joint configuration.
     pub(crate) fn follow(&mut self, conf_state: &ConfState, context: ChangeContext) {
@@ -327,6 +359,12 @@ pub(crate) fn contains(conf_state: &ConfState, id: u64) -> bool {
     .any(|part| part.contains(&id))
 }
 
+/// Returns whether a change has a part of this kind for a node.
+pub(crate) fn changes(change: &ConfChangeV2, id: u64, kind: ConfChangeType) -> bool {
+    let mut parts = change.get_changes().iter();
+    parts.any(|part| part.node_id == id && part.get_change_type() == kind)
+}
+
 /// Returns raft's form of a change; several parts become one joint change.
 fn conf_change(parts: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
     let singles = parts.iter().map(|(kind, id)| {
@@ -358,24 +396,7 @@ pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<N
 }
 
 pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2> {
-    let change = ConfChangeV2::from_bytes(bytes);
-    let change = change.map_err(|e| Error::format("membership change", e))?;
-    // With the prost codec, raft's getters panic at unknown numbers.
-    #[allow(
-        clippy::unnecessary_cast,
-        reason = "these are enums with the other codec"
-    )]
-    let is_known = {
-        let transitions = 0..=ConfChangeTransition::Explicit as i32;
-        let types = 0..=ConfChangeType::AddLearnerNode as i32;
-        let mut changes = change.changes.iter();
-        transitions.contains(&(change.transition as i32))
-            && changes.all(|change| types.contains(&(change.change_type as i32)))
-    };
-    if !is_known {
-        return Err(Error::format("membership change", "an unknown type"));
-    }
-    Ok(change)
+    ConfChangeV2::from_bytes(bytes).map_err(|e| Error::format("membership change", e))
 }
 
 /// Returns a configuration, `None` for no bytes.

@@ -120,12 +120,25 @@ impl<M: StateMachine> Node<M> {
         self.propose_as(None, command.into()).await
     }
 
+    /// Returns the first command's [`Session`] for a new client, with a random id.
+    /// Raise its `sequence` for each new command.
+    ///
+    /// # Errors
+    /// As [`read`](Node::read).
+    pub async fn open_session(&self) -> Result<Session, RequestError> {
+        Ok(Session {
+            client: self.shared().incarnation ^ fastrand::u64(..),
+            sequence: 1,
+            since: self.read(Consistency::Linearizable).await?,
+        })
+    }
+
     /// Replicates a command of a session: a repetition is applied once and returns the first
     /// output.
     ///
     /// # Errors
     /// As [`propose`](Node::propose). [`RequestError::StaleSequence`]: a later command of the
-    /// client was applied.
+    /// client was applied. [`RequestError::SessionExpired`]: the cluster has forgotten the session.
     pub async fn propose_in(
         &self,
         session: Session,
@@ -265,7 +278,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Starts a snapshot of this node's state machine in the background.
     pub fn snapshot_now(&self) {
-        self.running.queue.push(Task::Snapshot);
+        self.shared().mailbox.send(Event::MakeSnapshot);
     }
 
     /// Returns the status of the node.

@@ -11,7 +11,8 @@ use super::peer::PeerOptions;
 
 /// The options of a node; see [`NodeOptions::new`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
+// A simulator must name every option.
+#[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct NodeOptions {
     /// The address of this node for the others, in the transport's form. Wildcards such as
     /// `0.0.0.0` or `[::]` are refused.
@@ -34,10 +35,10 @@ pub struct NodeOptions {
     pub keep_entries: u64,
     /// Maximum number of entries kept for live followers. Default: 1,000,000.
     pub keep_entries_max: u64,
-    /// Bytes of committed entries, counted from the start of the node, after which earlier ones are
+    /// Bytes of applied entries after which earlier ones are
     /// removed. A live follower that needs them gets a snapshot, and then as many entries as it needs
     /// to catch up. Compactions begin each time after [`snapshot_bytes`], so the log can exceed this
-    /// by as much. Default: 1 GiB.
+    /// by as much, plus a sixteenth. Default: 1 GiB.
     ///
     /// [`snapshot_bytes`]: NodeOptions::snapshot_bytes
     pub keep_bytes_max: u64,
@@ -128,8 +129,10 @@ impl NodeOptions {
             ("peer.message_bytes_max", packet)
         } else if self.requests_max == 0 {
             ("requests_max", "must be at least 1")
+        } else if self.snapshot_timeout.is_zero() {
+            ("snapshot_timeout", "must be longer than 0")
         } else {
-            return Ok(());
+            return self.peer.check(self.tick);
         };
         Err(broken)
     }

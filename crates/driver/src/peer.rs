@@ -26,11 +26,14 @@
 mod can_wait;
 mod changes;
 mod commits;
+mod compaction;
 mod options;
 mod output;
+mod priority;
 mod reading;
 mod ready;
 mod stall;
+mod state;
 mod status;
 
 use std::collections::{HashMap, VecDeque};
@@ -38,18 +41,20 @@ use std::time::Duration;
 
 use prost::Message as _;
 use raft::eraftpb::{ConfState, Message, MessageType, SnapshotMetadata};
-use raft::{GetEntriesContext, RawNode, SnapshotStatus, StateRole};
+use raft::{GetEntriesContext, RawNode, StateRole};
 
 pub use self::options::PeerOptions;
 pub use self::output::{
     AppliedEntry, CanWait, ChangeResult, Committed, Consistency, FaultHook, Output, PeerProgress,
-    PersistedHook, RaftStatus,
+    PersistedHook, RaftStatus, SnapshotOutcome,
 };
+use self::state::{Compaction, Priorities};
 use super::error::{Error, Result};
 use super::log_store::LogStore;
-use super::membership::{Membership, NodeInfo};
+use super::membership::{EXPIRING_SESSIONS, Membership, NodeInfo};
 use super::proposals::Proposals;
 use super::reads::Reads;
+use super::replica;
 use super::request::{Applied, Proposal, RequestError, RequestId};
 use super::sessions::CommandContext;
 
@@ -65,8 +70,7 @@ pub struct Peer<S: LogStore> {
     ready_commit: u64,
     /// The highest commit that a message has carried, by receiver.
     shared_commits: HashMap<u64, u64>,
-    /// The last snapshot sent to followers that have not caught up since.
-    sent_snapshots: HashMap<u64, u64>,
+    compaction: Compaction,
     on_persisted: PersistedHook,
     proposals: Proposals,
     reads: Reads,
@@ -74,6 +78,8 @@ pub struct Peer<S: LogStore> {
     staged: Option<(u64, S::Staged)>,
     /// The applied index of the machine.
     applied: u64,
+    /// Whether the machine has the data of an earlier replica, until its first snapshot.
+    has_leftover_data: bool,
     ticks: u64,
     /// On a leader, the tick of the last message, by sender.
     heard: HashMap<u64, u64>,
@@ -84,7 +90,10 @@ pub struct Peer<S: LogStore> {
     now: Duration,
     /// The last attempt to hand over because of a stalled disk.
     handover: Option<Handover>,
+    priorities: Priorities,
     out: Output,
+    has_more: bool,
+    campaigns_after_replay: bool,
     failed: bool,
     /// The last entry that a leader counts on this node, and that of the log, if it ends before.
     lost: Option<(u64, u64)>,
@@ -142,6 +151,7 @@ impl<S: LogStore> Peer<S> {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let initial = store.initial_state()?;
         let mut peer = Peer {
+            has_leftover_data: applied == 0 && replica::has_machine_data(&store)?,
             raw: RawNode::new(&config, store, &logger)?,
             options,
             membership,
@@ -150,7 +160,7 @@ impl<S: LogStore> Peer<S> {
             durable_term: initial.hard_state.term,
             ready_commit: initial.hard_state.commit,
             shared_commits: HashMap::new(),
-            sent_snapshots: HashMap::new(),
+            compaction: Compaction::default(),
             on_persisted,
             proposals: Proposals::default(),
             reads: Reads::default(),
@@ -162,7 +172,10 @@ impl<S: LogStore> Peer<S> {
             followed_at: 0,
             now: Duration::ZERO,
             handover: None,
+            priorities: Priorities::default(),
             out: Output::default(),
+            has_more: true,
+            campaigns_after_replay: false,
             failed: false,
             lost: None,
             fault_hook: None,
@@ -246,11 +259,17 @@ impl<S: LogStore> Peer<S> {
         if let Some(question) = self.reads.ask_again(self.ticks, every) {
             self.ask(question);
         }
-        if self.is_leader() && self.ticks.is_multiple_of(every) {
+        if self.ticks.is_multiple_of(every) {
             self.promote_learner();
-            self.check_snapshot();
+            self.check_snapshots();
         }
         self.leave_stalled_disk();
+        if self
+            .ticks
+            .is_multiple_of(self.options.election_ticks as u64)
+        {
+            self.prefer_priority();
+        }
     }
 
     /// Advances the time of a removed node, which neither campaigns nor leads. It still votes: the
@@ -283,7 +302,8 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Handles a message of another node, or ignores it.
-    pub fn step(&mut self, message: Message) {
+    pub fn step(&mut self, mut message: Message) {
+        self.priorities.receive(&mut message);
         if self.is_leader() {
             self.heard.insert(message.from, self.ticks);
             if matches!(
@@ -352,6 +372,10 @@ impl<S: LogStore> Peer<S> {
     /// its disk has caught up, or would break an assumption of raft-rs, which panics then.
     fn must_not_campaign(&self) -> bool {
         let (is_leader, is_sole_voter) = (self.is_leader(), self.is_sole_voter());
+        if !is_leader && self.is_replaying() {
+            // raft-rs would read all these entries at once, to look for configuration changes.
+            return true;
+        }
         let mut unpersisted = self.unpersisted.iter();
         unpersisted.any(|ready| {
             // raft-rs reads committed entries, but a pending snapshot has replaced them.
@@ -369,10 +393,15 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Proposes a command. The result is in [`Output::finished`].
-    pub fn propose(&mut self, id: RequestId, proposal: Proposal) {
+    pub fn propose(&mut self, id: RequestId, mut proposal: Proposal) {
         let is_late = proposal.term != 0 && proposal.term != self.term();
         if !self.is_leader() || is_late {
             return self.finish(id, Err(self.not_leader()));
+        }
+        if let Some(session) = &mut proposal.session {
+            // All members must decide alike, and earlier versions would apply the command.
+            let can_expire = self.membership.level >= EXPIRING_SESSIONS;
+            session.since = if can_expire { session.since.max(1) } else { 0 };
         }
         let context = CommandContext::of(&proposal);
         match self.raw.propose(context.encode_to_vec(), proposal.command) {
@@ -389,6 +418,7 @@ impl<S: LogStore> Peer<S> {
 
     /// Starts an election, unless this node must not.
     pub fn campaign(&mut self) {
+        self.campaigns_after_replay = self.is_replaying();
         // A node that may have promised a leader its lease does not break it.
         let promised =
             self.options.lease.is_some() && (self.leader() != 0 || self.has_just_started());
@@ -411,11 +441,6 @@ impl<S: LogStore> Peer<S> {
     /// Reports that messages to a node were lost.
     pub fn report_unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
-    }
-
-    /// Reports the end of a snapshot stream.
-    pub fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
-        self.raw.report_snapshot(id, status);
     }
 
     /// Reports that the Ready with this number is durable.
@@ -456,6 +481,7 @@ impl<S: LogStore> Peer<S> {
 
     /// Reports that the machine was restored from the snapshot at `index`.
     pub fn on_restored(&mut self, index: u64) {
+        self.has_leftover_data = false;
         self.applied = self.applied.max(index);
         for (_, id) in self.proposals.settle(index) {
             self.finish(id, Err(RequestError::OutcomeUnknown));
@@ -495,208 +521,10 @@ impl<S: LogStore> Peer<S> {
         let drained = self.handle_readies();
         self.failed |= drained.is_err();
         drained?;
+        self.plan_compaction();
         Ok(std::mem::take(&mut self.out))
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use raft_rocks::RaftMachineStorage;
-
-    use super::*;
-    use crate::applier::Applier;
-    use crate::membership::MemberChange;
-    use crate::scratch::{Count, Scratch};
-
-    /// Starts one of three nodes.
-    fn started(scratch: &Scratch, lease: Option<Duration>) -> Peer<RaftMachineStorage> {
-        let store = scratch.store.clone();
-        let mut applier = Applier::open(store.clone(), Count(0)).unwrap();
-        let conf_state = ConfState::from((vec![1, 2, 3], vec![]));
-        applier.begin(&conf_state, Membership::default()).unwrap();
-        let mut options = PeerOptions::new(1);
-        options.lease = lease;
-        let (applied, membership) = (applier.applied(), applier.membership().clone());
-        Peer::new(options, store, applied, membership, Arc::new(|_, _| {})).unwrap()
-    }
-
-    /// Returns the number of votes that it requests when it campaigns after this many ticks.
-    fn requested_votes(lease: Option<Duration>, ticks: u64) -> usize {
-        let scratch = Scratch::new();
-        let mut peer = started(&scratch, lease);
-        for tick in 0..ticks {
-            peer.tick(Duration::from_millis(tick));
-        }
-        peer.drain().unwrap();
-        peer.campaign();
-        let messages = peer.drain().unwrap().messages;
-        let is_vote = |message: &&Message| message.get_msg_type() == MessageType::MsgRequestPreVote;
-        messages.iter().filter(is_vote).count()
-    }
-
-    /// A restarted follower had forgotten that it confirmed a lease. Asked to campaign, it won with
-    /// the vote of a third node that had missed the leader for a while, and the old leader still
-    /// served reads alone. Found by the simulator: seed 1005149.
-    #[test]
-    fn restarted_node_does_not_campaign_against_a_lease() {
-        let lease = Some(Duration::from_millis(500));
-        assert_eq!(requested_votes(lease, 0), 0);
-        assert_eq!(requested_votes(lease, 9), 0);
-        assert_eq!(requested_votes(lease, 10), 2);
-        assert_eq!(requested_votes(None, 0), 2);
-    }
-
-    #[test]
-    fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
-        let scratch = Scratch::new();
-        // Its writes are never reported as durable.
-        let mut peer = started(&scratch, None);
-        let message = |of: MessageType| {
-            let mut message = Message::default();
-            message.set_msg_type(of);
-            (message.from, message.to, message.term) = (2, 1, 2);
-            message
-        };
-        let mut append = message(MessageType::MsgAppend);
-        (append.index, append.log_term) = (1, 1);
-        let mut entry = raft::eraftpb::Entry::default();
-        (entry.index, entry.term) = (2, 2);
-        append.set_entries(vec![entry].into());
-        peer.step(append);
-        for _ in 0..100 {
-            peer.drain().unwrap();
-            peer.step(message(MessageType::MsgHeartbeat));
-        }
-        assert!(peer.drain().unwrap().messages.is_empty());
-        let waiting = peer.unpersisted.iter();
-        let messages = waiting.map(|ready| ready.messages.len());
-        assert_eq!(messages.collect::<Vec<_>>(), [0, 1]);
-    }
-
-    /// A node without others.
-    struct Alone {
-        peer: Peer<RaftMachineStorage>,
-        persisted: std::sync::mpsc::Receiver<u64>,
-    }
-
-    impl Alone {
-        /// Starts the node, which becomes the leader.
-        fn lead(scratch: &Scratch, options: PeerOptions) -> Self {
-            let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
-            let conf_state = ConfState::from((vec![1], vec![]));
-            applier.begin(&conf_state, Membership::default()).unwrap();
-            let (reports, persisted) = std::sync::mpsc::channel();
-            let on_persisted = Arc::new(move |number, _| reports.send(number).unwrap());
-            let (applied, membership) = (applier.applied(), applier.membership().clone());
-            let store = scratch.store.clone();
-            let peer = Peer::new(options, store, applied, membership, on_persisted).unwrap();
-            let mut alone = Alone { peer, persisted };
-            alone.peer.campaign();
-            alone.settle();
-            assert!(alone.peer.is_leader());
-            alone
-        }
-
-        /// Returns the results when everything is durable.
-        fn settle(&mut self) -> Vec<(RequestId, Result<Applied, RequestError>)> {
-            let mut results = self.peer.drain().unwrap().finished;
-            while self.peer.unpersisted.iter().any(|ready| !ready.is_durable) {
-                let number = self.persisted.recv().unwrap();
-                self.peer.on_persisted(number, Ok(())).unwrap();
-                results.extend(self.peer.drain().unwrap().finished);
-            }
-            results
-        }
-    }
-
-    /// A change was refused because too many proposals were in progress, and then every later one
-    /// because of it.
-    #[test]
-    fn refused_change_does_not_block_the_next() {
-        let scratch = Scratch::new();
-        let mut options = PeerOptions::new(1);
-        (options.message_bytes_max, options.uncommitted_bytes_max) = (10, 11);
-        let mut alone = Alone::lead(&scratch, options);
-        let change = |alone: &mut Alone, id| {
-            let node = NodeInfo {
-                id: 2,
-                address: "b".to_owned(),
-                store_id: vec![2; 16],
-                ..NodeInfo::default()
-            };
-            let change = vec![MemberChange::Learner(node)];
-            alone.peer.propose_change(id, change);
-        };
-        alone.peer.propose(1, Proposal::new(None, vec![0; 100]));
-        change(&mut alone, 2);
-        assert_eq!(alone.settle(), [(2, Err(RequestError::Dropped))]);
-        change(&mut alone, 3);
-        alone.settle();
-        assert_eq!(alone.peer.conf_state().get_learners(), [2]);
-    }
-
-    /// The replacement of a lost node has another id. Without a zone, it would make commits wait for all voters.
-    #[test]
-    fn new_members_and_replacements_get_their_commit_zones() {
-        let scratch = Scratch::new();
-        let mut options = PeerOptions::new(1);
-        options.commit_zones = [(1, 7), (2, 8)].into();
-        let mut alone = Alone::lead(&scratch, options);
-        let added = [2, 1_000_000_002, 3].map(|id| {
-            MemberChange::Learner(NodeInfo {
-                id,
-                address: id.to_string(),
-                store_id: vec![id as u8; 16],
-                ..NodeInfo::default()
-            })
-        });
-        for (id, change) in (1..).zip(added) {
-            alone.peer.propose_change(id, vec![change]);
-            alone.settle();
-        }
-        let progress = alone.peer.raw.raft.prs().iter();
-        let mut zones: Vec<_> = progress.map(|(id, of)| (*id, of.commit_group_id)).collect();
-        zones.sort_unstable();
-        assert_eq!(zones, [(1, 8), (2, 9), (3, 0), (1_000_000_002, 9)]);
-    }
-
-    /// Otherwise its sender could take it for dropped, and repeat it.
-    #[test]
-    fn forwarded_command_of_another_term_is_refused() {
-        let scratch = Scratch::new();
-        let mut alone = Alone::lead(&scratch, PeerOptions::new(1));
-        let now = alone.peer.term();
-        for (term, is_accepted) in [(now - 1, false), (now, true), (0, true)] {
-            let proposal = Proposal {
-                term,
-                ..Proposal::new(None, vec![1])
-            };
-            alone.peer.propose(term, proposal);
-            assert_eq!(alone.settle().is_empty(), is_accepted, "term {term}");
-        }
-    }
-
-    fn granted_votes(quiet_ticks: usize) -> usize {
-        let scratch = Scratch::new();
-        let mut peer = started(&scratch, None);
-        for _ in 0..quiet_ticks {
-            peer.tick_quietly(Duration::ZERO);
-        }
-        let mut vote = Message::default();
-        vote.set_msg_type(MessageType::MsgRequestPreVote);
-        (vote.from, vote.to, vote.term) = (2, 1, 2);
-        peer.step(vote);
-        peer.drain().unwrap().messages.len()
-    }
-
-    /// One of two nodes removed itself, and the other missed the commit, so that it needed the vote
-    /// of the removed one. That one's clock had stopped: it refused as after a start.
-    #[test]
-    fn removed_node_still_votes() {
-        let options = PeerOptions::new(1);
-        assert_eq!(granted_votes(options.election_ticks - 1), 0);
-        assert_eq!(granted_votes(options.election_ticks), 1);
-    }
-}
+mod tests;

@@ -30,7 +30,6 @@ use super::log_store::LogStore;
 use super::mailbox::{Event, MESSAGE_BYTES_MAX};
 use super::peer::{Output, Peer};
 use super::request::{Request, RequestError, RequestId};
-use super::retention::Retention;
 use super::routes::Responder;
 use super::shared::{Leadership, Shared};
 use super::state_machine::Preprocessor;
@@ -64,7 +63,6 @@ pub(crate) struct RaftTask<S: LogStore, M> {
     apply_at: Option<Instant>,
     ticks: u64,
     last_id: RequestId,
-    retention: Retention,
     transfers: Vec<LeaderTransfer>,
     /// Entries of a leader that wait for the disk, and their bytes.
     held_messages: VecDeque<Message>,
@@ -73,7 +71,6 @@ pub(crate) struct RaftTask<S: LogStore, M> {
     held_requests: VecDeque<(u64, Request, Responder)>,
     /// Bytes of entries passed to the core in this turn.
     turn_bytes: u64,
-    snapshot_requested: bool,
     /// Set on a removed node: it neither campaigns nor leads.
     is_quiet: bool,
     /// The tick at which a shutdown ends, even with requests in progress.
@@ -105,14 +102,12 @@ impl<S: LogStore, M> RaftTask<S, M> {
             apply_at: None,
             ticks: 0,
             last_id: 0,
-            retention: Retention::new(shared.options.keep_bytes_max),
             shared,
             transfers: Vec::new(),
             held_messages: VecDeque::new(),
             held_bytes: 0,
             held_requests: VecDeque::new(),
             turn_bytes: 0,
-            snapshot_requested: false,
             stop_at: None,
             stop_cause: None,
         }
@@ -139,7 +134,7 @@ impl<S: LogStore, M> RaftTask<S, M> {
         loop {
             // Held inputs continue as soon as there is room.
             let is_holding = !self.held_messages.is_empty() || !self.held_requests.is_empty();
-            let wake_at = if is_holding && self.has_room() {
+            let wake_at = if self.peer.has_more() || (is_holding && self.has_room()) {
                 Instant::now()
             } else {
                 self.next_wake()
@@ -254,13 +249,9 @@ impl<S: LogStore, M> RaftTask<S, M> {
             Event::CommitZones(zones) => self.peer.set_commit_zones(zones),
             // The task may have been dropped.
             Event::Status(sender) => drop(sender.send(self.peer.status())),
-            // The receiver of a snapshot needs the entries after it.
-            Event::Compactable(_) if self.snapshot_requested => {}
-            Event::Compactable(index) => self.compact(index),
-            Event::SnapshotMade(index) => {
-                self.snapshot_requested = false;
-                index.into_iter().for_each(|index| self.compact(index));
-            }
+            Event::Checkpoint(checkpoint) => self.peer.on_checkpoint(checkpoint),
+            Event::MakeSnapshot => self.peer.request_snapshot(),
+            Event::SnapshotMade(outcome) => self.peer.on_snapshot(outcome),
             Event::SnapshotSent { to, ok } => {
                 self.streams.ended(to);
                 let status = if ok {
@@ -338,15 +329,6 @@ impl<S: LogStore, M> RaftTask<S, M> {
         }
     }
 
-    fn compact(&mut self, index: u64) {
-        let options = &self.shared.options;
-        let (keep, keep_max) = (options.keep_entries, options.keep_entries_max);
-        let first_kept = self.retention.first_kept(index);
-        let to = self.peer.compact_to(index, keep, keep_max, first_kept);
-        // The snapshot thread ends after this task.
-        let _ = self.jobs.send(Job::Compact(to));
-    }
-
     /// A store that lacks acknowledged entries is not opened again, whatever happens next.
     fn mark_lost(&self, error: &Error) -> String {
         if let Error::AcknowledgedEntriesLost { acknowledged, .. } = error
@@ -390,7 +372,6 @@ impl<S: LogStore, M> RaftTask<S, M> {
             self.queue.push(Task::Restore);
         }
         for committed in output.committed {
-            self.retention.add(committed.bytes() as u64);
             let is_awaited = self.peer.is_leader() || !committed.requests.is_empty();
             let delay = if self.queue.apply(committed) && !is_awaited {
                 APPLY_DELAY
@@ -400,8 +381,12 @@ impl<S: LogStore, M> RaftTask<S, M> {
             let at = Instant::now() + delay;
             self.apply_at = Some(self.apply_at.map_or(at, |earlier| at.min(earlier)));
         }
-        if output.snapshot_wanted && !self.snapshot_requested {
-            self.snapshot_requested = self.queue.push(Task::Snapshot);
+        if let Some(to) = output.compact {
+            // The snapshot thread ends after this task.
+            let _ = self.jobs.send(Job::Compact(to));
+        }
+        if output.snapshot_wanted {
+            self.queue.push(Task::Snapshot);
         }
         for (id, result) in output.finished {
             self.finish(id, result);

@@ -9,15 +9,24 @@ use super::membership::{Membership, MembershipChange, MembershipError, NodeInfo}
 /// Identifies a request within one start of a node.
 pub type RequestId = u64;
 
-/// Identifies a command, so that a repetition of it is applied once.
+/// Identifies a command, so that a repetition of it is applied once. Get the first one from
+/// [`Node::open_session`](crate::Node::open_session).
+///
+/// A cluster remembers the 10,000 sessions that were used last. Commands of the others fail with
+/// [`RequestError::SessionExpired`].
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Session {
-    /// The client, unique in the cluster: a random number, for instance.
+    /// The client, unique in the cluster and new for each session: a random number, for instance.
     #[prost(uint64, tag = "1")]
     pub client: u64,
     /// Ascending per client; a repetition carries the same number.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
+    /// A recent index that was committed before the command was first sent; a repetition carries
+    /// the same one. It tells a new session from a forgotten one. With 0, new sessions count as
+    /// expired once there are 10,000.
+    #[prost(uint64, tag = "3")]
+    pub since: u64,
 }
 
 /// Identifies a forwarded request over restarts and nodes, so that a response never meets another
@@ -165,6 +174,12 @@ pub enum RequestError {
         "stale sequence number: a later command of this client is applied; use increasing numbers"
     )]
     StaleSequence,
+    /// This request had no effect, but an earlier one with the same command may have had.
+    #[error(
+        "session expired: the outcome of earlier attempts is unknown; open a new session, and \
+         repeat the command only if that is safe"
+    )]
+    SessionExpired,
     /// Nothing has happened: the command is too large.
     #[error("command too large: {bytes} bytes, at most {max} allowed; split it")]
     TooLarge {
@@ -203,6 +218,7 @@ impl RequestError {
             | RequestError::InvalidChange(_)
             | RequestError::Rejected(_)
             | RequestError::StaleSequence
+            | RequestError::SessionExpired
             | RequestError::TooLarge { .. }
             | RequestError::Removed
             | RequestError::Stopped { .. } => false,

@@ -1,41 +1,119 @@
-//! The bound of the log in bytes. Pure.
+//! The limits of the log, and its use of them. Pure.
 
-use std::collections::VecDeque;
+use prost::Message;
 
-/// Counts the bytes of committed entries, to find those that are too many to keep.
-#[derive(Debug)]
-pub(crate) struct Retention {
-    bytes_max: u64,
-    /// All bytes since the start.
-    bytes: u64,
-    /// The compactable indexes, in order, each with the bytes committed until then.
-    marks: VecDeque<(u64, u64)>,
+/// The parts into which [`LogLimits::keep_bytes_max`] is divided; the log can exceed it by one.
+const SPANS: u64 = 16;
+/// The approximate size of an entry without data and context.
+pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 64;
+
+/// The options of these names in [`NodeOptions`](crate::NodeOptions).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogLimits {
+    pub snapshot_entries: u64,
+    pub snapshot_bytes: u64,
+    pub keep_entries: u64,
+    pub keep_entries_max: u64,
+    pub keep_bytes_max: u64,
 }
 
-impl Retention {
-    pub(crate) fn new(bytes_max: u64) -> Self {
-        Retention {
-            bytes_max,
-            bytes: 0,
-            marks: VecDeque::new(),
+impl Default for LogLimits {
+    fn default() -> Self {
+        LogLimits {
+            snapshot_entries: u64::MAX,
+            snapshot_bytes: u64::MAX,
+            keep_entries: u64::MAX,
+            keep_entries_max: u64::MAX,
+            keep_bytes_max: u64::MAX,
+        }
+    }
+}
+
+/// An applied index at which the log is to be compacted.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Checkpoint {
+    pub(crate) index: u64,
+    /// Whether the machine's state at this index is durable only in a snapshot.
+    pub(crate) needs_snapshot: bool,
+    /// At least [`LogLimits::keep_bytes_max`] bytes follow the entries before this index.
+    pub(crate) first_kept: u64,
+    pub(crate) limits: LogLimits,
+}
+
+/// The sizes of the applied entries.
+///
+/// Invariants:
+/// 1. It is stored with the machine's state: next to the applied index, and in snapshots. The limits
+///    therefore hold over restarts, and a start need not read the log.
+/// 2. Less than [`LogLimits::keep_bytes_max`] bytes follow the second span, so there are few spans.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct LogUsage {
+    /// The index of the last checkpoint.
+    #[prost(uint64, tag = "1")]
+    checkpoint: u64,
+    /// The bytes of data and context since then.
+    #[prost(uint64, tag = "2")]
+    bytes: u64,
+    #[prost(message, repeated, tag = "3")]
+    spans: Vec<Span>,
+}
+
+/// The entries after the previous span.
+#[derive(Clone, PartialEq, Eq, Message)]
+struct Span {
+    #[prost(uint64, tag = "1")]
+    last: u64,
+    #[prost(uint64, tag = "2")]
+    bytes: u64,
+}
+
+impl LogUsage {
+    /// Adds an entry with these bytes of data and context.
+    pub(crate) fn add(&mut self, index: u64, bytes: u64, limits: &LogLimits) {
+        self.bytes = self.bytes.saturating_add(bytes);
+        let bytes = bytes + ENTRY_OVERHEAD_BYTES;
+        match self.spans.last_mut() {
+            Some(span) if span.bytes < limits.keep_bytes_max / SPANS => {
+                (span.last, span.bytes) = (index, span.bytes + bytes);
+            }
+            _ => {
+                self.spans.push(Span { last: index, bytes });
+                self.spans.drain(..self.last_excess(limits).unwrap_or(0));
+            }
         }
     }
 
-    /// Adds committed entries.
-    pub(crate) fn add(&mut self, bytes: u64) {
-        self.bytes += bytes;
+    /// Returns the position of the last span that is followed by the bytes to keep.
+    fn last_excess(&self, limits: &LogLimits) -> Option<usize> {
+        let mut later: u64 = 0;
+        self.spans.iter().rposition(|span| {
+            let is_excess = later >= limits.keep_bytes_max;
+            later = later.saturating_add(span.bytes);
+            is_excess
+        })
     }
 
-    /// Notes that the log may be compacted to `index`, and returns the first index to keep: at least
-    /// `bytes_max` bytes have been committed after the entries before it.
-    pub(crate) fn first_kept(&mut self, index: u64) -> u64 {
-        self.marks.push_back((index, self.bytes));
-        let is_far = |mark: &(u64, u64)| self.bytes - mark.1 >= self.bytes_max;
-        let far = self.marks.iter().take_while(|mark| is_far(mark)).count();
-        // The last one of them is the bound until another one is far enough.
-        self.marks.drain(..far.saturating_sub(1));
-        let bound = self.marks.front().filter(|mark| is_far(mark));
-        bound.map_or(0, |(index, _)| index + 1)
+    /// Returns whether `applied` is far enough from the last checkpoint to be the next one.
+    pub(crate) fn is_due(&self, applied: u64, limits: &LogLimits) -> bool {
+        let entries = applied.saturating_sub(self.checkpoint);
+        entries > 0 && (entries >= limits.snapshot_entries || self.bytes >= limits.snapshot_bytes)
+    }
+
+    /// Makes `applied` the last checkpoint, and forgets the entries before the log's `first` one.
+    pub(crate) fn advance(&mut self, applied: u64, first: u64) {
+        (self.checkpoint, self.bytes) = (applied, 0);
+        self.spans.retain(|span| span.last >= first);
+    }
+
+    /// Returns the last checkpoint.
+    pub(crate) fn checkpoint(&self, limits: LogLimits, needs_snapshot: bool) -> Checkpoint {
+        let excess = self.last_excess(&limits).and_then(|at| self.spans.get(at));
+        Checkpoint {
+            index: self.checkpoint,
+            needs_snapshot,
+            first_kept: excess.map_or(0, |span| span.last.saturating_add(1)),
+            limits,
+        }
     }
 }
 
@@ -45,16 +123,18 @@ mod tests {
 
     #[test]
     fn entries_are_kept_until_enough_bytes_follow() {
-        let mut retention = Retention::new(100);
-        let mut kept = Vec::new();
-        for index in 1..=6 {
-            retention.add(40);
-            kept.push(retention.first_kept(10 * index));
+        let limits = LogLimits {
+            keep_bytes_max: 16_000,
+            ..LogLimits::default()
+        };
+        let mut usage = LogUsage::default();
+        for index in 1..=1000 {
+            usage.add(index, 100 - ENTRY_OVERHEAD_BYTES, &limits);
+            let kept = index + 1 - usage.checkpoint(limits, false).first_kept.max(1);
+            assert!((index.min(160)..170).contains(&kept), "{kept} of {index}");
+            assert!(usage.spans.len() <= 18);
         }
-        assert_eq!(kept, [0, 0, 0, 11, 21, 31]);
-        // A large entry alone.
-        retention.add(1000);
-        assert_eq!(retention.first_kept(70), 61);
-        assert_eq!(retention.marks.len(), 2);
+        usage.add(1001, 20_000, &limits);
+        assert_eq!(usage.checkpoint(limits, false).first_kept, 1001);
     }
 }

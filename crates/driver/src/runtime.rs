@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -74,10 +74,12 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
     identity: Identity,
     mut applier: Applier<S, M>,
 ) -> Result<Running<M>> {
-    applier.set_digest_entries(shared.options.digest_entries);
+    let checkpoint = applier.configure(&shared.options);
     let store = applier.store().clone();
     let mut options = shared.options.peer.clone();
     (options.id, options.incarnation) = (identity.node_id, shared.incarnation);
+    let apply_bytes_max = shared.options.apply_bytes_max as u64;
+    options.committed_bytes_max = options.committed_bytes_max.min(apply_bytes_max);
     shared.removed.store(identity.removed, Ordering::Release);
     shared.network.set_identity(identity);
     let (applied, membership) = (applier.applied(), applier.membership().clone());
@@ -94,7 +96,8 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
             of.mailbox.send(Event::Failed(cause));
         }
     });
-    let peer = Peer::new(options, store.clone(), applied, membership, on_persisted)?;
+    let mut peer = Peer::new(options, store.clone(), applied, membership, on_persisted)?;
+    peer.on_checkpoint(checkpoint);
     // The store may outlive the node.
     let of = Arc::downgrade(shared);
     store.set_async_fetch(Arc::new(move |context| {
@@ -105,7 +108,6 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
     let preprocessor = applier.machine().preprocessor();
     let queue = Arc::new(ApplyQueue::new(shared.options.apply_bytes_max));
     let arrived: Arc<Arrived<S>> = Arc::default();
-    let snapshotting = Arc::new(AtomicBool::new(false));
     let (jobs, received_jobs) = mpsc::channel();
 
     let mut apply = ApplyThread {
@@ -113,7 +115,6 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         queue: Arc::clone(&queue),
         shared: Arc::clone(shared),
         jobs: jobs.clone(),
-        snapshotting: Arc::clone(&snapshotting),
     };
     let (job_store, frame_store) = (store.clone(), store.clone());
     let (frames, frame_arrived) = (shared.frames.incoming(), Arc::clone(&arrived));
@@ -133,7 +134,7 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         let helpers = [
             spawn("raft-apply", shared, move |_| apply.run())?,
             spawn("raft-snapshot", shared, move |shared| {
-                run_jobs(&job_store, &received_jobs, shared, &snapshotting)
+                run_jobs(&job_store, &received_jobs, shared)
             })?,
             spawn("raft-receive", shared, move |shared| {
                 receive(frame_store, frames, shared, &frame_arrived);

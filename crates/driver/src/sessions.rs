@@ -6,6 +6,9 @@
 //! Invariants:
 //! 1. The sessions are a function of the applied entries; so is the choice of those to forget.
 //! 2. A client has one command at a time: a number below its last one is stale and not applied.
+//! 3. The last command of a forgotten session precedes those of all remembered ones. So a command
+//!    that was first sent after the oldest of them cannot belong to a forgotten session. Other
+//!    commands of unknown clients are refused, except in entries of earlier versions (`since` 0).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
@@ -92,14 +95,26 @@ impl Sessions {
             .collect()
     }
 
-    /// Returns the result of a command that was applied before, or `None` for a new one.
+    /// Returns the result of a command that may have been applied, or `None` for a new one.
     pub(crate) fn earlier_result(&self, session: &Session) -> Option<CommandResult> {
+        if self.may_expire(session, 0) {
+            return Some(Err(RequestError::SessionExpired));
+        }
         let last = self.by_client.get(&session.client)?;
         match last.sequence.cmp(&session.sequence) {
             Ordering::Less => None,
             Ordering::Equal => Some(Ok(last.output.clone())),
             Ordering::Greater => Some(Err(RequestError::StaleSequence)),
         }
+    }
+
+    /// Returns whether an unknown session may count as expired after `n` more commands of others.
+    pub(crate) fn may_expire(&self, session: &Session, n: usize) -> bool {
+        let may_precede = |oldest: &u64| session.since.saturating_add(1) < *oldest;
+        session.since != 0
+            && self.len() + n >= SESSIONS_MAX
+            && !self.by_client.contains_key(&session.client)
+            && self.by_age.keys().nth(n).is_none_or(may_precede)
     }
 
     /// Returns whether this client's session is among the `n` to be forgotten first.
@@ -145,6 +160,7 @@ mod tests {
             sessions.earlier_result(&Session {
                 client: 7,
                 sequence,
+                since: 1,
             })
         };
         assert_eq!(seen(2), Some(Ok(Some(vec![1]))));

@@ -13,6 +13,7 @@ use raft_rocks::RaftMessage;
 
 use super::error::{Error, Result};
 use super::membership::Membership;
+use super::retention::LogUsage;
 use super::sessions::SessionRecord;
 
 const HEADER: &str = "snapshot header";
@@ -29,6 +30,8 @@ pub(crate) struct SnapshotHeader {
     conf_state: Vec<u8>,
     #[prost(message, optional, tag = "3")]
     membership: Option<Membership>,
+    #[prost(message, optional, tag = "4")]
+    pub usage: Option<LogUsage>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -53,6 +56,7 @@ pub(crate) fn encode(
     index: u64,
     conf_state: &ConfState,
     membership: Membership,
+    usage: LogUsage,
     sessions: Vec<SessionRecord>,
 ) -> Result<Vec<u8>> {
     let header = SnapshotHeader {
@@ -61,6 +65,7 @@ pub(crate) fn encode(
             .to_bytes()
             .map_err(|e| Error::format(HEADER, e))?,
         membership: Some(membership),
+        usage: Some(usage),
     };
     let sessions = SessionRecords { sessions };
     let parts = [header.encode_to_vec(), sessions.encode_to_vec()];

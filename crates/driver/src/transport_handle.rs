@@ -9,6 +9,7 @@ use super::request::{Request, RequestError, RequestKey, RequestResult, Response}
 use super::routes::ReceivedFrame;
 use super::shared::Shared;
 use super::transport::{Body, Packet, ReceiveError};
+use super::wire::PacketError;
 
 /// Refusals that are logged once.
 const REFUSALS_MAX: usize = 1000;
@@ -24,6 +25,19 @@ impl TransportHandle {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         let shared = Arc::downgrade(shared);
         TransportHandle { shared }
+    }
+
+    /// Decodes a packet for [`receive`](Self::receive). Raft messages of another cluster are not
+    /// decoded, because `receive` refuses their packet.
+    ///
+    /// # Errors
+    /// As [`Packet::decode`].
+    pub fn decode(&self, bytes: &[u8]) -> Result<Packet, PacketError> {
+        let cluster_id = self
+            .shared
+            .upgrade()
+            .map(|shared| shared.network.cluster_id());
+        Packet::decode_for(bytes, Some(&cluster_id.unwrap_or_default()))
     }
 
     /// Handles a packet without blocking.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use prost::{Message as _, Oneof};
-use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::eraftpb::Message;
 use raft_rocks::RaftMessage;
 
 use super::comparison::DigestReport;
@@ -146,15 +146,26 @@ impl Packet {
         }
     }
 
-    /// Decodes a packet.
+    /// Decodes a packet of any cluster. Transports use
+    /// [`TransportHandle::decode`](crate::TransportHandle::decode).
     ///
     /// # Errors
     /// The bytes are invalid, or exceed [`Packet::BYTES_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<Self, PacketError> {
+        Packet::decode_for(bytes, None)
+    }
+
+    /// Decodes a packet; without its raft messages if it belongs to another cluster than `cluster_id`.
+    pub(crate) fn decode_for(bytes: &[u8], cluster_id: Option<&[u8]>) -> Result<Self, PacketError> {
         if bytes.len() > Packet::BYTES_MAX {
             return Err(too_long(bytes.len()));
         }
-        let wire = WirePacket::decode(bytes).map_err(bad)?;
+        let mut wire = WirePacket::decode(bytes).map_err(bad)?;
+        if let Some(WireBody::Raft(raft)) = &mut wire.body
+            && cluster_id.is_some_and(|own| own.is_empty() || own != wire.cluster_id)
+        {
+            raft.messages.clear();
+        }
         Ok(Packet {
             cluster_id: wire.cluster_id,
             from: wire.from,
@@ -176,23 +187,7 @@ pub(crate) fn message_bytes(message: &Message) -> Result<Vec<u8>, PacketError> {
 }
 
 pub(crate) fn message_from(bytes: &[u8]) -> Result<Message, PacketError> {
-    let message = Message::from_bytes(bytes).map_err(bad)?;
-    // With the prost codec, raft's getters panic at unknown numbers.
-    #[allow(
-        clippy::unnecessary_cast,
-        reason = "these are enums with the other codec"
-    )]
-    let is_known = {
-        let types = 0..=MessageType::MsgRequestPreVoteResponse as i32;
-        let entry_types = 0..=EntryType::EntryConfChangeV2 as i32;
-        let mut entries = message.entries.iter();
-        types.contains(&(message.msg_type as i32))
-            && entries.all(|entry| entry_types.contains(&(entry.entry_type as i32)))
-    };
-    if !is_known {
-        return Err(bad("a message or entry of an unknown type"));
-    }
-    Ok(message)
+    Message::from_bytes(bytes).map_err(bad)
 }
 
 fn encode_body(body: Body) -> Result<WireBody, PacketError> {
@@ -272,6 +267,7 @@ fn encode_response(key: RequestKey, result: RequestResult) -> WireResponse {
         Err(RequestError::ChangeInProgress) => wire.code = 14,
         Err(RequestError::Rejected(text)) => (wire.code, wire.text) = (15, text),
         Err(RequestError::StaleSequence) => wire.code = 16,
+        Err(RequestError::SessionExpired) => wire.code = 31,
         Err(RequestError::TooLarge { bytes, max }) => {
             (wire.code, wire.number) = (17, bytes as u64);
             wire.text = max.to_string();
@@ -290,6 +286,7 @@ fn encode_response(key: RequestKey, result: RequestResult) -> WireResponse {
                 MembershipError::EarlierVersion => (27, 0, String::new()),
                 MembershipError::MixedVersions => (28, 0, String::new()),
                 MembershipError::ConfigurationChanged => (29, 0, String::new()),
+                MembershipError::AddressInUse(id) => (30, id, String::new()),
             };
         }
     }
@@ -335,6 +332,8 @@ fn decode_response(wire: WireResponse) -> Result<Body, PacketError> {
         27 => Err(MembershipError::EarlierVersion.into()),
         28 => Err(MembershipError::MixedVersions.into()),
         29 => Err(MembershipError::ConfigurationChanged.into()),
+        30 => Err(MembershipError::AddressInUse(id).into()),
+        31 => Err(RequestError::SessionExpired),
         other => return Err(bad(format!("response of kind {other}"))),
     };
     let key = RequestKey {
@@ -409,7 +408,11 @@ mod tests {
         let (client, sequence) = (1, 2);
         let requests = [
             Request::Propose(Proposal {
-                session: Some(Session { client, sequence }),
+                session: Some(Session {
+                    client,
+                    sequence,
+                    since: 4,
+                }),
                 command: vec![1, 2],
                 key: Some(key),
                 term: 3,
@@ -494,6 +497,24 @@ mod tests {
         assert!(message_from(&message_type).is_err());
         assert!(message_from(&entry_type).is_err());
         assert!(message_from(&[0x08, 3, 0x3a, 2, 0x08, 2]).is_ok());
+    }
+
+    /// protobuf 2 keeps unknown fields, so raft-rs parsed those of a forwarded change again.
+    #[test]
+    fn unknown_fields_are_dropped() {
+        // Field 100 with the value 1: alone, in an entry, and in the configuration of a snapshot.
+        let unknown = [0xa0, 0x06, 1];
+        let cases: [(&[u8], &[u8]); 3] = [
+            (&[], &[]),
+            (&[0x3a, 3], &[0x3a, 0]),
+            (&[0x4a, 7, 0x12, 5, 0x0a, 3], &[0x4a, 4, 0x12, 2, 0x0a, 0]),
+        ];
+        for (outer, expected) in cases {
+            let message = message_from(&[outer, &unknown].concat()).unwrap();
+            assert_eq!(message_bytes(&message).unwrap(), expected);
+        }
+        let change = crate::membership::decode_conf_change(&unknown);
+        assert_eq!(change.unwrap().size(), 0);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::error::Error as _;
 use std::time::Duration;
 
-use raft_rocks_driver::{Node, RaftStatus, RequestError, StateMachine};
+use raft_rocks_driver::{Node, NodeInfo, RaftStatus, RequestError, StateMachine};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use tonic::{Code, Status};
 
@@ -49,6 +49,9 @@ pub enum AddError {
         /// The requested id.
         expected: u64,
     },
+    /// The member at this address is down, or has lost its store.
+    #[error("member {0} has this address but does not respond there; start, replace or remove it")]
+    MemberAbsent(u64),
     /// The node was invited or promoted, but its state cannot be read.
     #[error("node {id} was invited or promoted, but its progress is unknown: {source}")]
     ProgressUnknown {
@@ -94,7 +97,7 @@ impl AddError {
             | AddError::NotJoined { .. } => true,
             AddError::Invite(error) => error.is_outcome_unknown(),
             AddError::Request(error) => matches!(error, RequestError::OutcomeUnknown),
-            AddError::OtherId { .. } => false,
+            AddError::OtherId { .. } | AddError::MemberAbsent(_) => false,
         }
     }
 
@@ -105,7 +108,9 @@ impl AddError {
             AddError::Behind { .. } | AddError::NotJoined { .. } => Code::DeadlineExceeded,
             AddError::ProgressUnknown { .. } => Code::Unknown,
             AddError::Invite(ref e) if e.is_outcome_unknown() => Code::Unknown,
-            AddError::Invite(_) | AddError::OtherId { .. } => Code::FailedPrecondition,
+            AddError::Invite(_) | AddError::OtherId { .. } | AddError::MemberAbsent(_) => {
+                Code::FailedPrecondition
+            }
         };
         Status::new(code, self.to_string())
     }
@@ -129,6 +134,13 @@ pub async fn add_member<M: StateMachine>(
     let id = match known {
         Some(known) => {
             check_id(&newcomer, known.id)?;
+            let responds = timeout_at(
+                deadline.min(Instant::now() + CONNECT_TIMEOUT),
+                wait_for_response(known, tls),
+            );
+            responds
+                .await
+                .map_err(|_| AddError::MemberAbsent(known.id))?;
             if newcomer.as_voter && !is_voter(&status, known.id) {
                 node.promote(known.id).await?;
             }
@@ -159,6 +171,20 @@ fn check_id(newcomer: &Newcomer, found: u64) -> Result<(), AddError> {
             expected,
         }),
         _ => Ok(()),
+    }
+}
+
+/// Waits until a member responds at its address. One that has just joined needs a moment.
+async fn wait_for_response(member: &NodeInfo, tls: Option<&Tls>) {
+    loop {
+        if let Ok(channel) = connect(&member.address, tls).await {
+            let mut client = ClusterClient::with_interceptor(channel, AddVersion);
+            let status = client.status(Empty {}).await;
+            if status.is_ok_and(|status| status.get_ref().id == member.id) {
+                return;
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -65,6 +65,7 @@ pub(crate) fn to_status(error: RequestError) -> Status {
         RequestError::Busy => Code::ResourceExhausted,
         RequestError::ChangeInProgress => Code::Aborted,
         RequestError::StaleSequence => Code::AlreadyExists,
+        RequestError::SessionExpired => Code::NotFound,
         RequestError::TooLarge { .. } | RequestError::Rejected(_) => Code::InvalidArgument,
         _ => Code::Internal,
     };

@@ -114,7 +114,7 @@ impl ClusterClient {
     }
 
     /// Replicates a command and returns once it is applied. With a session, a command that is sent
-    /// several times is applied once.
+    /// several times is applied once. [`read`](Self::read) returns an index for [`Session::since`].
     ///
     /// # Errors
     /// [`ClientError`].
@@ -127,6 +127,7 @@ impl ClusterClient {
             command: command.into().into(),
             client: session.map(|session| session.client),
             sequence: session.map_or(0, |session| session.sequence),
+            since: session.map_or(0, |session| session.since),
         };
         let call = |mut calls: VersionedCalls, request| async move { calls.propose(request).await };
         let proposed = self.request(ON_LEADER, request, call).await?;

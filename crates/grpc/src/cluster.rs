@@ -28,6 +28,8 @@ const ENTRIES_BYTES_MAX: u64 = 4 << 20;
 
 /// Starts to read the node's whole store.
 pub(crate) type StartScrub = Arc<dyn Fn() + Send + Sync>;
+/// Returns whether the node knows of damage in its store.
+pub(crate) type IsDamaged = Arc<dyn Fn() -> bool + Send + Sync>;
 
 pub(crate) struct ClusterService<M: StateMachine> {
     pub node: Arc<OnceLock<Node<M>>>,
@@ -35,6 +37,7 @@ pub(crate) struct ClusterService<M: StateMachine> {
     pub invitations: Option<Invitations>,
     pub entries: Option<EntrySupplier>,
     pub scrub: Option<StartScrub>,
+    pub is_damaged: IsDamaged,
 }
 
 impl<M: StateMachine> ClusterService<M> {
@@ -72,7 +75,8 @@ impl<M: StateMachine> Cluster for ClusterService<M> {
         let node = self.node_for(&request)?;
         let status = node.status().await.map_err(to_status)?;
         let cluster_id = node.cluster_id();
-        Ok(Response::new(status_response(status, cluster_id)))
+        let damaged = (self.is_damaged)();
+        Ok(Response::new(status_response(status, cluster_id, damaged)))
     }
 
     async fn propose(
@@ -85,8 +89,12 @@ impl<M: StateMachine> Cluster for ClusterService<M> {
         let proposed = match request.client {
             None => node.propose(command).await,
             Some(client) => {
-                let sequence = request.sequence;
-                let session = Session { client, sequence };
+                let (sequence, since) = (request.sequence, request.since);
+                let session = Session {
+                    client,
+                    sequence,
+                    since,
+                };
                 node.propose_in(session, command).await
             }
         };

@@ -71,7 +71,11 @@ pub(crate) fn consistency_from_proto(consistency: proto::Consistency) -> Consist
     }
 }
 
-pub(crate) fn status_response(status: NodeStatus, cluster_id: Vec<u8>) -> StatusResponse {
+pub(crate) fn status_response(
+    status: NodeStatus,
+    cluster_id: Vec<u8>,
+    damaged: bool,
+) -> StatusResponse {
     let raft = status.raft;
     let role = match raft.role {
         StateRole::Follower => Role::Follower,
@@ -106,6 +110,7 @@ pub(crate) fn status_response(status: NodeStatus, cluster_id: Vec<u8>) -> Status
         voters_outgoing: raft.conf_state.get_voters_outgoing().to_vec(),
         members: members.collect(),
         progress: progress.collect(),
+        damaged,
         removed: status.removed,
         replaces_members: true,
         differing_members: status.differing_members,

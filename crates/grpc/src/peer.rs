@@ -6,7 +6,7 @@
 //!    packet reaches raft.
 //! 2. tonic refuses messages whose declared length exceeds that of a packet, before it allocates.
 
-use raft_rocks_driver::{Lane, Packet, ReceiveError, TransportHandle};
+use raft_rocks_driver::{Lane, ReceiveError, TransportHandle};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -72,7 +72,8 @@ impl PeerService {
     }
 
     fn accept(&self, packet: &[u8], certified: Option<u64>, lane: Lane) -> Result<(), Status> {
-        let packet = Packet::decode(packet).map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let packet = self.handle.decode(packet);
+        let packet = packet.map_err(|e| Status::invalid_argument(e.to_string()))?;
         if packet.lane() != lane {
             return Err(Status::invalid_argument("packet on the wrong stream"));
         }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::call::{Guard, MESSAGE_BYTES_MAX};
-use crate::cluster::{ClusterService, StartScrub};
+use crate::cluster::{ClusterService, IsDamaged, StartScrub};
 use crate::incoming::{BoundedIncoming, TlsIncoming};
 use crate::invitation::{Invitations, NewcomerService};
 use crate::peer::PeerService;
@@ -41,6 +41,7 @@ pub struct Server {
     invitations: Option<Invitations>,
     entries: Option<EntrySupplier>,
     scrub: Option<StartScrub>,
+    is_damaged: IsDamaged,
 }
 
 impl Server {
@@ -62,6 +63,7 @@ impl Server {
             invitations: None,
             entries: None,
             scrub: None,
+            is_damaged: Arc::new(|| false),
         }
     }
 
@@ -100,6 +102,16 @@ impl Server {
         }
     }
 
+    /// Also reports in the status whether the node knows of damage in its store. Call this before
+    /// [`with_cluster`](Server::with_cluster).
+    #[must_use]
+    pub fn with_damage(self, is_damaged: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Server {
+            is_damaged: Arc::new(is_damaged),
+            ..self
+        }
+    }
+
     /// Also serves the `Cluster` service, once `node` is set: a joining node receives packets
     /// before it exists as a [`Node`].
     #[must_use]
@@ -110,6 +122,7 @@ impl Server {
             invitations: self.invitations.clone(),
             entries: self.entries.clone(),
             scrub: self.scrub.clone(),
+            is_damaged: Arc::clone(&self.is_damaged),
         };
         let cluster = ClusterServer::new(cluster).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Server {

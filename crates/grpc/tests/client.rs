@@ -27,6 +27,7 @@ async fn client_proposes_reads_and_changes_membership() {
     let session = Session {
         client: 7,
         sequence: 1,
+        since: 0,
     };
     let first = client.propose("x", Some(session)).await.unwrap();
     let again = client.propose("x", Some(session)).await.unwrap();

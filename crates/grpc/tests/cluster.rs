@@ -140,6 +140,7 @@ async fn cluster_service_proposes_reads_and_changes_membership() {
         command: b"from a client".to_vec().into(),
         client: Some(7),
         sequence: 1,
+        since: 0,
     };
     let first = client.propose(versioned(command.clone())).await.unwrap();
     let again = client.propose(versioned(command)).await.unwrap();
@@ -207,6 +208,16 @@ async fn server_ends_stream_with_foreign_or_malformed_packet() {
     let stranger = send_frames(channel.clone(), vec![stranger.encode().unwrap()]).await;
     let stranger = stranger.unwrap_err();
     assert_eq!(stranger.code(), Code::FailedPrecondition);
+    // A raft message of the unknown type 99 is decoded only for the node's own cluster.
+    let own = cluster.nodes[&1].cluster_id();
+    for (id, code) in [
+        (own, Code::InvalidArgument),
+        (vec![8; 16], Code::FailedPrecondition),
+    ] {
+        let packet = [&[0x0a, 16], &id[..], &[0x2a, 4, 0x0a, 2, 0x08, 99]].concat();
+        let refused = send_frames(channel.clone(), vec![packet]).await;
+        assert_eq!(refused.unwrap_err().code(), code);
+    }
     // tonic checks the declared length.
     let oversized = send_frames(channel.clone(), vec![vec![0; 9 << 20]]).await;
     assert_eq!(oversized.unwrap_err().code(), Code::OutOfRange);

@@ -16,7 +16,7 @@ fn error_types() {
         address: address(),
         problem: problem(),
     };
-    let errors: [&dyn std::error::Error; 20] = [
+    let errors: [&dyn std::error::Error; 21] = [
         &ClientError::Address("nonsense".to_owned()),
         &unreachable(),
         &ClientError::Certificate {
@@ -45,6 +45,7 @@ fn error_types() {
         },
         &AddError::Request(RequestError::Busy),
         &AddError::Invite(unreachable()),
+        &AddError::MemberAbsent(2),
         &AddError::OtherId {
             address: address(),
             found: 2,

@@ -183,3 +183,30 @@ async fn add_member_times_out_for_silent_node() {
     })
     .await;
 }
+
+/// The address alone counted as proof of the member: a lost learner was promoted, and the quorum lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn absent_member_is_not_added_again() {
+    let mut cluster = Cluster::new(false);
+    cluster.bootstrap().await;
+    cluster.join(2).await;
+    let leader = cluster.nodes[&1].clone();
+    let stored = raft_rocks_driver::NodeInfo {
+        promote: false,
+        ..leader.membership().node(2).unwrap().clone()
+    };
+    until("a demotion", || async {
+        leader.add_learner(stored.clone()).await.ok()
+    })
+    .await;
+    cluster.crash(2).await;
+    let added = add_member(
+        &leader,
+        None,
+        newcomer(&stored.address),
+        Duration::from_secs(1),
+    )
+    .await;
+    assert!(matches!(added, Err(AddError::MemberAbsent(2))), "{added:?}");
+    assert_eq!(voters(&cluster).await, [1]);
+}

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_rocks_driver::{Consistency, MemberChange, Membership, Node, NodeInfo, RequestError};
+use raft_rocks_driver::{Membership, Node};
 use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
 use tokio::time::sleep;
 
@@ -36,9 +36,9 @@ pub async fn publish(
 ) {
     let mut attempts = 0;
     while let Ok(status) = node.status().await {
-        let Some(info) = published.update(&status.raft.membership, node.id()) else {
+        if !published.differs(&status.raft.membership, node.id()) {
             return;
-        };
+        }
         attempts += 1;
         if attempts == 1 {
             let address = &published.address;
@@ -61,7 +61,7 @@ pub async fn publish(
                 }
             }
             node.announce();
-        } else if let Err(e) = store(&node, info).await {
+        } else if let Err(e) = node.publish_address().await {
             tracing::debug!("the new addresses are not stored: {e}");
         }
         sleep(PAUSE).await;
@@ -85,29 +85,10 @@ async fn find(node: &Node<Machine>, address: &str, tls: Option<Tls>) -> Result<(
     Ok(())
 }
 
-async fn store(node: &Node<Machine>, info: NodeInfo) -> Result<(), RequestError> {
-    // This node may not know yet that it was promoted.
-    node.read(Consistency::Linearizable).await?;
-    let conf_state = node.status().await?.raft.conf_state;
-    let change = if conf_state.get_voters().contains(&info.id) {
-        MemberChange::Voter(info)
-    } else {
-        MemberChange::Learner(info)
-    };
-    node.with_forwarding().change_membership(vec![change]).await
-}
-
 impl Published {
-    /// Returns this node's description with its addresses, `None` if the cluster has them or it is no member.
-    fn update(&self, membership: &Membership, id: u64) -> Option<NodeInfo> {
-        let known = membership.node(id)?;
-        if known.address == self.address && known.context == self.context {
-            return None;
-        }
-        Some(NodeInfo {
-            address: self.address.clone(),
-            context: self.context.clone(),
-            ..known.clone()
-        })
+    /// Returns whether this node is a member with other addresses.
+    fn differs(&self, membership: &Membership, id: u64) -> bool {
+        let known = membership.node(id);
+        known.is_some_and(|known| known.address != self.address || known.context != self.context)
     }
 }

@@ -4,22 +4,23 @@ use std::ffi::OsString;
 use std::io::IsTerminal;
 use std::pin::pin;
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use raft_rocks::tools::describe;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 use crate::certs::{self, CertsArgs};
 use crate::config::{self, Config, LogFormat, Settings};
+use crate::departure::{damaged_and_spare, older_copy};
 use crate::disk_stall;
 use crate::healing::{heal, is_intact};
 use crate::instance::Instance;
 use crate::reload;
-use crate::replacement::{check_replaceable, replaced_by_later_store, set_store_aside};
+use crate::replacement::set_store_aside;
 
 /// Node of a replicated key-value store for Redis clients. Without options it starts a single-node
 /// cluster.
@@ -42,10 +43,8 @@ enum Subcommands {
     Certs(CertsArgs),
 }
 
-/// How often a running node with a damaged store looks for a leader among the others, and logs that it has
-/// found none.
-const DAMAGE_INTERVAL: Duration = Duration::from_secs(5);
-const DAMAGE_LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// Time for which a node serves with its damaged store after a failed attempt to replace it.
+const REPLACEMENT_PAUSE: Duration = Duration::from_secs(600);
 
 /// How [`run_until`] ends a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +103,7 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            eprintln!("error: {e:#}");
+            eprintln!("error: {}", describe(e.as_ref()));
             ExitCode::FAILURE
         }
     }
@@ -157,6 +156,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
 pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> anyhow::Result<()> {
     let mut stop = pin!(stop);
     let stall_max = Duration::from_millis(settings.config.disk_stall_exit_ms);
+    let mut next_attempt = Instant::now();
     loop {
         let cancel = watch::Sender::new(false);
         let mut cancelled = cancel.subscribe();
@@ -182,13 +182,13 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
             cause.ok().and_then(|cause| cause.clone())
         };
         let mut is_older_copy = false;
-        let (cause, is_damaged) = tokio::select! {
+        let (cause, is_voluntary) = tokio::select! {
             how = &mut stop => {
                 tracing::info!("shutting down");
                 return end(instance, how).await;
             }
             stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
-            damage = replaceable_damage(&settings, &instance) => (Some(damage), true),
+            damage = damaged_and_spare(&settings, &instance, next_attempt) => (Some(damage), true),
             replaced = older_copy(&settings, &instance) => {
                 is_older_copy = true;
                 (Some(replaced), true)
@@ -200,9 +200,11 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
             Some(cause) => tracing::error!("the node has stopped: {cause}"),
         }
         let node = instance.node().clone();
+        // raft-rs panics if it cannot read an entry, which hides the kind of error.
+        let suspects_damage = instance.suspects_damage();
         instance.shutdown().await?;
         // Another thread of the node may have found the damage.
-        let is_damaged = is_damaged || node.is_damaged();
+        let is_damaged = is_voluntary || suspects_damage || node.is_damaged();
         let needs_new_store = is_older_copy || node.needs_new_store();
         drop(node);
         let Some(cause) = cause else {
@@ -218,8 +220,16 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
                 is_usable = repaired => is_usable,
                 _ = &mut stop => return Ok(()),
             };
-        if !is_usable {
-            set_store_aside(&settings, &cause).await.context(stopped)?;
+        if !is_usable && let Err(e) = set_store_aside(&settings, &cause).await {
+            if !is_voluntary || needs_new_store {
+                return Err(e.context(stopped));
+            }
+            // Another member may have failed meanwhile, so that the cluster needs this one again.
+            tracing::error!(
+                "the node continues with its damaged store: {}",
+                describe(e.as_ref())
+            );
+            next_attempt = Instant::now() + REPLACEMENT_PAUSE;
         }
     }
 }
@@ -231,32 +241,5 @@ async fn end(instance: Instance, how: Stop) -> anyhow::Result<()> {
             instance.halt().await;
             Ok(())
         }
-    }
-}
-
-/// Waits until damage is found in the store of a running node and the data can be copied from other
-/// members. Until then the node continues, because most of its data is intact.
-async fn replaceable_damage(settings: &Settings, instance: &Instance) -> Arc<str> {
-    let damage = instance.damage().await;
-    await_replaceable(settings, &damage).await;
-    damage
-}
-
-/// Waits until the node was removed because a later store has replaced this one, and it can be replaced again.
-async fn older_copy(settings: &Settings, instance: &Instance) -> Arc<str> {
-    let replaced = replaced_by_later_store(instance.node(), settings.tls.as_ref()).await;
-    let replaced: Arc<str> = replaced.to_string().into();
-    await_replaceable(settings, &replaced).await;
-    replaced
-}
-
-async fn await_replaceable(settings: &Settings, damage: &str) {
-    let mut logged: Option<Instant> = None;
-    while let Err(e) = check_replaceable(settings).await {
-        if logged.is_none_or(|at| at.elapsed() >= DAMAGE_LOG_INTERVAL) {
-            tracing::error!("the store is damaged: {damage}; it is not replaced: {e:#}");
-            logged = Some(Instant::now());
-        }
-        sleep(DAMAGE_INTERVAL).await;
     }
 }

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use metrics::{counter, describe_counter};
 use raft_rocks::ScrubPosition;
-use raft_rocks::tools::{Editor, Locked};
+use raft_rocks::tools::{Editor, Locked, describe};
 use raft_rocks_driver::Identity;
 use raft_rocks_grpc::fetch_entries;
 use tokio::task::spawn_blocking;
@@ -38,7 +38,7 @@ pub async fn heal(settings: &Settings) -> bool {
         // Other data is damaged, too.
         Err(e) if is_damage(&e) => false,
         Err(e) => {
-            tracing::warn!("the store cannot be repaired: {e:#}");
+            tracing::warn!("the store cannot be repaired: {}", describe(e.as_ref()));
             false
         }
     }
@@ -58,6 +58,9 @@ pub async fn is_intact(settings: &Settings) -> bool {
         let is_awaited = Arc::downgrade(&awaited);
         let read_all = move || {
             let storage = open_store(&opened)?;
+            if let Some(damage) = storage.store().damage().pop() {
+                bail!(damage.cause);
+            }
             let mut position = Some(ScrubPosition::default());
             while let Some(from) = position {
                 ensure!(
@@ -78,7 +81,7 @@ pub async fn is_intact(settings: &Settings) -> bool {
             true
         }
         Err(e) => {
-            tracing::warn!("{e:#}");
+            tracing::warn!("{}", describe(e.as_ref()));
             false
         }
     }
@@ -153,7 +156,11 @@ async fn copy_entries(settings: &Settings, editor: &Arc<Editor>) -> anyhow::Resu
     }
     let names = damaged.iter().map(ToString::to_string);
     let names = names.collect::<Vec<_>>().join(", ");
-    let identity = Identity::read(GROUP, |family, key| editor.application_value(family, key))?;
+    let identity = Identity::read(
+        GROUP,
+        |name| editor.metadata(GROUP, name),
+        |family, key| editor.application_value(family, key),
+    )?;
     let identity = identity.context("the store has no node")?;
     let cluster_id = Some(&*identity.cluster_id);
     let on_error = |error: &_| tracing::warn!("{error}");

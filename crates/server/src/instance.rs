@@ -6,10 +6,11 @@ use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::tools::describe;
+use raft_rocks::{RaftMachineStorage, tools};
 use raft_rocks_driver::{Builder, Node, NodeOptions};
 use raft_rocks_grpc::{GrpcTransport, Invitations, TransportOptions};
 use tokio::net::TcpListener;
@@ -17,7 +18,9 @@ use tokio::runtime::{EnterGuard, Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 
-use self::checks::{advertised, bind, check_exposure, create_private, resolve_id, warn_if_exposed};
+use self::checks::{
+    advertised, bind, check_directory, check_exposure, create_private, resolve_id, warn_if_exposed,
+};
 use crate::address::PublishedAddresses;
 use crate::address_change::Published;
 use crate::clock_comparison::ClockComparison;
@@ -25,7 +28,7 @@ use crate::config::{Backend, Config, Redirect, Settings};
 use crate::frontend::Frontend;
 use crate::kv::{Machine, MemoryRows, NextPurge, RocksRows};
 use crate::replacement::{Record, is_damage};
-use crate::scrub::{self, Scrubber};
+use crate::scrub::Scrubber;
 use crate::store::open_store;
 use crate::{address_change, disk_usage, expiry, healing, http, metrics, replacement, resp, start};
 
@@ -66,9 +69,17 @@ impl Instance {
     ) -> anyhow::Result<Self> {
         let settings = Arc::new(settings);
         let mut cancelled = pin!(cancelled);
+        check_directory(&settings.config.dir)?;
+        if tools::had_damage(&settings.config.dir.join("store")) {
+            // The node is down anyway, and once it runs its cluster may not be able to spare it.
+            tokio::select! {
+                _ = healing::heal(&settings) => {}
+                () = &mut cancelled => anyhow::bail!("shut down during the repair of the store"),
+            }
+        }
         let mut started = Instance::start_once(&settings, cancelled.as_mut()).await;
         if let Some(damage) = damage_of(&started) {
-            tracing::warn!("{damage:#}; reading the store again");
+            tracing::warn!("{}; reading the store again", describe(damage.as_ref()));
             replacement::forget_cached_pages(&settings.config.dir);
             started = Instance::start_once(&settings, cancelled.as_mut()).await;
         }
@@ -78,9 +89,12 @@ impl Instance {
         let Some(damage) = damage_of(&started) else {
             return started;
         };
-        let set_aside = replacement::set_store_aside(&settings, &format!("{damage:#}")).await;
+        let set_aside = replacement::set_store_aside(&settings, &describe(damage.as_ref())).await;
         if let Err(e) = set_aside {
-            tracing::error!("the damaged store is not replaced: {e:#}");
+            tracing::error!(
+                "the damaged store is not replaced: {}",
+                describe(e.as_ref())
+            );
             return started;
         }
         Instance::start_once(&settings, cancelled).await
@@ -112,16 +126,7 @@ impl Instance {
             let server = http::Server::new(slot.clone(), Arc::clone(&settings));
             ServerTask::spawn(|shutdown| server.serve(listener, shutdown))
         });
-        let scrubs = mpsc::channel();
-        let member = Member::start(
-            &settings,
-            id,
-            options,
-            listeners.peers,
-            &slot,
-            scrubs.0.clone(),
-            cancelled,
-        );
+        let member = Member::start(&settings, id, options, listeners.peers, &slot, cancelled);
         match member.await {
             Ok(member) => {
                 let publish = address_change::publish(
@@ -130,11 +135,8 @@ impl Instance {
                     settings.config.join.clone(),
                     settings.tls.clone(),
                 );
-                let (config, clients) = (&settings.config, listeners.clients);
-                let (store, rate) = (member.storage.store(), config.scrub_kib << 10);
-                let scrubber = Scrubber::start(store, &config.dir, rate, scrubs);
                 let mut instance =
-                    Instance::serve(settings, member, scrubber, clients, http, addresses, &slot);
+                    Instance::serve(settings, member, listeners.clients, http, addresses, &slot);
                 instance.background.push(tokio::spawn(publish));
                 Ok(instance)
             }
@@ -152,7 +154,6 @@ impl Instance {
     fn serve(
         settings: Arc<Settings>,
         member: Member,
-        scrubber: Scrubber,
         listener: TcpListener,
         http: Option<ServerTask<()>>,
         addresses: Addresses,
@@ -200,7 +201,7 @@ impl Instance {
             clients,
             http,
             peers: member.server,
-            scrubber,
+            scrubber: member.scrubber,
             background,
             _raft_thread: member.raft_thread,
         }
@@ -230,6 +231,11 @@ impl Instance {
     /// runs.
     pub async fn damage(&self) -> Arc<str> {
         self.scrubber.damage().await
+    }
+
+    /// Returns whether any read has found a damaged table.
+    pub(crate) fn suspects_damage(&self) -> bool {
+        self.scrubber.suspects_damage()
     }
 
     /// Shuts down gracefully: completes requests in progress and transfers leadership.
@@ -411,6 +417,7 @@ fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOp
 struct Member {
     node: Node<Machine>,
     storage: RaftMachineStorage,
+    scrubber: Scrubber,
     next_purge: NextPurge,
     clocks: ClockComparison,
     server: ServerTask<io::Result<()>>,
@@ -424,7 +431,6 @@ impl Member {
         mut options: NodeOptions,
         listener: TcpListener,
         slot: &http::NodeSlot,
-        scrubs: mpsc::Sender<scrub::Command>,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
         // The store looks for a recorder only when it opens.
@@ -452,8 +458,10 @@ impl Member {
         slot.set_opened(invitations.clone());
         let mut server = raft_rocks_grpc::Server::new(builder.transport_handle(), tls.clone());
         server = server.with_entries(storage.entry_supplier());
-        // The node may be stopping.
-        server = server.with_scrub(move || drop(scrubs.send(scrub::Command::Start)));
+        let scrubber = Scrubber::start(storage.store(), &config.dir, config.scrub_kib << 10);
+        let alarm = scrubber.alarm();
+        server = server.with_scrub(scrubber.starter());
+        server = server.with_damage(move || alarm.borrow().is_some());
         if let Some(invitations) = &invitations {
             server = server.with_invitations(invitations);
         }
@@ -480,6 +488,7 @@ impl Member {
                 Ok(Member {
                     node,
                     storage,
+                    scrubber,
                     next_purge,
                     clocks,
                     server,

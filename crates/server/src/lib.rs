@@ -17,6 +17,7 @@ pub mod cli;
 pub mod client_tls;
 mod clock_comparison;
 pub mod config;
+mod departure;
 mod disk_stall;
 mod disk_usage;
 pub mod expiry;

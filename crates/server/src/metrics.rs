@@ -238,6 +238,12 @@ fn gauges(node: &NodeMetrics<'_>) {
         "Time for which the oldest unfinished write has waited for the disk."
     );
     gauge!(stall).set(node.status.disk_stall.as_secs_f64());
+    let failures = "raft_rocks_server_snapshot_failures";
+    describe_gauge!(
+        failures,
+        "Attempts in a row that failed to make or send a snapshot."
+    );
+    gauge!(failures).set(raft.snapshot_failures);
     let ahead = "raft_rocks_server_clock_ahead_seconds";
     let help = "Time by which the node's clock is ahead of the other members; 0 if it is small.";
     describe_gauge!(ahead, Unit::Seconds, help);

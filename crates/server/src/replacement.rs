@@ -22,7 +22,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use raft_rocks::tools;
+use raft_rocks::tools::{self, describe};
 use raft_rocks_driver::{Consistency, Node, NodeInfo, StartError, node_number};
 use raft_rocks_grpc::proto::{Member, StatusResponse};
 use raft_rocks_grpc::{ClusterClient, Tls};
@@ -205,7 +205,10 @@ pub async fn keep_record(node: Node<Machine>, dir: PathBuf, tls: Option<Tls>) {
         match tokio::task::spawn_blocking(update).await {
             Ok(Ok(())) if status.removed => return,
             Ok(Ok(())) => recorded = Some(current),
-            Ok(Err(e)) => tracing::warn!("a damaged store could not be replaced: {e:#}"),
+            Ok(Err(e)) => tracing::warn!(
+                "a damaged store could not be replaced: {}",
+                describe(e.as_ref())
+            ),
             // The process ends.
             Err(_) => return,
         }
@@ -288,11 +291,22 @@ pub fn forget_cached_pages(dir: &Path) {
     }
 }
 
-/// Checks that the data can be copied from other members, and returns the node's record.
+/// Checks that the data can be copied from other members, and returns the node's record. This node
+/// must have stopped or be removed: otherwise its own vote may keep their leader.
 ///
 /// # Errors
 /// Returns why not.
 pub async fn check_replaceable(settings: &Settings) -> anyhow::Result<Record> {
+    let record = check_allowed(settings)?;
+    await_leader(settings, &record).await?;
+    Ok(record)
+}
+
+/// Checks that settings and limits allow a replacement, and returns the node's record.
+///
+/// # Errors
+/// Returns why not.
+pub fn check_allowed(settings: &Settings) -> anyhow::Result<Record> {
     let config = &settings.config;
     ensure!(
         config.on_damage == OnDamage::Heal,
@@ -310,7 +324,6 @@ pub async fn check_replaceable(settings: &Settings) -> anyhow::Result<Record> {
         "the store was replaced {} times within a day; check the disk",
         record.replaced_at.len()
     );
-    await_leader(settings, &record).await?;
     Ok(record)
 }
 
@@ -375,7 +388,11 @@ async fn await_leader(settings: &Settings, record: &Record) -> anyhow::Result<()
 }
 
 /// Checks that this node can return to the cluster of a peer.
-fn check_membership(record: &Record, peer: &str, status: &StatusResponse) -> anyhow::Result<()> {
+pub fn check_membership(
+    record: &Record,
+    peer: &str,
+    status: &StatusResponse,
+) -> anyhow::Result<()> {
     let is_this = |member: &Member| node_number(member.id) == node_number(record.id);
     ensure!(
         to_hex(&status.cluster_id) == record.cluster && status.members.iter().any(is_this),

@@ -1,9 +1,9 @@
 //! Reads the store in the background, to find damage while the other members still have the data.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -13,9 +13,6 @@ use raft_rocks::{RaftStore, ScrubPosition};
 use tokio::sync::watch;
 
 use crate::replacement::forget_cached_pages;
-
-/// The two ends of a channel for requests.
-pub type Channel = (Sender<Command>, Receiver<Command>);
 
 /// The file with the position in the data directory, so that a restart does not begin again.
 const FILE: &str = "scrub-position";
@@ -28,9 +25,11 @@ const CHUNK_BYTES: u64 = 256 << 10;
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause after a read has failed without damage.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+/// How often the store is asked for damage that other reads have found.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A request to a [`Scrubber`].
-pub enum Command {
+enum Command {
     /// Read the whole store now, without pauses.
     Start,
     Stop,
@@ -38,46 +37,62 @@ pub enum Command {
 
 /// A thread that reads the store. The drop ends it and releases the store.
 pub struct Scrubber {
+    store: RaftStore,
     commands: Sender<Command>,
     thread: Option<JoinHandle<()>>,
-    damage: watch::Receiver<Option<Arc<str>>>,
+    alarm: watch::Receiver<Option<Arc<str>>>,
 }
 
 impl Scrubber {
-    /// Reads the store at `rate` bytes per second; 0: only on request.
-    pub fn start(store: &RaftStore, dir: &Path, rate: u64, (commands, received): Channel) -> Self {
+    /// Reads the store at `rate` bytes per second; 0: only on request, or after a read has failed.
+    pub fn start(store: &RaftStore, dir: &Path, rate: u64) -> Self {
         describe_counter!(PASSES, "Complete checks of the store for damage.");
         describe_gauge!(DAMAGED, "1 if the store is damaged, otherwise 0.");
         counter!(PASSES).absolute(0);
-        gauge!(DAMAGED).set(0);
-        let (found, damage) = watch::channel(None);
-        let (store, path) = (store.clone(), dir.join(FILE));
-        let read = move || {
-            if let Some(damage) = read_until_stopped(&store, &path, rate, &received) {
-                gauge!(DAMAGED).set(1);
-                drop(store);
-                found.send_replace(Some(damage.into()));
-            }
-        };
+        let (commands, received) = channel();
+        let scrub = Scrub::new(store.clone(), dir, rate);
+        scrub.update_alarm();
+        let alarm = scrub.alarm.subscribe();
         let thread = std::thread::Builder::new().name("scrub".to_owned());
-        let thread = thread.spawn(read).inspect_err(|e| {
+        let thread = thread.spawn(move || scrub.run(&received)).inspect_err(|e| {
             tracing::warn!("the store is not checked for damage: no thread: {e}");
         });
         Scrubber {
+            store: store.clone(),
             commands,
             thread: thread.ok(),
-            damage,
+            alarm,
         }
     }
 
-    /// Waits until damage is found, and describes it.
+    /// Returns a function that starts to read the whole store without pauses.
+    pub fn starter(&self) -> impl Fn() + use<> {
+        let commands = self.commands.clone();
+        // The node may be stopping.
+        move || drop(commands.send(Command::Start))
+    }
+
+    /// Returns the description of damage that a second read has confirmed, while it lasts.
+    pub fn alarm(&self) -> watch::Receiver<Option<Arc<str>>> {
+        self.alarm.clone()
+    }
+
+    /// Returns whether any read has found damage, confirmed or not.
+    pub fn suspects_damage(&self) -> bool {
+        !self.store.damage().is_empty()
+    }
+
+    /// Waits until damage is confirmed, and describes it.
     pub async fn damage(&self) -> Arc<str> {
-        let mut damage = self.damage.clone();
-        let found = damage.wait_for(Option::is_some).await;
-        match found.ok().and_then(|found| found.clone()) {
-            Some(damage) => damage,
+        let mut alarm = self.alarm();
+        let found = alarm
+            .wait_for(Option::is_some)
+            .await
+            .map(|found| found.clone());
+        match found {
+            Ok(Some(damage)) => damage,
             // The thread has ended.
-            None => std::future::pending().await,
+            _ => std::future::pending().await,
         }
     }
 }
@@ -93,66 +108,117 @@ impl Drop for Scrubber {
     }
 }
 
-/// Returns a description of the first damage, or `None` once it is stopped.
-fn read_until_stopped(
-    store: &RaftStore,
-    path: &Path,
-    rate: u64,
-    received: &Receiver<Command>,
-) -> Option<String> {
-    // Without a valid file, the check begins at the start.
-    let saved = fs::read(path).ok();
-    let saved = saved.and_then(|bytes| postcard::from_bytes(&bytes).ok());
-    let (family, key) = saved.unwrap_or_default();
-    let mut position = ScrubPosition { family, key };
-    let mut saved_at = Instant::now();
-    let usual_pause = match rate {
-        0 => Duration::MAX,
-        _ => Duration::from_secs_f64(CHUNK_BYTES as f64 / rate as f64),
-    };
-    let mut pause = usual_pause;
-    let mut is_requested = false;
-    loop {
-        let command = received.recv_timeout(pause);
-        let is_stopped = matches!(
-            command,
-            Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected)
-        );
-        if is_stopped || saved_at.elapsed() >= SAVE_INTERVAL {
-            saved_at = Instant::now();
-            save(path, &position);
+/// The state of the thread.
+struct Scrub {
+    store: RaftStore,
+    dir: PathBuf,
+    position: ScrubPosition,
+    usual_pause: Duration,
+    /// Whether the present pass makes no pauses.
+    is_urgent: bool,
+    alarm: watch::Sender<Option<Arc<str>>>,
+}
+
+impl Scrub {
+    fn new(store: RaftStore, dir: &Path, rate: u64) -> Self {
+        // Without a valid file, the check begins at the start.
+        let saved = fs::read(dir.join(FILE)).ok();
+        let saved = saved.and_then(|bytes| postcard::from_bytes(&bytes).ok());
+        let (family, key) = saved.unwrap_or_default();
+        Scrub {
+            store,
+            dir: dir.to_owned(),
+            position: ScrubPosition { family, key },
+            usual_pause: match rate {
+                0 => Duration::MAX,
+                _ => Duration::from_secs_f64(CHUNK_BYTES as f64 / rate as f64),
+            },
+            is_urgent: false,
+            alarm: watch::Sender::new(None),
         }
-        if is_stopped {
-            return None;
+    }
+
+    fn run(mut self, received: &Receiver<Command>) {
+        let (path, mut saved_at) = (self.dir.join(FILE), Instant::now());
+        let mut pause = self.usual_pause;
+        loop {
+            let is_requested = match received.recv_timeout(pause.min(POLL_INTERVAL)) {
+                Ok(Command::Start) => true,
+                Err(RecvTimeoutError::Timeout) => false,
+                Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+            };
+            pause = pause.saturating_sub(POLL_INTERVAL);
+            // A whole pass either confirms the damage or resumes the store's compactions.
+            let is_unconfirmed = !self.has_alarm() && !self.store.damage().is_empty();
+            if is_requested || (is_unconfirmed && !self.is_urgent) {
+                (self.position, self.is_urgent) = (ScrubPosition::default(), true);
+            } else if !pause.is_zero() {
+                continue;
+            }
+            pause = match self.advance() {
+                Ok(()) if self.is_urgent => Duration::ZERO,
+                Ok(()) => self.usual_pause,
+                Err(e) => {
+                    tracing::warn!("the store cannot be checked for damage: {e}");
+                    FAILURE_PAUSE
+                }
+            };
+            if saved_at.elapsed() >= SAVE_INTERVAL {
+                saved_at = Instant::now();
+                save(&path, &self.position);
+            }
         }
-        if let Ok(Command::Start) = command {
-            (position, is_requested) = (ScrubPosition::default(), true);
-        }
-        let mut checked = store.scrub(&position, CHUNK_BYTES);
-        if checked.as_ref().is_err_and(raft_rocks::Error::is_damage) {
+        save(&path, &self.position);
+    }
+
+    /// Reads the next chunk.
+    fn advance(&mut self) -> raft_rocks::Result<()> {
+        let mut checked = self.store.scrub(&self.position, CHUNK_BYTES);
+        if !self.has_alarm() && checked.as_ref().is_err_and(raft_rocks::Error::is_damage) {
             // The damage can be one of the memory.
-            forget_cached_pages(path.parent().unwrap_or(path));
-            checked = store.scrub(&position, CHUNK_BYTES);
+            forget_cached_pages(&self.dir);
+            checked = self.store.scrub(&self.position, CHUNK_BYTES);
         }
-        pause = match checked {
-            Ok(next) => {
-                if next.is_none() {
-                    counter!(PASSES).increment(1);
-                    is_requested = false;
-                }
-                position = next.unwrap_or_default();
-                if is_requested {
-                    Duration::ZERO
-                } else {
-                    usual_pause
-                }
+        let next = match checked {
+            Err(e) if e.is_damage() => {
+                self.update_alarm();
+                self.after_damaged_family()
             }
-            Err(e) if e.is_damage() => return Some(e.to_string()),
-            Err(e) => {
-                tracing::warn!("the store cannot be checked for damage: {e}");
-                FAILURE_PAUSE
-            }
+            checked => checked?,
         };
+        if self.has_alarm() && self.store.damage().is_empty() {
+            tracing::warn!("the store is intact on the disk; check the memory of this machine");
+            self.update_alarm();
+        }
+        if next.is_none() {
+            counter!(PASSES).increment(1);
+            self.is_urgent = false;
+        }
+        self.position = next.unwrap_or_default();
+        Ok(())
+    }
+
+    /// Returns the start of the next family, whose damage a compaction must not find first.
+    fn after_damaged_family(&self) -> Option<ScrubPosition> {
+        let damaged = self.store.damage().into_iter().map(|damage| damage.family);
+        let family = damaged
+            .filter(|family| *family >= self.position.family)
+            .min()?;
+        Some(ScrubPosition {
+            family: family + "\0",
+            key: Vec::new(),
+        })
+    }
+
+    fn has_alarm(&self) -> bool {
+        self.alarm.borrow().is_some()
+    }
+
+    fn update_alarm(&self) {
+        let damage = self.store.damage().pop();
+        gauge!(DAMAGED).set(u8::from(damage.is_some()));
+        self.alarm
+            .send_replace(damage.map(|damage| damage.cause.into()));
     }
 }
 
@@ -168,8 +234,6 @@ fn save(path: &Path, position: &ScrubPosition) {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a failed test may panic")]
-
-    use std::sync::mpsc::channel;
 
     use raft_rocks::StoreOptions;
     use raft_rocks_testkit::until;
@@ -199,12 +263,10 @@ mod tests {
         bytes[100] ^= 1;
         fs::write(table, bytes).unwrap();
 
-        let requests = channel();
-        let start = requests.0.clone();
-        let scrubber = Scrubber::start(&store, dir.path(), 0, requests);
-        assert!(scrubber.damage.borrow().is_none());
-        start.send(Command::Start).unwrap();
-        let damage = until("the damage", || async { scrubber.damage.borrow().clone() });
+        let scrubber = Scrubber::start(&store, dir.path(), 0);
+        assert!(scrubber.alarm.borrow().is_none());
+        scrubber.starter()();
+        let damage = until("the damage", || async { scrubber.alarm.borrow().clone() });
         assert!(damage.await.contains("checksum"));
     }
 }

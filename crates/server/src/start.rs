@@ -5,6 +5,7 @@ use std::pin::pin;
 
 use anyhow::{Context as _, anyhow, bail};
 use raft_rocks::RaftMachineStorage;
+use raft_rocks::tools::describe;
 use raft_rocks_driver::{
     Builder, Identity, JoinOptions, Node, RequestError, StartError, node_number,
 };
@@ -65,6 +66,7 @@ pub async fn start(
         id,
         // Not by default: the disk may not be mounted yet.
         replaces: id.filter(|_| config.replace),
+        replaces_by_address: config.replace,
         ..JoinOptions::default()
     };
     join(builder, config.join.clone(), options).await
@@ -163,6 +165,7 @@ async fn accept(
         id: id.or(invitation.id),
         promote: invitation.promote,
         replaces: None,
+        replaces_by_address: false,
     };
     match join(builder, invitation.members.clone(), options).await {
         Ok(node) => {
@@ -170,7 +173,7 @@ async fn accept(
             Ok(node)
         }
         Err(e) => {
-            let cause = format!("{e:#}");
+            let cause = describe(e.as_ref());
             match e.downcast_ref() {
                 Some(StartError::Join(RequestError::OutcomeUnknown)) => {
                     invitation.outcome_unknown(cause)

@@ -9,7 +9,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Child, ChildStderr, Command, Output, Stdio};
 
@@ -575,4 +575,30 @@ fn restored_backup_starts_new_cluster() {
     );
     server.ask("GET k", "$1\r\nw\r\n");
     server.end("-TERM");
+}
+
+/// After a restore into `--dir` itself, the server started a new cluster without the data.
+#[test]
+fn unusable_directory_is_refused_with_its_cause() {
+    let refusal = |dir: &Path| {
+        let ports = [
+            "--listen=127.0.0.1:0",
+            "--peer-listen=127.0.0.1:0",
+            "--http-listen=off",
+        ];
+        let (code, text) = run(&[&ports[..], &["--dir", dir.to_str().unwrap()]].concat());
+        assert_eq!(code, Some(1), "{text}");
+        text
+    };
+    let dir = scratch();
+    let store = dir.path().join("store");
+    fs::create_dir_all(store.join("lock")).unwrap();
+    assert_eq!(refusal(dir.path()).matches("os error").count(), 1);
+    fs::create_dir(store.join("db")).unwrap();
+    fs::write(store.join("db/CURRENT"), "").unwrap();
+    assert!(refusal(&store).contains("is a store"));
+    // Only root can do this.
+    if chown(store.join("db"), Some(4321), None).is_ok() {
+        assert!(refusal(dir.path()).contains("belongs to user 4321"));
+    }
 }

@@ -325,6 +325,43 @@ fn store_that_is_intact_again_is_not_replaced() {
     assert!(stats.contains("$2\r\nid\r\n$1\r\n3\r\n"), "{stats}");
 }
 
+/// Both nodes left at once, and the third had no majority.
+#[test]
+fn two_damaged_nodes_of_three_keep_serving() {
+    let (mut cluster, _) = cluster_with_tables();
+    cluster.nodes[1].kill();
+    cluster.restart(1);
+    cluster.assert_serving();
+    // Otherwise the first one could leave before the second is damaged.
+    cluster.nodes[0].kill();
+    for node in &cluster.nodes[1..] {
+        damage_table(&node.dir, true);
+        node.logs("it is not replaced");
+    }
+    cluster.restart(0);
+    for node in &cluster.nodes[1..] {
+        node.logs("intact voters [1] are no majority");
+        assert!(!node.log().contains("the node has stopped"));
+    }
+    cluster.assert_serving();
+    // A restart repairs one log, and then the other node can leave.
+    cluster.nodes[1].kill();
+    cluster.restart(1);
+    cluster.nodes[2].logs("the store was damaged: copied entries");
+    cluster.assert_serving();
+}
+
+/// A mount point, for instance, cannot be renamed.
+#[test]
+fn node_whose_store_cannot_be_set_aside_serves_again() {
+    let (mut cluster, _) = cluster_with_tables();
+    let node = &cluster.nodes[2];
+    std::os::unix::fs::symlink("missing", node.dir.join("store.damaged")).unwrap();
+    damage_table(&node.dir, false);
+    node.logs("the node continues with its damaged store");
+    cluster.assert_serving();
+}
+
 /// Waits until node 3 votes under its new id and the old one is no member.
 fn until_replaced(cluster: &process::Cluster, id: &str) {
     process::until("the new id", || {

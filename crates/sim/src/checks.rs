@@ -170,6 +170,13 @@ impl Checks {
         Some((*index, conf_state))
     }
 
+    /// Returns the configuration at `index` and all later ones.
+    pub(crate) fn since(&self, index: u64) -> impl Iterator<Item = &ConfState> {
+        let later = self.configurations.range(index + 1..);
+        let later = later.map(|(_, conf_state)| conf_state);
+        self.last_two(index).take(1).chain(later)
+    }
+
     /// Returns the configurations after the last two changes up to `index`.
     pub(crate) fn last_two(&self, index: u64) -> impl Iterator<Item = &ConfState> {
         let known = self.configurations.range(..=index).rev();

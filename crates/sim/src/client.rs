@@ -44,6 +44,7 @@ impl Client {
         self.has_session.then_some(Session {
             client: client as u64 + 1,
             sequence: self.sequence,
+            since: 0,
         })
     }
 

@@ -12,6 +12,7 @@ pub(crate) enum Fault {
     Heal,
     LossyNetwork,
     SlowDisk,
+    FullDisk,
     SlowMachine,
     FailedSync,
     Pause,
@@ -22,6 +23,8 @@ pub(crate) enum Fault {
     RemoveNode,
     ReplaceNode,
     LostStore,
+    Demote,
+    Rejoin,
     Divergence,
     Snapshot,
     Burst,
@@ -35,7 +38,7 @@ pub(crate) enum Fault {
 }
 
 /// The relative frequency of each fault.
-const WEIGHTS: [(Fault, u32); 29] = [
+const WEIGHTS: [(Fault, usize); 32] = [
     (Fault::Crash, 14),
     (Fault::CrashAtPoint, 10),
     (Fault::CrashAll, 2),
@@ -45,6 +48,7 @@ const WEIGHTS: [(Fault, u32); 29] = [
     (Fault::Heal, 14),
     (Fault::LossyNetwork, 6),
     (Fault::SlowDisk, 8),
+    (Fault::FullDisk, 5),
     (Fault::SlowMachine, 6),
     (Fault::FailedSync, 5),
     (Fault::Pause, 8),
@@ -55,6 +59,8 @@ const WEIGHTS: [(Fault, u32); 29] = [
     (Fault::RemoveNode, 5),
     (Fault::ReplaceNode, 3),
     (Fault::LostStore, 4),
+    (Fault::Demote, 4),
+    (Fault::Rejoin, 8),
     (Fault::Divergence, 4),
     (Fault::Snapshot, 12),
     (Fault::Burst, 14),
@@ -68,16 +74,15 @@ const WEIGHTS: [(Fault, u32); 29] = [
 ];
 
 impl Fault {
-    pub(crate) fn draw(rng: &mut fastrand::Rng) -> Fault {
-        let total = WEIGHTS.iter().map(|(_, weight)| weight).sum();
-        let mut at = rng.u32(0..total);
-        for (fault, weight) in WEIGHTS {
-            if at < weight {
-                return fault;
-            }
-            at -= weight;
-        }
-        Fault::Heal
+    /// Returns the faults of a run, each as often as its weight. Most runs omit some kinds, because
+    /// frequent ones can hide the effects of others (Groce et al., "Swarm Testing", 2012).
+    pub(crate) fn draw_kinds(rng: &mut fastrand::Rng) -> Vec<Fault> {
+        let quarters = rng.u32(1..=4);
+        let kinds = WEIGHTS.into_iter();
+        let drawn = kinds.filter(|(fault, _)| *fault == Fault::Heal || rng.u32(0..4) < quarters);
+        drawn
+            .flat_map(|(fault, weight)| vec![fault; weight])
+            .collect()
     }
 
     /// Returns the name in the counts.
@@ -92,6 +97,7 @@ impl Fault {
             Fault::Heal => "network healed",
             Fault::LossyNetwork => "lossy network",
             Fault::SlowDisk => "slow disk",
+            Fault::FullDisk => "no space for snapshots",
             Fault::SlowMachine => "slow machine",
             Fault::FailedSync => "failed sync",
             Fault::Pause => "paused process",
@@ -102,6 +108,8 @@ impl Fault {
             Fault::RemoveNode => "node removed",
             Fault::ReplaceNode => "node replaced (joint)",
             Fault::LostStore => "store lost",
+            Fault::Demote => "voter demoted",
+            Fault::Rejoin => "removed node joined again",
             Fault::Divergence => "divergence",
             Fault::Snapshot => "snapshot asked for",
             Fault::Burst => "burst of commands",
@@ -117,7 +125,7 @@ impl Fault {
 }
 
 /// The names in the counts. Over many seeds each must occur.
-pub const COUNTED: [&str; 56] = [
+pub const COUNTED: [&str; 64] = [
     "crash",
     "crash at a fault point",
     "crash of all nodes",
@@ -138,6 +146,11 @@ pub const COUNTED: [&str; 56] = [
     "node replaced (joint)",
     "store lost",
     "lost node joined again",
+    "voter demoted",
+    "removed node joined again",
+    "replica destroyed",
+    "write without a minority",
+    "transfer completed",
     "entries damaged",
     "entries supplied by another node",
     "node upgraded",
@@ -167,6 +180,9 @@ pub const COUNTED: [&str; 56] = [
     "message reordered",
     "message cut off",
     "unsynced writes lost",
+    "no space for snapshots",
+    "snapshot failed",
+    "output continued",
     "snapshot stored",
     "snapshot streamed",
     "snapshot broken off",

@@ -1,7 +1,8 @@
 //! A simulator for clusters of driver cores, with simulated time and a seeded scheduler.
 //!
 //! Ticks, messages, syncs, applied entries, client requests and faults are events. The seed
-//! determines their order, so that a run can be repeated. After every event, the simulator checks
+//! determines the options, the kinds of faults and the order,
+//! so that a run can be repeated. After every event, the simulator checks
 //! the safety properties of Raft. At the end it stops all faults. All nodes must then reach the
 //! same state, and the operations of the clients must be linearizable.
 
@@ -13,6 +14,7 @@ mod network;
 mod node;
 mod report;
 mod store;
+mod swarm;
 mod world;
 
 pub use faults::COUNTED;

@@ -15,21 +15,15 @@ use raft_rocks_driver::core::{
     Applier, Committed, Comparison, ForwardedRequests, Peer, Proposal, ReceivedRequests,
     RequestKey, SnapshotJob,
 };
-use raft_rocks_driver::{Durability, Error, PeerOptions, Writes};
+use raft_rocks_driver::{Durability, Error, NodeOptions, PeerOptions, Writes};
 
 pub(crate) const TICK: Time = 10_000;
-pub(crate) const ELECTION_TICKS: usize = 10;
 /// The rates of fast and slow clocks, in percent of a true tick.
 pub(crate) const CLOCK_PERCENT_MIN: u64 = 80;
 pub(crate) const CLOCK_PERCENT_MAX: u64 = 125;
 /// The durations of a slow sync and a slow apply, which must not delay the ticks.
 pub(crate) const LONG_SYNC: Time = 500_000;
 pub(crate) const LONG_APPLY: Time = 1_000_000;
-
-pub(crate) const REQUEST_TICKS: u64 = 100;
-
-/// The applied entries between two digests.
-const DIGEST_ENTRIES: u64 = 8;
 
 /// Reports of the log for the peer, with the acknowledgements that leave at once.
 type Persisted = Arc<Mutex<VecDeque<(u64, raft_rocks::Result<Vec<Message>>)>>>;
@@ -71,6 +65,9 @@ pub(crate) struct Running<S: SimStore> {
     pub is_syncing: bool,
     pub is_fetching: bool,
     pub snapshot: Option<SnapshotJob>,
+    /// If its last snapshot was not made, the earliest time of the next one.
+    pub snapshot_retry_at: Option<Time>,
+    pub is_draining: bool,
     /// The clients by their requests.
     pub requests: HashMap<u64, usize>,
     pub forwarded: ForwardedRequests<Forwarded>,
@@ -113,6 +110,8 @@ pub(crate) struct Node<S: SimStore> {
     pub tick: Time,
     pub paused_until: Time,
     pub slow_disk_until: Time,
+    /// Snapshots do not fit its disk until then.
+    pub full_disk_until: Time,
     pub slow_machine_until: Time,
     /// Whether the next sync takes [`LONG_SYNC`], and the next apply [`LONG_APPLY`].
     pub long_sync: bool,
@@ -124,6 +123,12 @@ pub(crate) struct Node<S: SimStore> {
     pub was_altered: bool,
     /// Its store is lost; it never runs again.
     pub is_lost: bool,
+    /// The result of [`SimStore::durable_term`] for each index, once its store is destroyed.
+    pub destroyed_terms: Vec<Option<u64>>,
+    /// It stays down, although the faults have ended.
+    pub is_away: bool,
+    /// Whether a committed configuration has had it as a voter, and a later one as a learner.
+    pub is_demoted: bool,
     /// Set by the fault hook when it stops the node.
     pub fault_injected: Arc<AtomicBool>,
     /// It knows that it was removed.
@@ -144,6 +149,7 @@ impl<S: SimStore> Node<S> {
             tick: TICK,
             paused_until: 0,
             slow_disk_until: 0,
+            full_disk_until: 0,
             slow_machine_until: 0,
             long_sync: false,
             long_apply: false,
@@ -151,30 +157,13 @@ impl<S: SimStore> Node<S> {
             alteration: None,
             was_altered: false,
             is_lost: false,
+            destroyed_terms: Vec::new(),
+            is_away: false,
+            is_demoted: false,
             fault_injected: Arc::default(),
             removed: false,
             written: HashSet::new(),
         }
-    }
-
-    pub(crate) fn options(&self, seed: u64, lease: bool) -> PeerOptions {
-        let mut options = PeerOptions::new(self.id);
-        options.incarnation = self.start;
-        options.level = self.level;
-        options.election_seed = Some(seed);
-        options.election_ticks = ELECTION_TICKS;
-        options.heartbeat_ticks = 2;
-        options.message_bytes_max = 256;
-        options.inflight_max = 8;
-        options.committed_bytes_max = 512;
-        options.promote_lag_max = 4;
-        options.request_ticks = REQUEST_TICKS;
-        // The maximum: a follower's promise lasts an election timeout less one tick, by a fast
-        // clock.
-        let promised = (ELECTION_TICKS as u64 - 1) * TICK * CLOCK_PERCENT_MIN / 100;
-        let lease = lease.then(|| std::time::Duration::from_micros(promised - TICK / 10));
-        options.lease = lease;
-        options
     }
 
     pub(crate) fn machine(&self, durability: Durability, store: &S) -> Result<Registers, Error> {
@@ -197,8 +186,8 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn start(
         &mut self,
         durability: Durability,
-        seed: u64,
-        lease: bool,
+        options: &NodeOptions,
+        priority: i64,
         now: Time,
     ) -> Result<(), Error> {
         let Some(store) = self.store.take() else {
@@ -208,23 +197,30 @@ impl<S: SimStore> Node<S> {
         self.disk_failed = false;
         let machine = self.machine(durability, &store)?;
         let mut applier = Applier::open(store.clone(), machine)?;
-        applier.set_digest_entries(DIGEST_ENTRIES);
+        let checkpoint = applier.configure(options);
         let persisted = Persisted::default();
         let reports = Arc::clone(&persisted);
         let fetched = Fetched::default();
         let contexts = Arc::clone(&fetched);
         store.set_async_fetch(Arc::new(move |context| contexts.lock().push(context)))?;
-        let peer = Peer::new(
-            self.options(seed, lease),
+        let mut peer = Peer::new(
+            PeerOptions {
+                id: self.id,
+                incarnation: self.start,
+                level: self.level,
+                priority,
+                ..options.peer.clone()
+            },
             store,
             applier.applied(),
             applier.membership().clone(),
             Arc::new(move |number, result| reports.lock().push_back((number, result))),
         )?;
+        peer.on_checkpoint(checkpoint);
         self.running = Some(Running {
             peer,
             applier,
-            comparison: Comparison::new(""),
+            comparison: Comparison::new(&options.application_version),
             persisted,
             fetched,
             to_apply: VecDeque::new(),
@@ -232,6 +228,8 @@ impl<S: SimStore> Node<S> {
             is_syncing: false,
             is_fetching: false,
             snapshot: None,
+            snapshot_retry_at: None,
+            is_draining: false,
             requests: HashMap::new(),
             forwarded: ForwardedRequests::default(),
             received: ReceivedRequests::default(),
@@ -259,6 +257,14 @@ impl<S: SimStore> Node<S> {
         drop(running);
         self.store = Some(store.after_crash(kept)?);
         Ok(())
+    }
+
+    /// Returns the term of an entry that is durable, or was when the store was destroyed.
+    pub(crate) fn durable_term(&self, index: u64) -> Option<Option<u64>> {
+        match self.log() {
+            Some(log) => log.durable_term(index),
+            None => self.destroyed_terms.get(index as usize).copied(),
+        }
     }
 
     pub(crate) fn log(&self) -> Option<&S> {

@@ -16,11 +16,12 @@ use raft_rocks::StoreOptions;
 use raft_rocks::{SnapshotReader, SnapshotWriter, StagedSnapshot};
 use raft_rocks_driver::{LogStore, Writes, store_options};
 use raft_rocks_testkit::MemoryLog;
+use raft_rocks_testkit::model::draw_options;
 
 /// A log store with simulated syncs and crashes.
 pub(crate) trait SimStore: LogStore {
     /// Creates the store of a new node.
-    fn create(id: u64, scratch: Option<&PathBuf>) -> io::Result<Self>;
+    fn create(id: u64, scratch: Option<&PathBuf>, seed: u64) -> io::Result<Self>;
     /// Returns the number of unsynced writes.
     fn unsynced(&self) -> usize;
     /// Syncs the oldest write. Returns whether there was one.
@@ -42,7 +43,7 @@ pub(crate) trait SimStore: LogStore {
 }
 
 impl SimStore for MemoryLog {
-    fn create(id: u64, _scratch: Option<&PathBuf>) -> io::Result<Self> {
+    fn create(id: u64, _scratch: Option<&PathBuf>, _seed: u64) -> io::Result<Self> {
         let mut store_id = [0; 16];
         store_id[..8].copy_from_slice(&id.to_be_bytes());
         Ok(MemoryLog::with_held_syncs(store_id))
@@ -87,6 +88,7 @@ impl SimStore for MemoryLog {
 pub(crate) struct DurableLog {
     storage: RaftMachineStorage,
     dir: PathBuf,
+    options: StoreOptions,
     held: Arc<Mutex<Held>>,
 }
 
@@ -103,16 +105,12 @@ fn poisoned() -> raft_rocks::Error {
 }
 
 impl DurableLog {
-    fn open(dir: PathBuf) -> io::Result<Self> {
-        let mut options = StoreOptions::default();
-        options.column_families = vec![MACHINE_FAMILY.to_owned()];
-        options.reserve_bytes = 0;
-        options.memtable_bytes = 1 << 20;
-        let storage =
-            RaftMachineStorage::open(&dir, store_options(options)).map_err(io::Error::other)?;
+    fn open(dir: PathBuf, options: StoreOptions) -> io::Result<Self> {
+        let storage = RaftMachineStorage::open(&dir, options.clone()).map_err(io::Error::other)?;
         Ok(DurableLog {
             storage,
             dir,
+            options,
             held: Arc::default(),
         })
     }
@@ -126,9 +124,14 @@ impl DurableLog {
 }
 
 impl SimStore for DurableLog {
-    fn create(id: u64, scratch: Option<&PathBuf>) -> io::Result<Self> {
+    fn create(id: u64, scratch: Option<&PathBuf>, seed: u64) -> io::Result<Self> {
         let scratch = scratch.ok_or_else(|| io::Error::other("no directory for the stores"))?;
-        DurableLog::open(scratch.join(format!("node-{id}")))
+        let dir = scratch.join(format!("node-{id}"));
+        let mut rng = fastrand::Rng::with_seed(seed ^ id.rotate_left(32));
+        let mut options = draw_options(&dir, || rng.u8(..));
+        options.column_families.push(MACHINE_FAMILY.to_owned());
+        std::fs::create_dir_all(options.wal_dir.as_ref().unwrap_or(&dir))?;
+        DurableLog::open(dir.join("store"), store_options(options))
     }
 
     fn unsynced(&self) -> usize {
@@ -156,10 +159,15 @@ impl SimStore for DurableLog {
     }
 
     fn after_crash(self, _kept: usize) -> io::Result<Self> {
-        let DurableLog { storage, dir, .. } = self;
+        let DurableLog {
+            storage,
+            dir,
+            options,
+            ..
+        } = self;
         storage.set_snapshot_producer(None);
         drop(storage);
-        DurableLog::open(dir)
+        DurableLog::open(dir, options)
     }
 
     fn durable_term(&self, index: u64) -> Option<Option<u64>> {
@@ -292,6 +300,11 @@ impl LogStore for DurableLog {
     fn compact(&self, to: u64) -> Result<()> {
         self.check()?;
         LogStore::compact(&self.storage, to)
+    }
+
+    fn destroy(self) -> Result<Self> {
+        let storage = self.storage.destroy()?;
+        Ok(DurableLog { storage, ..self })
     }
 
     fn sync(&self) -> Result<()> {

@@ -9,6 +9,8 @@ mod event;
 mod faults;
 mod follow_ups;
 mod forwards;
+mod limits;
+mod liveness;
 mod lost_store;
 mod outputs;
 mod rules;
@@ -23,23 +25,23 @@ use raft::eraftpb::ConfState;
 
 use super::checks::{Broken, Checks};
 use super::client::Client;
+use super::faults::Fault;
 use super::network::{MILLISECOND, Network, Time};
 use super::node::{Node, Running};
 use super::report::{Options, Report, Violation};
 use super::store::SimStore;
+use super::swarm;
 use event::Event;
-use raft_rocks_driver::core::Applier;
-use raft_rocks_driver::{Durability, Error, Membership, NodeInfo, RaftStatus};
+use raft_rocks_driver::core::{Applier, save_identity};
+use raft_rocks_driver::{
+    Durability, Error, Identity, Membership, NodeInfo, NodeOptions, RaftStatus,
+};
 use raft_storage_conformance::linearizability::{self, Operation};
 
 const SECOND: Time = 1_000 * MILLISECOND;
 const CLUSTER_ID: [u8; 16] = [7; 16];
 const KEYS: u64 = 3;
 const NODES_MAX: usize = 7;
-/// The applied entries between two snapshots.
-const SNAPSHOT_EVERY: u64 = 40;
-/// The entries kept at most for a slow follower.
-const KEEP_MAX: u64 = 60;
 /// The simulated time within which a healed cluster must come to rest.
 const REST: Time = 120 * SECOND;
 
@@ -57,7 +59,8 @@ pub(crate) struct World<S: SimStore> {
     requests: u64,
     values: u64,
     durability: Durability,
-    lease: bool,
+    node_options: NodeOptions,
+    faults: Vec<Fault>,
     reads_only_until: Time,
     /// The highest term with a leader.
     led_term: u64,
@@ -120,7 +123,8 @@ impl<S: SimStore> World<S> {
             requests: 0,
             values: 0,
             durability,
-            lease: rng.bool(),
+            node_options: swarm::draw(&mut rng),
+            faults: Fault::draw_kinds(&mut rng),
             reads_only_until: 0,
             led_term: 0,
             calm: false,
@@ -152,6 +156,9 @@ impl<S: SimStore> World<S> {
             self.next_event()?;
         }
         self.calm_down()?;
+        self.write_without_a_minority()?;
+        self.rest()?;
+        self.complete_a_transfer()?;
         self.rest()?;
         self.find_divergence()?;
         self.rest()?;
@@ -193,6 +200,8 @@ impl<S: SimStore> World<S> {
         }
         let durability = self.durability;
         self.note(|| format!("{count} voters, learner: {learner:?}, machine: {durability:?}"));
+        let options = self.node_options.clone();
+        self.note(|| format!("{options:?}"));
         self.checks.changes(0, 1, &conf_state)?;
         for id in (1..=count).chain(learner) {
             self.create(id)?;
@@ -220,7 +229,18 @@ impl<S: SimStore> World<S> {
     }
 
     fn create(&mut self, id: u64) -> Step {
-        let store = S::create(id, self.options.durable_dir.as_ref()).map_err(io(id))?;
+        let store =
+            S::create(id, self.options.durable_dir.as_ref(), self.options.seed).map_err(io(id))?;
+        self.create_on(id, store)
+    }
+
+    /// Gives an empty store to a new node.
+    fn create_on(&mut self, id: u64, store: S) -> Step {
+        let identity = Identity {
+            node_id: id,
+            ..Identity::default()
+        };
+        save_identity(&store, &identity).map_err(unexplained(id))?;
         self.nodes.insert(id, Node::new(id, store));
         Ok(())
     }
@@ -231,10 +251,12 @@ impl<S: SimStore> World<S> {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Ok(());
         };
-        if node.running.is_some() || node.is_lost {
+        if node.running.is_some() || node.is_lost || node.is_away {
             return Ok(());
         }
-        node.start(self.durability, self.options.seed, self.lease, self.now)
+        let magnitude = self.node_options.peer.priority;
+        let priority = self.rng.i64(-magnitude..=magnitude);
+        node.start(self.durability, &self.node_options, priority, self.now)
             .map_err(unexplained(id))?;
         let (start, tick) = (node.start, node.tick);
         let at = self.now + self.rng.u64(0..tick);
@@ -277,6 +299,7 @@ impl<S: SimStore> World<S> {
     fn paused(&self, event: &Event) -> Option<Time> {
         let node = match event {
             Event::Tick { node, .. }
+            | Event::Drain { node, .. }
             | Event::Sync { node, .. }
             | Event::Fetch { node, .. }
             | Event::Apply { node, .. }
@@ -330,6 +353,7 @@ impl<S: SimStore> World<S> {
                 self.after(node)
             }
             Event::Sync { node, start, took } => self.sync(node, start, took),
+            Event::Drain { node, start } => self.drain(node, start),
             Event::Fetch { node, start } => self.fetch(node, start),
             Event::Apply { node, start, took } => self.apply(node, start, took),
             Event::Digest { from, to, report } => self.compare(from, to, &report),

@@ -305,10 +305,10 @@ impl Wire {
 
 /// Delivers a packet. Called outside of the lock, because the receiver may send.
 fn receive(handle: Option<TransportHandle>, bytes: &[u8]) {
-    match (handle, Packet::decode(bytes)) {
+    let Some(handle) = handle else { return };
+    match handle.decode(bytes) {
         // The node logs refusals.
-        (Some(handle), Ok(packet)) => drop(handle.receive(packet)),
-        (None, _) => {}
-        (_, Err(e)) => log::warn!("a packet was lost: {e}"),
+        Ok(packet) => drop(handle.receive(packet)),
+        Err(e) => log::warn!("a packet was lost: {e}"),
     }
 }

@@ -14,7 +14,7 @@ use raft::{GetEntriesContext, RaftState, Ready, StorageError};
 
 use raft_rocks::SnapshotReference;
 use raft_rocks::{Error, Result};
-use raft_rocks_driver::{LogStore, OnFetched, Writes};
+use raft_rocks_driver::{LogStore, METADATA, OnFetched, Writes};
 
 /// Called when a write is durable or has failed.
 type OnDurable = Box<dyn FnOnce(Result<()>) + Send>;
@@ -40,6 +40,16 @@ struct Held {
     durable: Image,
     unsynced: VecDeque<(LogWrite, Option<OnDurable>)>,
     fetches: Fetches,
+}
+
+impl Held {
+    fn new(durable: Image) -> Self {
+        Held {
+            durable,
+            unsynced: VecDeque::new(),
+            fetches: Fetches::default(),
+        }
+    }
 }
 
 /// Reads for followers, of which every other one is deferred.
@@ -201,11 +211,7 @@ impl MemoryLog {
     /// Creates a store whose writes become durable by [`sync_one`](MemoryLog::sync_one), and whose
     /// deferred reads end by [`fetch_one`](MemoryLog::fetch_one).
     pub fn with_held_syncs(store_id: [u8; 16]) -> Self {
-        let held = Held {
-            durable: Image::default(),
-            unsynced: VecDeque::new(),
-            fetches: Fetches::default(),
-        };
+        let held = Held::new(Image::default());
         MemoryLog::with(Image::default(), Some(held), store_id)
     }
 
@@ -294,11 +300,7 @@ impl MemoryLog {
         for (change, _) in unsynced.take(kept) {
             image.apply(change);
         }
-        let held = inner.held.is_some().then(|| Held {
-            durable: image.clone(),
-            unsynced: VecDeque::new(),
-            fetches: Fetches::default(),
-        });
+        let held = inner.held.is_some().then(|| Held::new(image.clone()));
         MemoryLog::with(image, held, inner.store_id)
     }
 
@@ -593,6 +595,17 @@ impl LogStore for MemoryLog {
             },
             None,
         )
+    }
+
+    fn destroy(self) -> Result<Self> {
+        self.sync()?;
+        let inner = self.inner.lock();
+        let mut image = Image::default();
+        image.keys.clone_from(&inner.image.keys);
+        image.keys.retain(|(family, _), _| family != METADATA);
+        let held = inner.held.is_some().then(|| Held::new(image.clone()));
+        let store_id = u128::from_be_bytes(inner.store_id).wrapping_add(1);
+        Ok(MemoryLog::with(image, held, store_id.to_be_bytes()))
     }
 
     fn sync(&self) -> Result<()> {

@@ -111,6 +111,8 @@ impl Worker {
         let session = Session {
             client: self.client,
             sequence: number,
+            // Enough for fewer than 10,000 clients; otherwise use `Node::open_session`.
+            since: 0,
         };
         let command = put_command(&put_key(number), &put_value(number));
         let mut attempt = number;

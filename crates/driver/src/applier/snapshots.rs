@@ -5,10 +5,11 @@ use std::io::{self, Write};
 use raft::StorageError;
 use raft::eraftpb::ConfState;
 
-use super::{Applier, put_records, put_session, session_key};
+use super::{Applier, put_session, session_key};
 use crate::error::{Error, Result};
-use crate::log_store::{DRIVER_FAMILY, LogStore, Writes};
+use crate::log_store::{LogStore, METADATA, Writes};
 use crate::membership::Membership;
+use crate::replica;
 use crate::sessions::Sessions;
 use crate::snapshot_data;
 use crate::state_machine::{Durability, SnapshotSource, StateMachine};
@@ -28,10 +29,13 @@ impl SnapshotJob {
         self.index
     }
 
-    /// Writes and stores the snapshot. An error changes nothing.
+    /// Writes and stores the snapshot, unless a newer one arrives. An error changes nothing.
     pub fn run<S: LogStore>(self, store: &S) -> Result<()> {
         let staged = self.stage(store)?;
-        Ok(store.create_snapshot(staged)?)
+        match store.create_snapshot(staged) {
+            Err(raft_rocks::Error::SnapshotOutOfDate { .. }) => Ok(()),
+            stored => Ok(stored?),
+        }
     }
 
     fn stage<S: LogStore>(self, store: &S) -> Result<S::Staged> {
@@ -55,12 +59,15 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             return Ok(());
         }
         self.digester.skip_interval();
-        let header = snapshot_data::read_header(&mut reader)?;
+        let mut header = snapshot_data::read_header(&mut reader)?;
         if header.index != index {
             let found = format!("index {} in the snapshot at {index}", header.index);
             return Err(Error::format("snapshot header", found));
         }
         let sessions = snapshot_data::read_sessions(&mut reader)?;
+        if self.applied == 0 && self.machine.durability() == Durability::Shared {
+            replica::mark_machine_data(&self.store)?;
+        }
         if index > self.skip_to {
             let restored = self.machine.restore_from(&mut reader);
             restored.map_err(Error::machine("restore a snapshot"))?;
@@ -69,13 +76,15 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
         // The next interval begins without these reads.
         self.machine.take_read_checksum();
+        self.usage = header.usage.take().unwrap_or_default();
+        self.usage.advance(index, self.store.first_index()?);
         let restored = (header.conf_state()?, header.into_membership());
         let sessions = Sessions::from_records(sessions);
         let old = std::mem::replace(&mut self.sessions, sessions);
         if self.machine.durability() == Durability::Shared {
             let mut writes = Writes::default();
             for record in old.records() {
-                writes.delete(DRIVER_FAMILY, session_key(record.client));
+                writes.delete(METADATA, session_key(record.client));
             }
             for record in self.sessions.records() {
                 put_session(&record, &mut writes);
@@ -85,7 +94,6 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
         (self.conf_state, self.membership) = restored;
         self.applied = index;
-        self.since_snapshot = (0, 0);
         Ok(())
     }
 
@@ -94,7 +102,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
     /// to be restored. After an error the machine continues without a snapshot.
     pub fn snapshot(&mut self) -> Result<Option<SnapshotJob>> {
         let index = self.applied;
-        if index < self.skip_to || self.overtaken {
+        if index < self.skip_to.max(1) || self.overtaken {
             return Ok(None);
         }
         let term = match self.store.term(index) {
@@ -102,18 +110,17 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             Err(raft::Error::Store(StorageError::Compacted)) => return Ok(None),
             Err(e) => return Err(e.into()),
         };
-        let job = self.freeze(index, term)?;
-        self.since_snapshot = (0, 0);
-        Ok(Some(job))
+        self.freeze(index, term).map(Some)
     }
 
     fn freeze(&self, index: u64, term: u64) -> Result<SnapshotJob> {
         let (conf_state, membership) = (self.conf_state.clone(), self.membership.clone());
+        let (usage, sessions) = (self.usage.clone(), self.sessions.records());
         let source = self.machine.snapshot_source();
         Ok(SnapshotJob {
             index,
             term,
-            header: snapshot_data::encode(index, &conf_state, membership, self.sessions.records())?,
+            header: snapshot_data::encode(index, &conf_state, membership, usage, sessions)?,
             conf_state,
             source: source.map_err(Error::machine("make a snapshot"))?,
         })
@@ -143,7 +150,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         job.run(&self.store)?;
         let mut writes = Writes::default();
         if self.machine.durability() == Durability::Shared {
-            put_records(self.applied, Some(&self.membership), &mut writes);
+            self.put_records(self.applied, Some(&self.membership), &mut writes);
         }
         let conf_state = Some(&self.conf_state);
         self.store

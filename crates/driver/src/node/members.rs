@@ -25,6 +25,32 @@ impl<M: StateMachine> Node<M> {
         self.shared().network.learn_address(id, address);
     }
 
+    /// Stores the [address](crate::NodeOptions::address) and the context of this node in the
+    /// membership, and keeps its role. While a member runs a version without conditional changes,
+    /// it can undo a concurrent change of this role.
+    ///
+    /// # Errors
+    /// As [`change_membership_from`](Node::change_membership_from).
+    pub async fn publish_address(&self) -> Result<(), RequestError> {
+        // This node may not know yet that it was promoted.
+        self.read(Consistency::Linearizable).await?;
+        let status = self.status().await?.raft;
+        let known = status.membership.node(status.id);
+        let options = &self.shared().options;
+        let node = NodeInfo {
+            address: options.address.clone(),
+            context: options.context.clone(),
+            ..known.ok_or(RequestError::Removed)?.clone()
+        };
+        let change = if status.conf_state.get_voters().contains(&node.id) {
+            MemberChange::Voter(node)
+        } else {
+            MemberChange::Learner(node)
+        };
+        let seen = (status.membership.level >= CONDITIONAL_CHANGES).then_some(&status.conf_state);
+        self.with_forwarding().change(seen, vec![change]).await
+    }
+
     /// Adds a node without a vote, by [`change_membership`](Node::change_membership).
     pub async fn add_learner(&self, node: NodeInfo) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Learner(node)])

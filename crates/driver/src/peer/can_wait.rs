@@ -9,6 +9,9 @@ use crate::log_store::LogStore;
 impl<S: LogStore> Peer<S> {
     /// Returns the inputs that can wait.
     pub fn can_wait(&self) -> CanWait {
+        if self.has_more {
+            return CanWait::default();
+        }
         CanWait {
             applied: !self.reads.await_machine(),
             persisted: self.persisted_can_wait(),

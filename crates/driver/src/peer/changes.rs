@@ -44,12 +44,7 @@ impl<S: LogStore> Peer<S> {
     /// Adds the removals of nodes that are replacing removed members.
     pub(crate) fn remove_replacements(&self, mut change: ConfChangeV2) -> ConfChangeV2 {
         let mut singles = change.get_changes().to_vec();
-        let is_removed = |id: u64| {
-            let mut singles = change.get_changes().iter();
-            singles.any(|single| {
-                single.node_id == id && single.get_change_type() == ConfChangeType::RemoveNode
-            })
-        };
+        let is_removed = |id| membership::changes(&change, id, ConfChangeType::RemoveNode);
         for node in &self.membership.nodes {
             let mut replaced = self.membership.replaced_by(node).into_iter();
             if !is_removed(node.id) && replaced.any(is_removed) {
@@ -87,11 +82,33 @@ impl<S: LogStore> Peer<S> {
         if self.raw.raft.has_pending_conf() || is_joint != leaves_joint {
             return Err(RequestError::ChangeInProgress);
         }
+        self.membership.check_addresses(change, &nodes)?;
+        // Earlier versions publish their addresses without a condition.
+        let may_move = seen.is_some() || self.membership.level < membership::CONDITIONAL_MOVES;
+        let nodes = nodes
+            .into_iter()
+            .map(|node| self.merged(change, node, may_move))
+            .collect();
         let context = ChangeContext { nodes, level: 0 };
         let proposed = self.pass_change(&context, change.clone());
         proposed.map_err(|_| RequestError::Dropped)?;
         self.proposed(id);
         Ok(())
+    }
+
+    /// Returns the description to store for a node. The caller's one of a member may be outdated,
+    /// so a change alters either the role or the addresses, and never causes a later promotion.
+    fn merged(&self, change: &ConfChangeV2, node: NodeInfo, may_move: bool) -> NodeInfo {
+        let Some(mut known) = self.membership.node(node.id).cloned() else {
+            return node;
+        };
+        let is_learner = self.conf_state.get_learners().contains(&node.id);
+        let as_learner = membership::changes(change, node.id, ConfChangeType::AddLearnerNode);
+        if may_move && is_learner == as_learner {
+            (known.address, known.context) = (node.address, node.context);
+        }
+        known.promote &= is_learner && node.promote;
+        known
     }
 
     /// Passes a change to raft-rs, which counts it as pending even if it refuses it, until another
@@ -206,7 +223,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns whether this leader can begin a change on its own initiative.
-    fn can_change(&self) -> bool {
+    pub(super) fn can_change(&self) -> bool {
         let raft = &self.raw.raft;
         self.is_leader()
             && !raft.has_pending_conf()

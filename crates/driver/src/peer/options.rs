@@ -9,7 +9,8 @@ use crate::membership::LEVEL;
 
 /// The options of the raft core.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
+// A simulator must name every option.
+#[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct PeerOptions {
     /// The node's id, never 0 and never that of a former member.
     pub id: u64,
@@ -28,9 +29,9 @@ pub struct PeerOptions {
     pub uncommitted_bytes_max: u64,
     /// Bytes of committed entries applied at once. Default: 4 MiB.
     pub committed_bytes_max: u64,
-    /// Voters refuse candidates with a lower priority than their own, unless these have more entries. Give
-    /// nodes that should lead a higher one, for instance those of the main data centre. Elections can take
-    /// a few timeouts longer; transfers of leadership ignore it. Default: 0.
+    /// A leader hands over to a voter with a higher priority once that has kept up for five election
+    /// timeouts, also after a requested transfer. Give nodes that should lead a higher one, for instance
+    /// those of the main data centre. Elections and transfers ignore it. Default: 0.
     pub priority: i64,
     /// The zone of each voter by its id, such as its data centre. If the voters are in several zones, the leader
     /// commits an entry only when voters of two zones have stored it, so that the loss of one zone loses no
@@ -87,6 +88,38 @@ impl PeerOptions {
         }
     }
 
+    /// Returns the name of an option that contradicts the others or this tick, and its rule.
+    pub(crate) fn check(&self, tick: Duration) -> Result<(), (&'static str, &'static str)> {
+        // A follower's first tick may come directly after its promise.
+        let promised_ticks = u32::try_from(self.election_ticks.saturating_sub(1));
+        let promised = tick.saturating_mul(promised_ticks.unwrap_or(u32::MAX));
+        let broken = if !(1..self.election_ticks).contains(&self.heartbeat_ticks) {
+            (
+                "peer.heartbeat_ticks",
+                "must be from 1 to election_ticks - 1",
+            )
+        } else if self.lease.is_some_and(|lease| lease >= promised) {
+            (
+                "peer.lease",
+                "must be shorter than election_ticks - 1 ticks",
+            )
+        } else if self.inflight_max == 0 {
+            ("peer.inflight_max", "must be at least 1")
+        } else if self.request_ticks == 0 {
+            ("peer.request_ticks", "must be at least 1")
+        } else if self.uncommitted_bytes_max < self.message_bytes_max {
+            (
+                "peer.uncommitted_bytes_max",
+                "must be at least message_bytes_max",
+            )
+        } else if self.level > LEVEL {
+            ("peer.level", "must not exceed its default")
+        } else {
+            return Ok(());
+        };
+        Err(broken)
+    }
+
     pub(super) fn raft_config(&self, applied: u64) -> Config {
         Config {
             id: self.id,
@@ -97,7 +130,6 @@ impl PeerOptions {
             max_inflight_msgs: self.inflight_max,
             max_uncommitted_size: self.uncommitted_bytes_max,
             max_committed_size_per_ready: self.committed_bytes_max,
-            priority: self.priority,
             // The next entries carry it, or `Peer::share_commit` does.
             skip_bcast_commit: true,
             pre_vote: true,

@@ -9,6 +9,7 @@ use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 use crate::error::Result;
 use crate::membership::{Membership, MembershipError};
 use crate::request::{Applied, RequestError, RequestId, RequestKey};
+use crate::retention::ENTRY_OVERHEAD_BYTES;
 use crate::sessions::CommandResult;
 
 /// A point between two steps of a Ready, for injected faults.
@@ -66,7 +67,8 @@ pub struct Committed {
 impl Committed {
     /// Returns the memory that the entries need, approximately.
     pub(crate) fn bytes(&self) -> usize {
-        let bytes = |entry: &Entry| entry.data.len() + entry.context.len() + 64;
+        let bytes =
+            |entry: &Entry| entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES as usize;
         self.entries.iter().map(bytes).sum()
     }
 
@@ -112,6 +114,17 @@ pub struct AppliedEntry {
     pub result: CommandResult,
 }
 
+/// The end of an attempt to make a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotOutcome {
+    /// The store has it, or a newer one.
+    Stored,
+    /// The machine's state has no index in the log now.
+    Skipped,
+    /// The machine or the disk failed.
+    Failed,
+}
+
 /// Work for the caller of [`Peer::drain`](super::Peer::drain); `restore` comes before `committed`.
 #[derive(Debug, Default)]
 pub struct Output {
@@ -126,7 +139,9 @@ pub struct Output {
     pub committed: Vec<Committed>,
     /// The results of requests.
     pub finished: Vec<(RequestId, Result<Applied, RequestError>)>,
-    /// Whether a follower needs a newer snapshot than the stored one.
+    /// The index before which to remove the entries of the log.
+    pub compact: Option<u64>,
+    /// Whether to make a snapshot, with a [`Peer::on_snapshot`](super::Peer::on_snapshot) at its end.
     pub snapshot_wanted: bool,
     /// Whether this node was removed from the cluster.
     pub removed: bool,
@@ -153,6 +168,9 @@ pub struct RaftStatus {
     pub last_index: u64,
     /// The index of the stored snapshot, or 0.
     pub snapshot_index: u64,
+    /// Attempts in a row that failed to make a snapshot or to send it, for instance on a full disk.
+    /// The pauses between them grow from 2 to 64 election timeouts.
+    pub snapshot_failures: u32,
     /// Proposals in progress.
     pub proposals: usize,
     /// Reads in progress.

@@ -5,11 +5,14 @@ use std::time::Duration;
 use super::Peer;
 use super::output::Consistency;
 use crate::log_store::LogStore;
-use crate::request::{Applied, RequestId};
+use crate::request::{Applied, RequestError, RequestId};
 
 impl<S: LogStore> Peer<S> {
     /// Requests a read at `now`. The result is in [`Output::finished`](super::Output::finished).
     pub fn read(&mut self, id: RequestId, consistency: Consistency, now: Duration) {
+        if self.has_leftover_data {
+            return self.finish(id, Err(RequestError::Dropped));
+        }
         self.now = self.now.max(now);
         match consistency {
             Consistency::Leader if !self.is_leader() => self.finish(id, Err(self.not_leader())),

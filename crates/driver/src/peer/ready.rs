@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use raft::Ready;
 use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
-use raft::{Ready, SnapshotStatus};
 
 use super::output::{Committed, FaultPoint};
 use super::{Peer, Unpersisted};
 use crate::error::{Error, Result};
 use crate::log_store::LogStore;
-use crate::membership::{self, decode_change};
+use crate::membership::decode_change;
 use crate::request::RequestError;
 use crate::snapshot_data;
 
@@ -24,11 +24,29 @@ impl<S: LogStore> Peer<S> {
         loop {
             self.release_persisted()?;
             self.check_level()?;
-            if !self.raw.has_ready() {
+            if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
+                self.campaign();
+            }
+            let bytes: usize = self.out.committed.iter().map(Committed::bytes).sum();
+            self.has_more = self.raw.has_ready();
+            let is_full = bytes as u64 > self.options.committed_bytes_max && self.is_replaying();
+            if !self.has_more || is_full {
                 return Ok(());
             }
             self.handle_ready()?;
         }
+    }
+
+    /// Returns whether [`drain`](Peer::drain) has more work without another input. One output has
+    /// about [`committed_bytes_max`](super::PeerOptions::committed_bytes_max) of entries.
+    pub fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Returns whether committed entries are left from the start or from the last output.
+    pub(super) fn is_replaying(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        self.has_more && log.has_next_entries_since(log.applied)
     }
 
     fn handle_ready(&mut self) -> Result<()> {
@@ -144,24 +162,15 @@ impl<S: LogStore> Peer<S> {
     }
 
     fn send(&mut self, messages: Vec<Message>) {
-        for message in messages {
+        for mut message in messages {
+            self.priorities.send(&mut message, self.options.priority);
             if message.get_msg_type() == MessageType::MsgAppend {
                 self.shared_commits.insert(message.to, message.commit);
             }
-            if message.get_msg_type() != MessageType::MsgSnapshot {
-                self.out.messages.push(message);
-                continue;
-            }
-            let conf_state = message.get_snapshot().get_metadata().get_conf_state();
-            if membership::contains(conf_state, message.to) {
-                let index = message.get_snapshot().get_metadata().index;
-                self.sent_snapshots.insert(message.to, index);
-                self.out.snapshots.push(message);
+            if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.send_snapshot(message);
             } else {
-                // The receiver ignores a snapshot that is older than its membership.
-                self.out.snapshot_wanted = true;
-                self.raw
-                    .report_snapshot(message.to, SnapshotStatus::Failure);
+                self.out.messages.push(message);
             }
         }
     }

@@ -27,6 +27,13 @@ impl<S: LogStore> Peer<S> {
         self.unpersisted.iter().find(|ready| !ready.is_durable)
     }
 
+    /// Returns whether this node has handed over so recently that it would not do so again.
+    pub(super) fn has_left_stalled_disk(&self) -> bool {
+        let pause = PAUSE * self.options.election_ticks as u64;
+        self.handover
+            .is_some_and(|last| self.ticks < last.tick + pause)
+    }
+
     /// Hands leadership over if this node's disk hangs and another one's does not.
     pub(super) fn leave_stalled_disk(&mut self) {
         let limit = self.options.stall_ticks;

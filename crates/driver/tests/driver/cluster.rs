@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_driver::{
     Builder, JoinOptions, LogStore, Node, NodeInfo, NodeOptions, NodeStatus, RequestError,
     StateMachine, Transport, store_options,
@@ -78,6 +78,7 @@ pub struct Cluster {
     pub adapt: Box<dyn Fn(&mut NodeOptions)>,
     pub machine: Journal,
     pub store_options: StoreOptions,
+    pub group: u64,
 }
 
 impl Cluster {
@@ -90,6 +91,7 @@ impl Cluster {
             adapt: Box::new(|_| {}),
             machine: Journal::default(),
             store_options: unsynced(),
+            group: 0,
         }
     }
 
@@ -115,7 +117,8 @@ impl Cluster {
     }
 
     pub fn store(&self, id: u64) -> RaftMachineStorage {
-        RaftMachineStorage::open(self.dir(id), self.store_options.clone()).unwrap()
+        let store = RaftStore::open(self.dir(id), self.store_options.clone());
+        store.unwrap().group(self.group).unwrap()
     }
 
     pub fn builder(&self, id: u64) -> TestBuilder {

@@ -77,6 +77,7 @@ fn error_texts_match_the_golden_file() {
             },
             StartError::RestoredCopy(1),
             StartError::NotEmpty,
+            StartError::LeftoverData,
             StartError::ForceInterrupted,
             StartError::NoState,
             StartError::Join(RequestError::OutcomeUnknown),
@@ -93,6 +94,7 @@ fn error_texts_match_the_golden_file() {
             RequestError::InvalidChange(MembershipError::RetiredId(3)),
             RequestError::Rejected("no such key".to_owned()),
             RequestError::StaleSequence,
+            RequestError::SessionExpired,
             RequestError::TooLarge { bytes: 9, max: 8 },
             RequestError::Removed,
             RequestError::Stopped {
@@ -109,6 +111,7 @@ fn error_texts_match_the_golden_file() {
             MembershipError::EarlierVersion,
             MembershipError::MixedVersions,
             MembershipError::ConfigurationChanged,
+            MembershipError::AddressInUse(3),
             MembershipError::Raft("removed all voters".to_owned()),
         ]),
         texts([SendError::Full, SendError::Unreachable]),

@@ -10,14 +10,23 @@ use crate::cluster::{Cluster, address, seed, until};
 #[tokio::test]
 async fn commands_are_applied_once_under_faults_and_crashes() {
     let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| {
+    let mut rng = fastrand::Rng::with_seed(seed());
+    let drawn = std::cell::RefCell::new(rng.fork());
+    cluster.adapt = Box::new(move |options| {
+        // Each start draws the options of the threads and queues, which the simulator lacks.
+        let mut rng = drawn.borrow_mut();
+        options.context = vec![0; rng.usize(..1000)];
+        options.command_bytes_max = 1 << rng.u32(4..=22);
+        options.requests_max = 1 << rng.u32(0..=12);
+        options.unpersisted_bytes_max = rng.choice([0, 100, 16 << 20]).unwrap();
+        options.apply_bytes_max = rng.choice([0, 500, 32 << 20]).unwrap();
+        options.runtime = rng.bool().then(tokio::runtime::Handle::current);
         options.snapshot_entries = 40;
         options.keep_entries = 10;
         options.snapshot_timeout = Duration::from_secs(2);
         options.peer.request_ticks = 25;
     });
     let mut cluster = cluster.start(&[1, 2, 3]).await;
-    let mut rng = fastrand::Rng::with_seed(seed());
     cluster.network.set_faults(Faults {
         drop: 20,
         duplicate: 50,
@@ -45,6 +54,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         let session = Session {
             client: 5,
             sequence: round,
+            since: 0,
         };
         let via = cluster.node(rng.u64(1..=3));
         until("a proposal is acknowledged", || async {

@@ -105,23 +105,69 @@ async fn leadership_is_transferred_on_request() {
     assert_eq!(refused, Err(MembershipError::UnknownNode(99).into()));
 }
 
+/// The stored description of a node that has joined asks for a promotion, and the leader obeyed.
 #[tokio::test]
-async fn node_with_the_highest_priority_is_elected() {
-    let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| {
-        let id = options.address.trim_start_matches("node-");
-        options.peer.priority = id.parse().unwrap();
-    });
-    let mut cluster = cluster.start(&[1, 2, 3]).await;
-    for round in 1..6 {
-        // With different logs, the longer one decides.
-        cluster.propose("a command").await;
-        cluster.agreed(round).await;
-        let halted = cluster.leader().await.id();
-        cluster.halt(halted).await;
-        let highest = cluster.nodes.keys().copied().max();
-        assert_eq!(Some(cluster.leader().await.id()), highest);
-        cluster.reopen(halted);
+async fn demoted_node_stays_a_learner() {
+    let mut cluster = Cluster::of(&[1]).await;
+    let leader = cluster.node(1);
+    let promoted = |id| {
+        status_when(&leader, "a promotion", move |status| {
+            status.raft.conf_state.get_voters().contains(&id)
+        })
+    };
+    cluster.join(2, 1).await;
+    let stored = promoted(2).await.raft.membership.node(2).unwrap().clone();
+    // The second time as after an unknown outcome.
+    for _ in 0..2 {
+        retried("a demotion", || leader.add_learner(stored.clone())).await;
+    }
+    // The leader promotes in the order of the ids.
+    cluster.join(3, 1).await;
+    assert_eq!(promoted(3).await.raft.conf_state.get_learners(), [2]);
+}
+
+/// A node repeated its role with its new address, and a demotion repeated the old address.
+#[tokio::test]
+async fn concurrent_changes_of_role_and_address_both_take_effect() {
+    let mut cluster = Cluster::of(&[1, 2, 3]).await;
+    let id = cluster.follower().await.id();
+    let stored = cluster.node(id).membership().node(id).unwrap().clone();
+    for round in 0..6 {
+        cluster.halt(id).await;
+        cluster.adapt = Box::new(move |options| options.context = vec![round]);
+        let (node, leader) = (cluster.reopen(id), cluster.leader().await);
+        retried("a read", || {
+            node.read(raft_rocks_driver::Consistency::Linearizable)
+        })
+        .await;
+        let change = [MemberChange::Learner, MemberChange::Voter][usize::from(round % 2)];
+        let mut publishing = Box::pin(until("the address", || async {
+            node.publish_address().await.ok()
+        }));
+        // It advances by a different number of steps before the role changes.
+        let mut is_published = false;
+        for _ in 0..round {
+            tokio::select! {
+                biased;
+                () = &mut publishing, if !is_published => is_published = true,
+                () = async {} => {}
+            }
+            cluster.propose("meanwhile").await;
+        }
+        retried("the role", || {
+            leader.change_membership(vec![change(stored.clone())])
+        })
+        .await;
+        if !is_published {
+            publishing.await;
+        }
+        retried("a repetition", || {
+            leader.change_membership(vec![change(stored.clone())])
+        })
+        .await;
+        let status = cluster.leader().await.status().await.unwrap().raft;
+        assert_eq!(status.conf_state.get_voters().contains(&id), round % 2 == 1);
+        assert_eq!(status.membership.node(id).unwrap().context, [round]);
     }
 }
 

@@ -340,10 +340,11 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
         .nodes;
     cluster.halt(wiped).await;
     std::fs::remove_dir_all(cluster.dir(wiped)).unwrap();
-    let impostor = cluster
-        .builder(wiped)
-        .bootstrap_with(wiped, CLUSTER_ID, members)
-        .unwrap();
+    let impostor = cluster.builder(wiped);
+    // With its former description it would not start.
+    let mut members = members;
+    members[wiped as usize - 1] = impostor.node_info(wiped).unwrap();
+    let impostor = impostor.bootstrap_with(wiped, CLUSTER_ID, members).unwrap();
     let leader = cluster.leader().await;
     impostor.campaign();
     status_when(&leader, "it is refused", |status| {

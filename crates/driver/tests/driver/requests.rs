@@ -174,6 +174,7 @@ async fn repeated_command_is_applied_once() {
     let session = |sequence| Session {
         client: 77,
         sequence,
+        since: 0,
     };
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let first = leader.propose_in(session(1), "once").await.unwrap();

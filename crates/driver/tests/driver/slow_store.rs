@@ -168,6 +168,11 @@ impl LogStore for SlowStore {
         LogStore::compact(&self.inner, to)
     }
 
+    fn destroy(self) -> Result<Self> {
+        let inner = self.inner.destroy()?;
+        Ok(SlowStore { inner, ..self })
+    }
+
     fn sync(&self) -> Result<()> {
         LogStore::sync(&self.inner)
     }

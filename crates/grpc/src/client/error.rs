@@ -68,6 +68,9 @@ pub enum ClientError {
         /// Response of the node.
         problem: String,
     },
+    /// The cluster has forgotten the session. Earlier attempts of the command may have been applied.
+    #[error("{}", raft_rocks_driver::RequestError::SessionExpired)]
+    SessionExpired,
     /// The request may have taken effect, or may still.
     #[error("node at {address}: {problem}; the outcome is unknown")]
     OutcomeUnknown {
@@ -98,6 +101,7 @@ impl ClientError {
             | ClientError::Certificate { .. }
             | ClientError::NotANode { .. }
             | ClientError::Refused { .. }
+            | ClientError::SessionExpired
             | ClientError::OutcomeUnknown { .. }
             | ClientError::Timeout { .. } => false,
         }
@@ -172,6 +176,7 @@ impl ClientError {
             Code::Unavailable | Code::ResourceExhausted | Code::Aborted => {
                 ClientError::Unavailable { address, problem }
             }
+            Code::NotFound => ClientError::SessionExpired,
             Code::Unauthenticated => ClientError::Certificate { address, problem },
             Code::FailedPrecondition
             | Code::InvalidArgument

@@ -288,6 +288,7 @@ impl Cluster {
         let session = raft_rocks_driver::Session {
             client: 1 + u64::from(command),
             sequence: 1,
+            since: 0,
         };
         until("a proposal", || async {
             let node = self.nodes.get(&id)?;

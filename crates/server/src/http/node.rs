@@ -191,6 +191,7 @@ mod tests {
             first_index: 1,
             last_index: applied,
             snapshot_index: 0,
+            snapshot_failures: 0,
             proposals: 0,
             reads: 0,
             stalled_ticks: 0,

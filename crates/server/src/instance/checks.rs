@@ -1,9 +1,11 @@
 //! Checks before a node starts.
 
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
+use nix::unistd::Uid;
 use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
 
@@ -86,6 +88,25 @@ pub(super) fn advertised(
         "{address} is not reachable from other machines; give {flag} HOST:PORT"
     );
     Ok(address)
+}
+
+/// Refuses a data directory that is a store itself, or whose store root would take from its owner.
+pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
+    let (store, name) = (dir.join("store"), dir.display());
+    ensure!(
+        store.exists() || !dir.join("db/CURRENT").exists(),
+        "--dir {name} is a store, and the node would start without its data; move its contents to {}, or \
+         correct --dir",
+        store.display()
+    );
+    let found = store.join("db").metadata().or_else(|_| dir.metadata());
+    let owner = found.map_or(0, |found| found.uid());
+    ensure!(
+        owner == 0 || !Uid::effective().is_root(),
+        "--dir {name}: the store belongs to user {owner}, who could not use the files that root creates; run \
+         the server with `sudo -u '#{owner}'`, or change the store's owner"
+    );
+    Ok(())
 }
 
 /// Creates a directory that only this user can read.

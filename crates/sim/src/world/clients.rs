@@ -101,7 +101,7 @@ impl<S: SimStore> World<S> {
         let Some(pending) = own.pending.filter(|pending| pending.request == request) else {
             return Ok(());
         };
-        let forwards = self.rng.bool();
+        let forwards = self.node_options.forward_requests && self.rng.bool();
         let Some(running) = self.nodes.get_mut(&to).and_then(|n| n.running.as_mut()) else {
             return Ok(());
         };
@@ -156,7 +156,7 @@ impl<S: SimStore> World<S> {
             }
             (Ok(_), Call::Get { consistency }) => {
                 let value = running.applier.machine().get(pending.key);
-                if consistency == Consistency::Lease && self.lease {
+                if consistency == Consistency::Lease && self.node_options.peer.lease.is_some() {
                     self.count("lease read");
                 }
                 self.answer(client, &pending, Some(value));

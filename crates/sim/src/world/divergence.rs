@@ -58,7 +58,8 @@ impl<S: SimStore> World<S> {
     pub(super) fn find_divergence(&mut self) -> Step {
         let voters = self.leader().and_then(|leader| self.status(leader));
         let voters = voters.map_or(Vec::new(), |status| status.conf_state.get_voters().to_vec());
-        let Some(id) = self.rng.choice(&voters).copied() else {
+        let has_digests = self.node_options.digest_entries > 0;
+        let Some(id) = self.rng.choice(voters.clone()).filter(|_| has_digests) else {
             return Ok(());
         };
         // Earlier alterations no longer have an effect, but the nodes may have objected to them.

@@ -18,6 +18,7 @@ impl<S: SimStore> World<S> {
         for id in ids {
             let must_restart = self.nodes.get_mut(&id).is_some_and(|node| {
                 node.slow_disk_until = 0;
+                node.full_disk_until = 0;
                 node.slow_machine_until = 0;
                 node.long_sync = false;
                 node.long_apply = false;

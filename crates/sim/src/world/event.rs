@@ -29,6 +29,11 @@ pub(super) enum Event {
         start: u64,
         took: Time,
     },
+    /// A node continues with the work that its last output has left.
+    Drain {
+        node: u64,
+        start: u64,
+    },
     /// Deferred reads end.
     Fetch {
         node: u64,
@@ -87,6 +92,8 @@ pub(super) enum Then {
     /// The leader makes a snapshot, which isolated nodes need when they return.
     Snapshot,
     Heal,
+    /// A node that has left destroys its replica and joins again.
+    Rejoin,
     /// This node, which transfers leadership, receives no more messages.
     Deafen(u64),
     /// The link between the leader and a follower is cut.

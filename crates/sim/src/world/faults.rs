@@ -25,8 +25,13 @@ impl<S: SimStore> World<S> {
         }
         let at = self.now + self.rng.u64(20 * MILLISECOND..300 * MILLISECOND);
         self.schedule(at, Event::Fault);
-        let fault = Fault::draw(&mut self.rng);
-        if self.inflict(fault)? {
+        let fault = *self.rng.choice(&self.faults).unwrap_or(&Fault::Heal);
+        self.cause(fault)
+    }
+
+    /// Inflicts a fault if this run has its kind, and counts it if it was possible.
+    pub(super) fn cause(&mut self, fault: Fault) -> Step {
+        if self.faults.contains(&fault) && self.inflict(fault)? {
             self.count(fault.name());
             self.note(|| format!("fault: {}", fault.name()));
         }
@@ -91,6 +96,7 @@ impl<S: SimStore> World<S> {
                 // Without a pending write, the next one fails.
             }
             Fault::SlowDisk
+            | Fault::FullDisk
             | Fault::SlowMachine
             | Fault::LongSync
             | Fault::LongApply
@@ -100,12 +106,16 @@ impl<S: SimStore> World<S> {
             }
             Fault::TransferLeader => return self.transfer(),
             Fault::Campaign => return self.campaign(id),
-            Fault::AddNode | Fault::RemoveNode | Fault::ReplaceNode => {
+            Fault::AddNode
+            | Fault::RemoveNode
+            | Fault::ReplaceNode
+            | Fault::Demote
+            | Fault::Rejoin => {
                 return self.change_members(fault);
             }
             Fault::LostStore => return self.lose_store(),
             Fault::Divergence => return Ok(self.diverge(id)),
-            Fault::Snapshot => self.make_snapshot(id)?,
+            Fault::Snapshot => self.request_snapshot(id)?,
             Fault::Burst => return self.burst(id, 5..40),
             Fault::CutLink => return Ok(self.cut_link().is_some()),
             Fault::DeafLeader => {
@@ -168,6 +178,7 @@ impl<S: SimStore> World<S> {
         };
         match fault {
             Fault::SlowDisk => node.slow_disk_until = until,
+            Fault::FullDisk => node.full_disk_until = until,
             Fault::SlowMachine => node.slow_machine_until = until,
             Fault::LongSync => node.long_sync = true,
             Fault::LongApply => node.long_apply = true,
@@ -252,8 +263,9 @@ impl<S: SimStore> World<S> {
         let new = numbers.max().unwrap_or(0) + 1;
         let members = conf_state.get_voters().len() + conf_state.get_learners().len();
         let leaving = self.rng.choice(conf_state.get_voters()).copied();
-        let adds = fault != Fault::RemoveNode;
-        let removes = fault != Fault::AddNode;
+        let adds = !matches!(fault, Fault::RemoveNode | Fault::Demote);
+        let removes = !matches!(fault, Fault::AddNode | Fault::Rejoin);
+        let stored = leaving.and_then(|id| running.peer.membership().node(id).cloned());
         if removes && self.misses_a_member(&conf_state) {
             // The rest might not be a quorum.
             return Ok(false);
@@ -263,11 +275,19 @@ impl<S: SimStore> World<S> {
         }
         let mut changes = Vec::new();
         if adds {
-            self.create(new)?;
+            if fault != Fault::Rejoin {
+                self.create(new)?;
+            } else if let Some(old) = self.unneeded_node() {
+                self.recreate(old, new)?;
+            } else {
+                return Ok(false);
+            }
             self.start(new)?;
             changes.push(MemberChange::Learner(info(new)));
         }
-        if let Some(leaving) = leaving.filter(|_| removes) {
+        if fault == Fault::Demote {
+            changes.extend(stored.map(MemberChange::Learner));
+        } else if let Some(leaving) = leaving.filter(|_| removes) {
             changes.push(MemberChange::Remove(leaving));
         }
         self.requests += 1;

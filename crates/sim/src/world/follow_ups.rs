@@ -6,6 +6,7 @@ use std::ops::Range;
 use super::event::{Event, Then};
 use super::{Step, World};
 use crate::checks::Broken;
+use crate::faults::Fault;
 use crate::network::{MILLISECOND, Time};
 use crate::node::LONG_SYNC;
 use crate::store::SimStore;
@@ -27,11 +28,12 @@ impl<S: SimStore> World<S> {
         match then {
             Then::Snapshot => {
                 if let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) {
-                    self.make_snapshot(leader)?;
+                    self.request_snapshot(leader)?;
                 }
                 self.then(45..200, Then::Heal);
             }
             Then::Heal => self.network.cut.clear(),
+            Then::Rejoin => self.cause(Fault::Rejoin)?,
             Then::Deafen(id) => {
                 if self.deafen(id) {
                     self.count("deaf leader");

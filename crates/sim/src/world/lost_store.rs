@@ -1,11 +1,12 @@
 //! Nodes that lose their stores, and the new ones that take their places.
 
 use raft::eraftpb::{ConfState, EntryType};
+use raft_rocks_driver::core::load_identity;
 use raft_rocks_driver::{MemberChange, MembershipError, NodeInfo};
 
 use super::event::Event;
-use super::{SECOND, Step, World, info};
-use crate::checks::{Broken, is_quorum};
+use super::{SECOND, Step, World, info, unexplained};
+use crate::checks::Broken;
 use crate::network::MILLISECOND;
 use crate::node::{Node, latest_level};
 use crate::store::SimStore;
@@ -31,7 +32,7 @@ impl<S: SimStore> World<S> {
         let is_quorum_with = |learners: &[u64]| {
             let mut promoted = conf_state.clone();
             promoted.set_voters([conf_state.get_voters(), learners].concat());
-            is_quorum(&promoted, is_healthy)
+            self.can_commit(&promoted, is_healthy)
         };
         let learners = conf_state.get_learners();
         let itself: Vec<u64> = learners.iter().copied().filter(|id| *id == lost).collect();
@@ -51,7 +52,7 @@ impl<S: SimStore> World<S> {
 
     /// Returns the configuration of the highest index, if no log has a later change: that could
     /// remove the remaining healthy members.
-    fn latest_configuration(&self) -> Option<(u64, ConfState)> {
+    pub(super) fn latest_configuration(&self) -> Option<(u64, ConfState)> {
         let (index, conf_state) = self.checks.latest_configuration()?;
         let has_later_change = self.nodes.values().filter_map(Node::log).any(|log| {
             let first = log.first_index().unwrap_or(0).max(index + 1);
@@ -63,6 +64,48 @@ impl<S: SimStore> World<S> {
             entries.any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
         });
         (!has_later_change).then(|| (index, conf_state.clone()))
+    }
+
+    /// Returns a removed node whose vote no member can need any more.
+    pub(super) fn unneeded_node(&self) -> Option<u64> {
+        let (changed_at, conf_state) = self.latest_configuration()?;
+        let knows = |id: &u64| {
+            let log = self.nodes.get(id).and_then(Node::log);
+            log.is_some_and(|log| log.durable_hard_state().commit >= changed_at)
+        };
+        let membership = self.status(self.leader()?)?.membership;
+        let mut nodes = self.nodes.values();
+        let removed = nodes.find(|node| !node.is_lost && membership.is_retired(node.id))?;
+        let mut voters = conf_state
+            .get_voters()
+            .iter()
+            .chain(conf_state.get_voters_outgoing());
+        voters.all(knows).then_some(removed.id)
+    }
+
+    /// Destroys the group of node `old`, and creates node `new` on its store. The data of a machine
+    /// in the store remains.
+    pub(super) fn recreate(&mut self, old: u64, new: u64) -> Step {
+        self.crash(old, false)?;
+        let store = self.nodes.get_mut(&old).and_then(|node| {
+            node.is_lost = true;
+            node.destroyed_terms = (0..).map_while(|index| node.durable_term(index)).collect();
+            node.store.take()
+        });
+        let Some(store) = store else {
+            return self.create(new);
+        };
+        let failed = |e: raft_rocks::Error| unexplained(old)(e.into());
+        let old_id = store.store_id().map_err(failed)?;
+        let store = store.destroy().map_err(failed)?;
+        self.count("replica destroyed");
+        // A join opens a store with an identity, and a leader recognises members by their store ids.
+        let identity = load_identity(&store).map_err(unexplained(old))?;
+        if identity.is_some() || store.store_id().map_err(failed)? == old_id {
+            let found = format!("{old} would return without log and vote");
+            return Err(("a destroyed replica joins as a new member", found));
+        }
+        self.create_on(new, store)
     }
 
     /// Returns whether a member has lost its store and is not replaced yet.
@@ -108,7 +151,11 @@ impl<S: SimStore> World<S> {
         };
         let id = node.id;
         if !self.nodes.contains_key(&id) {
-            self.create(id)?;
+            if self.rng.bool() {
+                self.create(id)?;
+            } else {
+                self.recreate(lost, id)?;
+            }
             self.start(id)?;
         }
         self.note(|| format!("node {id} replaces {lost}"));

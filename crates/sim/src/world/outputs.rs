@@ -5,7 +5,7 @@ use std::io::Read;
 
 use raft::eraftpb::{ConfState, Message, MessageType};
 
-use super::event::Event;
+use super::event::{Event, Then};
 use super::{Step, World, io, unexplained};
 use crate::network::MILLISECOND;
 use crate::node::{LONG_APPLY, LONG_SYNC, Node, ToApply};
@@ -20,6 +20,7 @@ fn has_effect(output: &Output, requests: &HashMap<u64, usize>) -> bool {
         restore,
         committed,
         finished,
+        compact,
         snapshot_wanted,
         removed,
     } = output;
@@ -28,6 +29,7 @@ fn has_effect(output: &Output, requests: &HashMap<u64, usize>) -> bool {
             .iter()
             .any(|(request, _)| requests.contains_key(request))
         || *restore
+        || compact.is_some()
         || *snapshot_wanted
         || *removed
 }
@@ -44,7 +46,8 @@ impl<S: SimStore> World<S> {
             let reports: Vec<_> = running.persisted.lock().drain(..).collect();
             let none = reports.is_empty();
             let mut outcome = Ok(());
-            let mut could_wait = std::mem::take(&mut running.could_wait);
+            let mut could_wait =
+                std::mem::take(&mut running.could_wait) && !running.peer.has_more();
             for (number, result) in reports {
                 could_wait &= running.peer.can_wait().persisted && result.is_ok();
                 let result = result.map(drop);
@@ -59,7 +62,9 @@ impl<S: SimStore> World<S> {
                 return Err(("inputs that can wait have no effect", found));
             }
             self.check_log(id)?;
+            self.check_output_size(id, &output)?;
             self.carry_out(id, output, &before)?;
+            self.check_log_length(id)?;
             self.check_campaign(id)?;
             self.check_role(id)?;
             self.check_ticks(id)?;
@@ -99,6 +104,8 @@ impl<S: SimStore> World<S> {
         let syncs = !running.is_syncing && running.peer.store().unsynced() > 0;
         let applies = !running.is_applying && !running.to_apply.is_empty();
         let fetches = !running.is_fetching && running.peer.store().deferred() > 0;
+        let drains = !running.is_draining && running.peer.has_more();
+        running.is_draining |= drains;
         running.is_fetching |= fetches;
         running.is_syncing |= syncs;
         running.is_applying |= applies;
@@ -116,6 +123,10 @@ impl<S: SimStore> World<S> {
                 took,
             };
             self.schedule(self.now + took, event);
+        }
+        if drains {
+            let at = self.now + self.rng.u64(10..MILLISECOND / 2);
+            self.schedule(at, Event::Drain { node: id, start });
         }
         if fetches {
             let at = self.now + self.rng.u64(10..5 * MILLISECOND);
@@ -177,8 +188,9 @@ impl<S: SimStore> World<S> {
         {
             node.removed = true;
             self.note(|| format!("node {id} has left"));
+            self.then(50..300, Then::Rejoin);
         }
-        Ok(())
+        output.compact.map_or(Ok(()), |to| self.compact(id, to))
     }
 
     fn send(&mut self, message: Message) -> Step {

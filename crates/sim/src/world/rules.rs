@@ -1,20 +1,36 @@
 //! The rules about several nodes, or about the past of one.
 
+use std::collections::BTreeSet;
+
 use raft::StateRole;
 use raft::eraftpb::{ConfState, Message, MessageType};
 
 use super::{Step, World};
 use crate::checks::is_quorum;
-use crate::node::Node;
 use crate::store::SimStore;
 use raft_rocks_driver::core::Committed;
+use raft_rocks_driver::node_number;
 
 impl<S: SimStore> World<S> {
+    /// Returns whether these nodes are a quorum, with voters of two zones if there are several.
+    pub(super) fn can_commit(&self, conf_state: &ConfState, has: impl Fn(u64) -> bool) -> bool {
+        let zone = |id: &u64| self.node_options.peer.commit_zones.get(&node_number(*id));
+        let halves = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
+        let spans_zones = |voters: &&[u64]| {
+            let all: BTreeSet<_> = voters.iter().map(zone).collect();
+            let having: BTreeSet<_> = voters.iter().filter(|id| has(**id)).map(zone).collect();
+            having.len() >= all.len().min(2)
+        };
+        is_quorum(conf_state, &has) && halves.iter().all(spans_zones)
+    }
+
     /// Checks that a committed entry is durable on a quorum.
     pub(super) fn check_quorum(&self, id: u64, before: &ConfState, index: u64, term: u64) -> Step {
         let has = |id: u64| {
-            let log = self.nodes.get(&id).and_then(Node::log);
-            let durable = log.and_then(|log| log.durable_term(index));
+            let durable = self
+                .nodes
+                .get(&id)
+                .and_then(|node| node.durable_term(index));
             durable.is_some_and(|found| found.is_none_or(|found| found == term))
         };
         let running = self.nodes.get(&id).and_then(|node| node.running.as_ref());
@@ -37,7 +53,7 @@ impl<S: SimStore> World<S> {
         ))
     }
 
-    /// Checks that a promoted learner has nearly caught up.
+    /// Checks that a promoted learner has nearly caught up, and was not demoted.
     pub(super) fn check_promotion(
         &mut self,
         id: u64,
@@ -48,6 +64,10 @@ impl<S: SimStore> World<S> {
         let Some(Ok((conf_state, _))) = committed.changes.get(&index) else {
             return Ok(());
         };
+        for node in self.nodes.values_mut() {
+            node.is_demoted |= before.get_voters().contains(&node.id)
+                && conf_state.get_learners().contains(&node.id);
+        }
         let promoted = conf_state.get_voters().iter();
         let promoted: Vec<u64> = promoted
             .copied()
@@ -56,9 +76,13 @@ impl<S: SimStore> World<S> {
         for voter in promoted {
             self.count("learner promoted");
             self.note(|| format!("node {voter} becomes a voter at {index}"));
-            let log = self.nodes.get(&voter).and_then(Node::log);
-            let has = index.saturating_sub(5);
-            if log.and_then(|log| log.durable_term(has)).is_none() {
+            let node = self.nodes.get(&voter);
+            if node.is_some_and(|node| node.is_demoted) {
+                let found = format!("{id} promotes {voter} at {index}");
+                return Err(("a demoted node stays a learner", found));
+            }
+            let has = index.saturating_sub(self.node_options.peer.promote_lag_max + 1);
+            if node.and_then(|node| node.durable_term(has)).is_none() {
                 return Err((
                     "promoted learners have caught up",
                     format!("{id} makes {voter} one at {index}, which lacks {has}"),
@@ -137,7 +161,7 @@ impl<S: SimStore> World<S> {
     /// Checks that no other leader is elected while a leader serves reads alone.
     fn check_leases(&mut self) -> Step {
         let (now, latest) = (self.now(), self.led_term);
-        if !self.lease {
+        if self.node_options.peer.lease.is_none() {
             return Ok(());
         }
         for node in self.nodes.values_mut() {

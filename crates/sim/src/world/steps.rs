@@ -8,16 +8,11 @@ use raft::eraftpb::Message;
 use super::divergence::alter;
 use super::event::Event;
 use super::forwards::incarnation;
-use super::{KEEP_MAX, SNAPSHOT_EVERY, Step, World, unexplained};
+use super::{Step, World, unexplained};
 use crate::network::{MILLISECOND, Time};
-use crate::node::{LONG_APPLY, LONG_SYNC, REQUEST_TICKS, TICK, ToApply};
+use crate::node::{LONG_APPLY, LONG_SYNC, TICK, ToApply};
 use crate::store::SimStore;
 use raft_rocks_driver::{Applied, Error, RequestError};
-
-/// Returns a bound as if so many bytes followed the entries before it.
-fn first_kept(index: u64) -> u64 {
-    index - index % 32
-}
 
 impl<S: SimStore> World<S> {
     pub(super) fn tick(&mut self, id: u64, start: u64) -> Step {
@@ -31,7 +26,7 @@ impl<S: SimStore> World<S> {
         };
         running.ticked = at;
         running.peer.tick(now);
-        self.expire_forwarded(id, REQUEST_TICKS)?;
+        self.expire_forwarded(id, self.node_options.peer.request_ticks)?;
         let tick = self.nodes.get(&id).map_or(TICK, |node| node.tick);
         self.schedule(self.now + tick, Event::Tick { node: id, start });
         self.raise_level(id);
@@ -181,7 +176,10 @@ impl<S: SimStore> World<S> {
         let conf_state = running.applier.conf_state().clone();
         let regressed = applied < running.applied_max;
         running.applied_max = applied;
-        let due = running.applier.since_snapshot().0 >= SNAPSHOT_EVERY;
+        if let Some(checkpoint) = running.applier.take_checkpoint().map_err(unexplained(id))? {
+            running.could_wait = false;
+            running.peer.on_checkpoint(checkpoint);
+        }
         self.note(|| match restores {
             true => format!("node {id} is restored, at {applied}"),
             false => format!("node {id} has applied {applied}"),
@@ -202,88 +200,16 @@ impl<S: SimStore> World<S> {
         for digest in digests {
             self.report_digest(id, digest);
         }
-        if due {
-            self.compact(id)?;
-        }
         self.after(id)
     }
 
-    /// Compacts the log, with a snapshot if the machine needs one.
-    fn compact(&mut self, id: u64) -> Step {
-        let keep = self.entries_to_keep();
-        let running = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut());
-        // The receiver of a snapshot needs the entries after it.
-        let Some(running) = running.filter(|running| running.snapshot.is_none()) else {
-            return Ok(());
-        };
-        let Some(index) = running.applier.compactable() else {
-            return self.make_snapshot(id);
-        };
-        let to = running
-            .peer
-            .compact_to(index, keep, KEEP_MAX, first_kept(index));
-        match running.peer.store().compact(to) {
-            Ok(()) => {
-                self.count("compacted without a snapshot");
-                Ok(())
-            }
-            Err(e) => self.stopped(id, e.into()),
-        }
-    }
-
-    fn entries_to_keep(&mut self) -> u64 {
-        if self.rng.bool() {
-            0
-        } else {
-            self.rng.u64(0..20)
-        }
-    }
-
-    pub(super) fn make_snapshot(&mut self, id: u64) -> Step {
-        let at = self.now + self.rng.u64(MILLISECOND..40 * MILLISECOND);
-        let Some(node) = self.nodes.get_mut(&id) else {
-            return Ok(());
-        };
-        let start = node.start;
-        let Some(running) = node.running.as_mut() else {
-            return Ok(());
-        };
-        if running.snapshot.is_some() || running.applier.applied() == 0 {
-            return Ok(());
-        }
-        running.snapshot = running.applier.snapshot().map_err(unexplained(id))?;
-        self.schedule(at, Event::StoreSnapshot { node: id, start });
-        Ok(())
-    }
-
-    pub(super) fn store_snapshot(&mut self, id: u64, start: u64) -> Step {
-        let keep = self.entries_to_keep();
+    pub(super) fn drain(&mut self, id: u64, start: u64) -> Step {
         let Some(running) = self.running(id, start) else {
             return Ok(());
         };
-        let Some(job) = running.snapshot.take() else {
-            return Ok(());
-        };
-        let store = running.peer.store().clone();
-        let index = job.index();
-        let stored = job.run(&store).and_then(|()| {
-            let to = running
-                .peer
-                .compact_to(index, keep, KEEP_MAX, first_kept(index));
-            Ok(store.compact(to)?)
-        });
-        // A crash reopens the store, which must not be in use.
-        drop(store);
-        match stored {
-            Ok(()) => {
-                self.count("snapshot stored");
-                self.note(|| format!("node {id} stores a snapshot at {index}"));
-                self.after(id)
-            }
-            // A newer one has arrived.
-            Err(Error::Store(raft_rocks::Error::SnapshotOutOfDate { .. })) => Ok(()),
-            Err(e) => self.stopped(id, e),
-        }
+        running.is_draining = false;
+        self.count("output continued");
+        self.after(id)
     }
 }
 

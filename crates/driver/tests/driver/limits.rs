@@ -1,0 +1,177 @@
+//! Limits that must hold over restarts, failures and time.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use raft_rocks_driver::{
+    Builder, Durability, Node, NodeOptions, RequestError, Session, SnapshotSource, StartError,
+    StateMachine,
+};
+use tokio::task::JoinSet;
+
+use crate::cluster::{Cluster, TICK, address, commands, node_options, retried, status_when};
+use crate::machines::Journal;
+use crate::replicas::durable;
+
+async fn write<M: StateMachine>(node: &Node<M>, commands: usize, bytes: usize) {
+    node.campaign();
+    for _ in 0..commands {
+        retried("a proposal", || node.propose(vec![0; bytes])).await;
+    }
+}
+
+async fn log_shrinks_to<M: StateMachine>(node: &Node<M>, entries: u64) {
+    status_when(node, "a short log", |status| {
+        status.raft.last_index < status.raft.first_index + entries
+    })
+    .await;
+}
+
+/// Runs a node eight times with 90 commands of 1,000 bytes each.
+async fn restart_often<M: StateMachine>(
+    builder: impl Fn() -> Builder<raft_rocks::RaftMachineStorage, M>,
+    entries_max: u64,
+) {
+    builder().bootstrap(1).unwrap().halt().await;
+    for _ in 0..8 {
+        let node = builder().open().unwrap();
+        write(&node, 90, 1000).await;
+        log_shrinks_to(&node, entries_max).await;
+        node.halt().await;
+    }
+}
+
+/// Entries were counted from the start of the node, so that short runs never compacted the log.
+#[tokio::test]
+async fn log_is_limited_in_entries_over_restarts() {
+    let mut cluster = Cluster::empty();
+    cluster.adapt =
+        Box::new(|options| (options.snapshot_entries, options.keep_entries) = (100, 100));
+    restart_often(|| durable(&cluster, 1), 200).await;
+}
+
+#[tokio::test]
+async fn log_is_limited_in_bytes_over_restarts() {
+    let mut cluster = Cluster::empty();
+    cluster.adapt = Box::new(|options| {
+        (options.snapshot_bytes, options.keep_bytes_max) = (100_000, 200_000);
+    });
+    restart_often(|| cluster.builder(1), 330).await;
+    restart_often(|| durable(&cluster, 2), 330).await;
+}
+
+/// A retry in a forgotten session was applied again.
+#[tokio::test]
+async fn retry_in_a_forgotten_session_is_refused() {
+    let mut cluster = Cluster::of(&[1]).await;
+    let node = cluster.node(1);
+    let first = retried("a session", || node.open_session()).await;
+    retried("a proposal", || node.propose_in(first, "once")).await;
+    for round in 0..20 {
+        let session = node.open_session().await.unwrap();
+        let mut others = JoinSet::new();
+        for client in 500 * round..500 * (round + 1) {
+            let (node, session) = (node.clone(), Session { client, ..session });
+            others.spawn(async move { node.propose_in(session, "other").await.unwrap() });
+        }
+        others.join_all().await;
+    }
+    cluster.halt(1).await;
+    let node = cluster.reopen(1);
+    cluster.propose("after a restart").await;
+    let retry = node.propose_in(first, "once").await;
+    assert_eq!(retry, Err(RequestError::SessionExpired));
+    assert_eq!(commands(&node).await.len(), 10_002);
+    let next = node.open_session().await.unwrap();
+    node.propose_in(next, "in a new session").await.unwrap();
+}
+
+/// A lease that outlasts an election lets a deposed leader serve old data. raft-rs refused some of
+/// the other options only after the node had become a member.
+#[test]
+fn contradictory_options_are_refused_before_anything_is_written() {
+    let cluster = Cluster::empty();
+    let refused = |change: fn(&mut NodeOptions)| {
+        let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
+        change(&mut options);
+        match Builder::new(cluster.store(1), Journal::default(), transport, options) {
+            Err(StartError::InvalidOption { name, .. }) => name,
+            built => built.map(|_| "none").unwrap(),
+        }
+    };
+    assert_eq!(refused(|o| o.peer.lease = Some(8 * TICK)), "none");
+    assert_eq!(refused(|o| o.peer.lease = Some(9 * TICK)), "peer.lease");
+    assert_eq!(
+        refused(|o| o.peer.election_ticks = 2),
+        "peer.heartbeat_ticks"
+    );
+    assert_eq!(refused(|o| o.peer.inflight_max = 0), "peer.inflight_max");
+    assert_eq!(refused(|o| o.peer.request_ticks = 0), "peer.request_ticks");
+    assert_eq!(refused(|o| o.peer.level += 1), "peer.level");
+    let name = refused(|o| o.peer.uncommitted_bytes_max = 1);
+    assert_eq!(name, "peer.uncommitted_bytes_max");
+    assert_eq!(cluster.store(1).store().groups().unwrap(), [0; 0]);
+}
+
+/// A machine in the store whose snapshots do not fit the disk while `free` is 0.
+struct Large {
+    free: Arc<AtomicU64>,
+}
+
+impl StateMachine for Large {
+    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        if self.free.load(Ordering::SeqCst) > 0 {
+            return Ok(Box::new(|_| Ok(())));
+        }
+        Ok(Box::new(|_| Err(io::ErrorKind::StorageFull.into())))
+    }
+
+    fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn durability(&self) -> Durability {
+        Durability::Shared
+    }
+}
+
+/// The leader repeated the snapshot without a pause, and kept its whole log for the new node.
+#[tokio::test]
+async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
+    let mut cluster = Cluster::empty();
+    let free = Arc::new(AtomicU64::new(1));
+    let machine = Large {
+        free: Arc::clone(&free),
+    };
+    let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
+    (options.snapshot_entries, options.keep_entries) = (10, 10);
+    let builder = Builder::new(cluster.store(1), machine, transport, options).unwrap();
+    let handle = builder.transport_handle();
+    cluster.network.listen(address(1), handle);
+    let leader = builder.bootstrap(1).unwrap();
+    write(&leader, 50, 1).await;
+
+    free.store(0, Ordering::SeqCst);
+    cluster.join(2, 1).await;
+    status_when(&leader, "the alarm", |status| {
+        status.raft.snapshot_failures >= 2
+    })
+    .await;
+    write(&leader, 100, 1).await;
+    log_shrinks_to(&leader, 21).await;
+
+    free.store(1, Ordering::SeqCst);
+    status_when(&leader, "a second voter", |status| {
+        status.raft.conf_state.get_voters().len() == 2 && status.raft.snapshot_failures == 0
+    })
+    .await;
+}

@@ -1,0 +1,238 @@
+//! Replicas that are destroyed or lost, and the new ones in their places.
+
+use raft_rocks::record::{AppliedConfState, decode_meta, encode_meta};
+use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks_driver::{
+    Builder, Consistency, JoinOptions, Lane, MembershipError, RequestError, Session, StartError,
+    destroy_replica,
+};
+
+use crate::cluster::{
+    CLUSTER_ID, Cluster, TestNode, address, commands, node_options, retried, status_when,
+};
+use crate::machines::{Durable, FAMILY};
+
+const GROUP: u64 = 7;
+
+async fn three() -> Cluster {
+    let mut cluster = Cluster::empty();
+    cluster.group = GROUP;
+    cluster.start(&[1, 2, 3]).await
+}
+
+fn destroy_group(cluster: &Cluster, id: u64) {
+    let store = RaftStore::open(cluster.dir(id), cluster.store_options.clone());
+    store.unwrap().destroy_group(cluster.group).unwrap();
+}
+
+/// Joins with default options from the directory and the address of node `id`.
+async fn rejoin(cluster: &Cluster, id: u64) -> Result<TestNode, StartError> {
+    let seeds = cluster.nodes.keys().copied().map(address).collect();
+    let builder = cluster.builder(id);
+    builder.join(seeds, JoinOptions::default()).await
+}
+
+/// Waits until the new node is one of three voters, and the old one is no member.
+async fn replaces(new: &TestNode, old: u64) {
+    assert_ne!(new.id(), old);
+    status_when(new, "three members, all voters", |status| {
+        let voters = status.raft.conf_state.get_voters();
+        voters.len() == 3 && voters.contains(&new.id()) && status.raft.membership.is_retired(old)
+    })
+    .await;
+}
+
+/// The identity outlived its group. The node returned under its old id without log and vote, and
+/// elected a leader that lacked a committed write.
+#[tokio::test]
+async fn destroyed_replica_returns_as_a_new_member() {
+    let mut cluster = three().await;
+    cluster.propose("A").await;
+    cluster.agreed(1).await;
+    cluster.halt(2).await;
+    cluster.propose("B").await;
+    cluster.halt(1).await;
+    cluster.halt(3).await;
+    destroy_group(&cluster, 3);
+    cluster.reopen(2);
+
+    cluster.adapt = Box::new(|options| options.join_timeout = 50 * options.tick);
+    let refused = rejoin(&cluster, 3).await.map(|node| node.id());
+    assert!(matches!(refused, Err(StartError::Join(_))), "{refused:?}");
+    assert_eq!(cluster.node(2).leader().leader, 0);
+
+    cluster.adapt = Box::new(|_| {});
+    cluster.reopen(1);
+    let new = rejoin(&cluster, 3).await.unwrap();
+    replaces(&new, 3).await;
+    cluster.nodes.insert(new.id(), new);
+    cluster.propose("C").await;
+    assert_eq!(cluster.agreed(3).await.concat(), b"ABC");
+}
+
+/// The founder began its log again and elected itself: two clusters acknowledged writes.
+#[tokio::test]
+async fn destroyed_founder_does_not_found_its_cluster_again() {
+    let mut cluster = Cluster::of(&[1]).await;
+    let founders = cluster.node(1).membership().nodes;
+    cluster.halt(1).await;
+    destroy_group(&cluster, 1);
+    let opened = cluster.builder(1).open().err();
+    assert!(matches!(opened, Some(StartError::NoIdentity)), "{opened:?}");
+    let founded = cluster.builder(1).bootstrap_with(1, CLUSTER_ID, founders);
+    assert!(matches!(founded, Err(StartError::InvalidOption { .. })));
+}
+
+#[tokio::test]
+async fn replica_leaves_a_store_and_comes_back() {
+    let mut cluster = three().await;
+    cluster.propose("A").await;
+    let old = cluster.follower().await;
+    retried("the removal", || old.leave()).await;
+    cluster.halt(old.id()).await;
+    destroy_group(&cluster, old.id());
+    let new = rejoin(&cluster, old.id()).await.unwrap();
+    replaces(&new, old.id()).await;
+    retried("a read", || new.read(Consistency::Linearizable)).await;
+    assert_eq!(commands(&new).await, [b"A"]);
+}
+
+/// It became a fourth voter, so that one more failure stopped the cluster.
+#[tokio::test]
+async fn node_without_its_disk_replaces_the_member_at_its_address() {
+    let mut cluster = three().await;
+    cluster.halt(3).await;
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    for (id, promote, replaces_by_address) in [
+        (Some(4), true, true),
+        (None, false, true),
+        (None, true, false),
+    ] {
+        let fourth = JoinOptions {
+            id,
+            promote,
+            replaces: None,
+            replaces_by_address,
+        };
+        let refused = cluster.builder(3).join(vec![address(1)], fourth).await;
+        let Err(StartError::Join(RequestError::InvalidChange(error))) = refused else {
+            panic!("a second member at one address");
+        };
+        assert_eq!(error, MembershipError::AddressInUse(3));
+    }
+
+    let new = rejoin(&cluster, 3).await.unwrap();
+    replaces(&new, 3).await;
+    cluster.nodes.insert(new.id(), new);
+    cluster.halt(1).await;
+    cluster.propose("with two of three").await;
+}
+
+pub fn durable(cluster: &Cluster, id: u64) -> Builder<RaftMachineStorage, Durable> {
+    let (store, mut options) = (cluster.store(id), node_options(id));
+    (cluster.adapt)(&mut options);
+    let (machine, transport) = (Durable::load(&store), cluster.network.endpoint(address(id)));
+    let builder = Builder::new(store, machine, transport, options).unwrap();
+    let handle = builder.transport_handle();
+    cluster.network.listen(address(id), handle);
+    builder
+}
+
+const SESSION: Session = Session {
+    client: 1,
+    sequence: 1,
+    since: 1,
+};
+
+/// Applies the first command of a session, and returns the machine's count.
+async fn count_once(node: &raft_rocks_driver::Node<Durable>) -> u64 {
+    retried("a proposal", || node.propose_in(SESSION, "x")).await;
+    let count = || node.query(Consistency::Linearizable, |machine| machine.count);
+    retried("a read", count).await
+}
+
+#[tokio::test]
+async fn new_cluster_inherits_neither_data_nor_sessions() {
+    let cluster = Cluster::empty();
+    for _ in 0..2 {
+        let node = durable(&cluster, 1).bootstrap(1).unwrap();
+        assert_eq!(count_once(&node).await, 1);
+        node.halt().await;
+
+        let interrupted = |_: &_| Err(std::io::ErrorKind::Interrupted.into());
+        destroy_replica(cluster.store(1), interrupted).unwrap_err();
+        let refused = durable(&cluster, 1).bootstrap(1).err();
+        assert!(matches!(refused, Some(StartError::LeftoverData)));
+        let destroyed = destroy_replica(cluster.store(1), |empty| {
+            let deleted = empty.batch().delete(FAMILY, "count").write();
+            deleted.map_err(std::io::Error::other)
+        });
+        destroyed.unwrap();
+        assert_eq!(cluster.store(1).store().groups().unwrap(), [0; 0]);
+    }
+}
+
+#[tokio::test]
+async fn new_member_does_not_serve_leftover_data() {
+    let mut cluster = Cluster::empty();
+    let old = durable(&cluster, 2).bootstrap(2).unwrap();
+    count_once(&old).await;
+    old.halt().await;
+    destroy_group(&cluster, 2);
+    let _leader = durable(&cluster, 1).bootstrap(1).unwrap();
+    cluster
+        .network
+        .cut_lane(&address(1), &address(2), Lane::Snapshots);
+    let new = durable(&cluster, 2).join(vec![address(1)], JoinOptions::default());
+    let new = new.await.unwrap();
+    let count = || new.query(Consistency::Stale, |machine| machine.count);
+    assert_eq!(count().await, Err(RequestError::Dropped));
+    cluster.heal();
+    assert_eq!(retried("a read", count).await, 0);
+
+    // A machine with its own storage would skip the snapshot.
+    cluster.machine.stored = Some(100);
+    let refused = rejoin(&cluster, 3).await.err();
+    assert!(matches!(refused, Some(StartError::LeftoverData)));
+}
+
+/// Rewrites a group as format 3 had it: without a creation id, and with the driver's records in a
+/// column family.
+fn to_format_3(store: &RaftMachineStorage) {
+    let mut batch = store.batch();
+    for (name, mut value) in store.metadata_with_prefix("driver/").unwrap() {
+        let key = [&[0; 8], &name["driver/".len()..]].concat();
+        if key.ends_with(b"machine") {
+            value.truncate(8);
+        }
+        batch = batch.put("raft-driver", key, value).delete_metadata(name);
+    }
+    batch.write().unwrap();
+    let (db, key) = (store.store().raw_database(), "/raft/conf_state");
+    let mut state: AppliedConfState = decode_meta(0, &db.get(key).unwrap().unwrap()).unwrap();
+    state.creation_id = None;
+    db.put(key, encode_meta(0, &state)).unwrap();
+}
+
+#[tokio::test]
+async fn older_store_keeps_its_records_unless_its_group_is_destroyed() {
+    let cluster = Cluster::empty();
+    durable(&cluster, 1).node_info(1).unwrap();
+    to_format_3(&cluster.store(1));
+    let store_id = cluster.store(1).store().store_id().unwrap();
+    let node = durable(&cluster, 1).bootstrap(1).unwrap();
+    assert_eq!(node.membership().nodes[0].store_id, store_id);
+    count_once(&node).await;
+    node.halt().await;
+
+    to_format_3(&cluster.store(1));
+    let node = durable(&cluster, 1).open_as(1).unwrap();
+    assert_eq!(count_once(&node).await, 1);
+    node.halt().await;
+
+    to_format_3(&cluster.store(1));
+    destroy_group(&cluster, 1);
+    assert_eq!(durable(&cluster, 1).identity().unwrap(), None);
+    let refused = durable(&cluster, 1).bootstrap(1).err();
+    assert!(matches!(refused, Some(StartError::LeftoverData)));
+}

@@ -1,0 +1,198 @@
+//! Nodes that know of a damaged table: they serve as long as their cluster needs them.
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a failed test may panic"
+)]
+
+mod common;
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use common::{Cluster, Connect, until};
+use raft_rocks_grpc::ClusterClient;
+use raft_rocks_grpc::proto::StatusResponse;
+use raft_rocks_server::cli::{Stop, run_until};
+use raft_rocks_server::config::Settings;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+const MEMTABLE_BYTES: usize = 256 << 10;
+
+/// A node that runs as in the program, with its remedies.
+struct Program {
+    settings: Settings,
+    stop: oneshot::Sender<Stop>,
+    task: JoinHandle<anyhow::Result<()>>,
+}
+
+impl Program {
+    fn start(settings: Settings) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let stopped = async { stopped.await.unwrap_or(Stop::Halt) };
+        let task = tokio::spawn(run_until(settings.clone(), stopped));
+        Program {
+            settings,
+            stop,
+            task,
+        }
+    }
+
+    async fn halt(self) -> Settings {
+        drop(self.stop);
+        self.task.await.unwrap().unwrap();
+        self.settings
+    }
+
+    async fn client(&self) -> Option<ClusterClient> {
+        ClusterClient::connect(&self.settings.config.peer_listen, None)
+            .await
+            .ok()
+    }
+
+    async fn until(&self, what: &str, is_true: impl Fn(&StatusResponse) -> bool) -> StatusResponse {
+        until(what, || async {
+            assert!(!self.task.is_finished(), "the node exited before {what}");
+            self.client().await?.status().await.ok().filter(&is_true)
+        })
+        .await
+    }
+
+    /// Returns the tables of the log or of the data that contain `part`.
+    fn tables(&self, is_of_log: bool, part: &str) -> Vec<PathBuf> {
+        let files = fs::read_dir(self.settings.config.dir.join("store/db")).unwrap();
+        let files = files.map(|file| file.unwrap().path());
+        let tables = files.filter(|path| path.extension().is_some_and(|end| end == "sst"));
+        let is_wanted = |path: &PathBuf| {
+            let bytes = fs::read(path).unwrap_or_default();
+            let text = String::from_utf8_lossy(&bytes);
+            text.contains("/raft/entry/") == is_of_log && text.contains(part)
+        };
+        tables.filter(is_wanted).collect()
+    }
+
+    /// Changes 8 bytes of the value of the key `k10`, whose block no start reads into the cache.
+    fn damage(&self, is_of_log: bool) {
+        let table = &self.tables(is_of_log, "cccccccc")[0];
+        let bytes = fs::read(table).unwrap();
+        let at = bytes.windows(8).position(|part| part == b"cccccccc");
+        let table = fs::File::options().write(true).open(table).unwrap();
+        table.write_all_at(&[0; 8], at.unwrap() as u64).unwrap();
+    }
+}
+
+/// Starts three nodes. Node 3 leads, and has the key `k10` in its tables.
+async fn start() -> (Cluster, Program) {
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| {
+        settings.store.memtable_bytes = MEMTABLE_BYTES;
+        settings.config.snapshot_entries = 100;
+        settings.config.keep_entries = 10;
+        settings.config.scrub_kib = 0;
+        settings.config.tick_ms = 60;
+    });
+    cluster.start_all(3).await;
+    let mut client = cluster.client(3).await;
+    for n in 0..21 {
+        let fill = if n == 10 { "c" } else { "x" };
+        client
+            .run::<()>(&format!("SET k{n} {}", fill.repeat(5_000)))
+            .await;
+    }
+    client.run::<String>("GET k20").await;
+    let record = cluster.settings(3).config.dir.join("member.toml");
+    until("a record of the members", || async {
+        let record = fs::read_to_string(&record).ok()?;
+        (record.matches("127.0.0.1:").count() == 2).then_some(())
+    })
+    .await;
+    // A restart writes the tables.
+    cluster.kill(3).await;
+    let node = Program::start(cluster.settings(3));
+    let first = cluster.nodes[&1].node();
+    until("the transfer", || async {
+        first.transfer_leader(3).await.ok()
+    })
+    .await;
+    node.until("its start", |_| true).await;
+    (cluster, node)
+}
+
+/// Writes `count` quarters of a memtable through node 1.
+async fn write(cluster: &Cluster, count: usize) {
+    let mut client = cluster.client(1).await;
+    let value = "w".repeat(MEMTABLE_BYTES / 4);
+    for n in 0..count {
+        client.run::<()>(&format!("SET hot{} {value}", n % 4)).await;
+    }
+}
+
+/// Damages a table of node 3 while node 2 is down, and writes through 30 flushes and a log compaction.
+async fn serve_with_damage(is_of_log: bool) -> (Cluster, Program) {
+    let (mut cluster, node) = start().await;
+    cluster.kill(2).await;
+    node.damage(is_of_log);
+    node.client().await.unwrap().scrub().await.unwrap();
+    let before = node
+        .until("the handover", |own| own.damaged && own.leader == 1)
+        .await;
+    write(&cluster, 150).await;
+    node.until("a log compaction", |own| {
+        own.first_index > before.last_index
+    })
+    .await;
+    assert!(node.tables(is_of_log, "wwwwwwww").len() >= 30);
+    (cluster, node)
+}
+
+/// The node counted itself for the majority that it left, and exited.
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_damaged_data_serves_until_a_majority_is_intact() {
+    let (mut cluster, node) = serve_with_damage(false).await;
+    let node = Program::start(node.halt().await);
+    assert!(node.until("its restart", |_| true).await.damaged);
+    node.until("the handover", |own| own.leader == 1).await;
+    write(&cluster, 20).await;
+    cluster.start(2).await;
+    let replaced = node.until("its replacement", |own| own.voters.contains(&1_000_000_003));
+    assert!(!replaced.await.damaged);
+    node.halt().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_with_damaged_log_serves_until_a_majority_is_intact() {
+    let (mut cluster, node) = serve_with_damage(true).await;
+    cluster.start(2).await;
+    assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    node.halt().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_repairs_damaged_log_while_a_node_is_down() {
+    let (cluster, node) = serve_with_damage(true).await;
+    let node = Program::start(node.halt().await);
+    assert!(!node.until("its restart", |_| true).await.damaged);
+    write(&cluster, 20).await;
+    node.halt().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_that_a_client_finds_is_repaired() {
+    let (cluster, node) = start().await;
+    node.damage(false);
+    let url = format!("redis://{}/", node.settings.config.listen);
+    common::Client::connect(&url)
+        .await
+        .unwrap()
+        .fails("GET k10")
+        .await;
+    node.until("its replacement", |own| own.voters.contains(&1_000_000_003))
+        .await;
+    node.halt().await;
+    cluster.shutdown().await;
+}
