@@ -9,6 +9,8 @@ use anyhow::{Context as _, Result, bail};
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisError, RedisResult};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 /// Timeout for the statistics of a healthy node.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -120,6 +122,24 @@ fn parse(response: &[String]) -> Stats {
         voters: number("voters"),
         learners: number("learners"),
     }
+}
+
+/// Returns the metrics with whole values from a node's HTTP address, or `None` if it does not respond.
+pub async fn metrics(node: SocketAddr) -> Option<BTreeMap<String, u64>> {
+    let mut text = String::new();
+    let response = async {
+        let mut stream = TcpStream::connect(node).await?;
+        let request = format!("GET /metrics HTTP/1.0\r\nHost: {node}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        stream.read_to_string(&mut text).await
+    };
+    tokio::time::timeout(STATS_TIMEOUT, response)
+        .await
+        .ok()?
+        .ok()?;
+    let pairs = text.lines().filter_map(|line| line.split_once(' '));
+    let values = pairs.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));
+    Some(values.collect())
 }
 
 /// Runs an administrative command, and follows redirects to the leader.

@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-pub use files::{Strike, strike};
+pub use files::{Strike, strike, strike_data};
 pub use table::Table;
 
 use case::{Case, End, Subject};

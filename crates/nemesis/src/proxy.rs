@@ -50,11 +50,19 @@ pub fn between(left: &[usize], right: &[usize]) -> Vec<Direction> {
         .collect()
 }
 
+/// Counts the traffic that rules have affected.
+#[derive(Default)]
+struct Effects {
+    redirected: AtomicU64,
+    blocked: AtomicU64,
+    delayed: AtomicU64,
+}
+
 /// All proxies of a cluster.
 pub struct Network {
     rules: Arc<watch::Sender<Rules>>,
     dialers: Dialers,
-    redirected: Arc<AtomicU64>,
+    effects: Arc<Effects>,
     proxies: Vec<AbortHandle>,
 }
 
@@ -70,7 +78,7 @@ impl Network {
         Network {
             rules: Arc::new(watch::Sender::new(Rules::new())),
             dialers,
-            redirected: Arc::default(),
+            effects: Arc::default(),
             proxies: Vec::new(),
         }
     }
@@ -89,7 +97,7 @@ impl Network {
             listener: TcpListener::bind(address).await?,
             rules: Arc::clone(&self.rules),
             dialers: self.dialers.clone(),
-            redirected: Arc::clone(&self.redirected),
+            effects: Arc::clone(&self.effects),
             to,
             upstream,
         };
@@ -107,7 +115,17 @@ impl Network {
 
     /// Returns the number of redirected connections so far.
     pub fn redirected(&self) -> u64 {
-        self.redirected.load(Ordering::Relaxed)
+        self.effects.redirected.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of refused connections and of dropped or stalled chunks so far.
+    pub fn blocked(&self) -> u64 {
+        self.effects.blocked.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of delayed chunks so far.
+    pub fn delayed(&self) -> u64 {
+        self.effects.delayed.load(Ordering::Relaxed)
     }
 
     /// Removes all rules.
@@ -120,7 +138,7 @@ struct Proxy {
     listener: TcpListener,
     rules: Arc<watch::Sender<Rules>>,
     dialers: Dialers,
-    redirected: Arc<AtomicU64>,
+    effects: Arc<Effects>,
     to: usize,
     upstream: SocketAddr,
 }
@@ -142,7 +160,7 @@ impl Proxy {
             let link = Link {
                 direction: (from, self.to),
                 rules: self.rules.subscribe(),
-                redirected: Arc::clone(&self.redirected),
+                effects: Arc::clone(&self.effects),
                 redirect: None,
             };
             // Errors are expected: nodes are killed and connections cut.
@@ -156,7 +174,7 @@ impl Proxy {
 struct Link {
     direction: Direction,
     rules: watch::Receiver<Rules>,
-    redirected: Arc<AtomicU64>,
+    effects: Arc<Effects>,
     /// The address that the connection was redirected to.
     redirect: Option<SocketAddr>,
 }
@@ -176,12 +194,13 @@ impl Link {
     async fn connect(mut self, stream: TcpStream, upstream: SocketAddr) -> io::Result<()> {
         let rule = self.rule();
         if rule == Some(Rule::Cut) {
+            self.effects.blocked.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         }
         self.redirect = Self::redirect_by(rule);
         let other = TcpStream::connect(self.redirect.unwrap_or(upstream)).await?;
         if self.redirect.is_some() {
-            self.redirected.fetch_add(1, Ordering::Relaxed);
+            self.effects.redirected.fetch_add(1, Ordering::Relaxed);
         }
         stream.set_nodelay(true)?;
         other.set_nodelay(true)?;
@@ -218,6 +237,9 @@ impl Link {
     async fn wait_for_permission(&mut self, has_data: bool) -> io::Result<bool> {
         loop {
             let rule = self.rule();
+            if has_data && matches!(rule, Some(Rule::Cut | Rule::Stall)) {
+                self.effects.blocked.fetch_add(1, Ordering::Relaxed);
+            }
             if rule == Some(Rule::Cut) || Self::redirect_by(rule) != self.redirect {
                 return Ok(false);
             }
@@ -226,6 +248,7 @@ impl Link {
                     self.rules.changed().await.map_err(io::Error::other)?;
                 }
                 Some(Rule::Delay(by)) if has_data => {
+                    self.effects.delayed.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(by).await;
                     return Ok(true);
                 }

@@ -88,7 +88,7 @@ impl Report {
         for (kind, (effective, ineffective)) in &self.faults {
             let ineffective = match ineffective {
                 0 => String::new(),
-                count => format!("  and {count} without effect"),
+                count => format!("  (not counted: {count} without effect)"),
             };
             println!("{:16} {effective:>6}{ineffective}", kind.name());
         }

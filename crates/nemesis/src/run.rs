@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use fastrand::Rng;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -34,6 +34,8 @@ const COMPACTION: (u64, u64) = (500, 100);
 const HISTORIES_PER_CLUSTER: u64 = 10;
 /// Faults per history.
 const FAULTS_MAX: usize = 3;
+/// Injections of a fault until one must have had an effect.
+const ATTEMPTS_MAX: usize = 12;
 /// Numbers of nodes.
 const SIZES: [usize; 2] = [3, 5];
 const CLIENTS: usize = 6;
@@ -292,24 +294,42 @@ impl Run {
     ) -> Result<()> {
         load.wait_for_acknowledged(ACKNOWLEDGED_MIN).await?;
         for kind in plan {
+            self.inject_until_effective(cluster, load, rng, *kind)
+                .await?;
+        }
+        cluster.heal()?;
+        let healthy = cluster.wait_until_healthy().await;
+        healthy.context("after the last fault")?;
+        load.wait_for_acknowledged(ACKNOWLEDGED_MIN).await
+    }
+
+    /// Repeats a fault that had no effect, so that a history contains all faults of its plan.
+    async fn inject_until_effective(
+        &mut self,
+        cluster: &mut Cluster,
+        load: &Load,
+        rng: &mut Rng,
+        kind: Kind,
+    ) -> Result<()> {
+        for _ in 0..ATTEMPTS_MAX {
             let mut injector = Injector {
                 cluster,
                 load,
                 rng,
                 foreign: &mut self.foreign,
             };
-            let had_effect = injector.inject(*kind).await?;
-            self.report.count(*kind, had_effect);
+            let had_effect = injector.inject(kind).await?;
+            self.report.count(kind, had_effect);
             if !kind.lasts() {
                 cluster.heal()?;
                 let healthy = cluster.wait_until_healthy().await;
                 healthy.with_context(|| format!("after {}", kind.name()))?;
             }
+            if had_effect {
+                return Ok(());
+            }
         }
-        cluster.heal()?;
-        let healthy = cluster.wait_until_healthy().await;
-        healthy.context("after the last fault")?;
-        load.wait_for_acknowledged(ACKNOWLEDGED_MIN).await
+        bail!("{} had no effect in {ATTEMPTS_MAX} attempts", kind.name())
     }
 
     async fn check(

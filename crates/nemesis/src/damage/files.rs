@@ -15,6 +15,9 @@ const ATTEMPTS_MAX: usize = 1_000;
 /// The directories that can be lost as a whole.
 const DIRECTORIES: [&str; 2] = ["store", "store/db"];
 
+/// The kinds of files that hold data, unlike locks or RocksDB's info log.
+const DATA_KINDS: [&str; 5] = ["*.sst", "*.log", "*.snap", "MANIFEST", "CURRENT"];
+
 /// A copy that the node itself has set aside.
 const SET_ASIDE: &str = "store.damaged";
 
@@ -42,8 +45,25 @@ impl fmt::Display for Strike {
 /// # Errors
 /// The directory cannot be read or changed, or has nothing to damage.
 pub fn strike(node: &Path, older: Option<&Path>, rng: &mut Rng) -> io::Result<Strike> {
+    strike_among(node, older, |_| true, rng)
+}
+
+/// Like [`strike`], but only for directories and the files that hold data.
+///
+/// # Errors
+/// As [`strike`].
+pub fn strike_data(node: &Path, rng: &mut Rng) -> io::Result<Strike> {
+    strike_among(node, None, |kind| DATA_KINDS.contains(&kind), rng)
+}
+
+fn strike_among(
+    node: &Path,
+    older: Option<&Path>,
+    is_wanted: fn(&str) -> bool,
+    rng: &mut Rng,
+) -> io::Result<Strike> {
     for _ in 0..ATTEMPTS_MAX {
-        match try_strike(node, older, rng) {
+        match try_strike(node, older, is_wanted, rng) {
             Ok(None) => {}
             Ok(Some(strike)) => return Ok(strike),
             // The node deletes and renames files.
@@ -57,11 +77,17 @@ pub fn strike(node: &Path, older: Option<&Path>, rng: &mut Rng) -> io::Result<St
     )))
 }
 
-fn try_strike(node: &Path, older: Option<&Path>, rng: &mut Rng) -> io::Result<Option<Strike>> {
+fn try_strike(
+    node: &Path,
+    older: Option<&Path>,
+    is_wanted: fn(&str) -> bool,
+    rng: &mut Rng,
+) -> io::Result<Option<Strike>> {
     let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for path in files(node, Path::new(""))? {
         kinds.entry(kind(&path)).or_default().push(path);
     }
+    kinds.retain(|kind, _| is_wanted(kind));
     for directory in DIRECTORIES {
         kinds.insert(format!("{directory}/"), vec![directory.into()]);
     }

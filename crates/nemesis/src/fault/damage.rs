@@ -3,12 +3,13 @@
 use anyhow::{Context as _, Result};
 
 use super::Injector;
-use crate::damage::strike;
+use crate::admin;
+use crate::damage::strike_data;
 use crate::until;
 
 impl Injector<'_> {
-    /// Damages the files of a node after `kill -9`. Returns whether the node replaced its store: some
-    /// files contain nothing that it needs, and some damage is repaired in place.
+    /// Damages the files of a node after `kill -9`. Returns whether the node repaired or replaced its
+    /// store: some parts of files contain nothing that it needs.
     pub(super) async fn damage_store(&mut self) -> Result<bool> {
         let at = self.leader_or_any().await?;
         let before = self.id_of(at).await?;
@@ -18,12 +19,28 @@ impl Injector<'_> {
         })
         .await?;
         self.cluster.kill(at).await?;
-        let what = strike(self.cluster.node(at)?.dir(), None, self.rng)?;
+        let what = strike_data(self.cluster.node(at)?.dir(), self.rng)?;
         self.wait_for_progress().await?;
         self.cluster.restart(at)?;
+        let is_repaired = self.wait_for_scrub(at).await;
+        let is_repaired = is_repaired.with_context(|| what.to_string())?;
         let healthy = self.cluster.wait_until_healthy().await;
         healthy.with_context(|| what.to_string())?;
-        Ok(self.id_of(at).await? != before)
+        Ok(is_repaired || self.id_of(at).await? != before)
+    }
+
+    /// Waits until a restarted node has read its whole store and knows of no damage, which would otherwise
+    /// appear during a later fault. Returns whether it has repaired the store.
+    async fn wait_for_scrub(&self, at: usize) -> Result<bool> {
+        let address = self.cluster.node(at)?.addresses.http;
+        let scrubbed = until("the node has checked its store", || async {
+            let metrics = admin::metrics(address).await?;
+            let value = |name: &str| metrics.get(&format!("raft_rocks_server_{name}")).copied();
+            // The first pass may begin in the middle.
+            let is_intact = value("scrubs_total")? >= 2 && value("store_damaged")? == 0;
+            is_intact.then(|| value("store_repairs_total").unwrap_or(0) > 0)
+        });
+        Ok(scrubbed.await?)
     }
 
     async fn id_of(&self, at: usize) -> Result<u64> {

@@ -19,6 +19,14 @@ impl Injector<'_> {
         self.cluster.network.set(directions, rule);
     }
 
+    /// Returns whether the cut has blocked any traffic: two followers have almost none.
+    async fn cut_during_progress(&mut self, directions: Vec<Direction>) -> Result<bool> {
+        let before = self.cluster.network.blocked();
+        self.cut(directions);
+        self.wait_for_progress().await?;
+        Ok(self.cluster.network.blocked() > before)
+    }
+
     /// The old leader receives reads after the election of a new one, and must not serve them.
     pub(super) async fn cut_leader(&mut self) -> Result<bool> {
         let leader = self.cluster.leader().await?;
@@ -35,9 +43,7 @@ impl Injector<'_> {
     pub(super) async fn cut_halves(&mut self) -> Result<bool> {
         let nodes = self.shuffled();
         let (minority, majority) = nodes.split_at((nodes.len() - 1) / 2);
-        self.cut(between(minority, majority));
-        self.wait_for_progress().await?;
-        Ok(true)
+        self.cut_during_progress(between(minority, majority)).await
     }
 
     pub(super) async fn cut_one_way(&mut self) -> Result<bool> {
@@ -48,18 +54,14 @@ impl Injector<'_> {
         } else {
             others.map(|other| (other, node)).collect()
         };
-        self.cut(directions);
-        self.wait_for_progress().await?;
-        Ok(true)
+        self.cut_during_progress(directions).await
     }
 
     pub(super) async fn cut_bridge(&mut self) -> Result<bool> {
         let nodes = self.shuffled();
         let (_bridge, sides) = nodes.split_first().context("no nodes")?;
         let (left, right) = sides.split_at(sides.len() / 2);
-        self.cut(between(left, right));
-        self.wait_for_progress().await?;
-        Ok(true)
+        self.cut_during_progress(between(left, right)).await
     }
 
     /// Delays the messages of one node, or of all.
@@ -73,9 +75,10 @@ impl Injector<'_> {
             all.flat_map(|at| between(&[at], &self.others(at)))
                 .collect()
         };
+        let before = self.cluster.network.delayed();
         self.cluster.network.set(directions, Rule::Delay(by));
         self.wait_for_progress().await?;
-        Ok(true)
+        Ok(self.cluster.network.delayed() > before)
     }
 
     pub(super) async fn connect_foreign_cluster(&mut self) -> Result<bool> {
