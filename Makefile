@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test openapi fuzz sim nemesis damage crash bench clusterbench large microbench package manual deb
+.PHONY: help setup demo test openapi fuzz sim nemesis damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -80,6 +80,9 @@ damage: setup ## Damages files of one node of three, 10,000 times (DAMAGE="--cas
 
 crash: setup ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
 	@$(STAGE) "fault harness" cargo run $(LOCKED) --package raft-rocks-crash -- --rounds $(CRASH_ROUNDS) $(CRASH)
+
+soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
+	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)
 
 bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COMPARE passes flags (--quick)
 	@$(STAGE) "comparison" cargo run --release $(LOCKED) --package raft-rocks-bench -- compare $(COMPARE)

@@ -95,3 +95,48 @@ pub struct ClusterArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
+
+/// Arguments of `groups`.
+#[derive(Args)]
+pub struct GroupsArgs {
+    /// Directory for the stores; all files are removed afterwards
+    #[arg(long, value_name = "DIR", default_value = "target/bench/data")]
+    pub dir: PathBuf,
+
+    /// Numbers of groups
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "1000,4000"
+    )]
+    pub groups: Vec<u64>,
+}
+
+/// Arguments of `soak`.
+#[derive(Args)]
+pub struct SoakArgs {
+    /// Directory for the store, which needs 3 GiB; all files are removed afterwards
+    #[arg(long, value_name = "DIR", default_value = "target/bench/data")]
+    pub dir: PathBuf,
+
+    /// Directory for the plot
+    #[arg(long, value_name = "DIR", default_value = "target/bench")]
+    pub out: PathBuf,
+
+    /// Number of rounds; the store restarts in every fourth
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(2..=100_000))]
+    pub rounds: u64,
+
+    /// Size of the entries that a round appends
+    #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    pub round_mib: u64,
+
+    /// Number of groups that exist at a time
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=256))]
+    pub groups: u64,
+
+    /// Seed of the operations
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub seed: u64,
+}

@@ -156,7 +156,8 @@ fn write(contender: &dyn Contender, task: &Task, mut source: Source) -> Result<u
     Ok(source.last_index() * BYTES as u64)
 }
 
-fn resident() -> Result<u64> {
+/// Returns the resident memory of this process in KiB.
+pub fn resident() -> Result<u64> {
     let status = fs::read_to_string("/proc/self/status").context("reading /proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.context("/proc/self/status has no VmRSS")?;

@@ -12,6 +12,7 @@ mod cluster;
 mod contenders;
 mod disk;
 mod entries;
+mod groups;
 mod harness;
 mod image;
 mod logs;
@@ -21,13 +22,14 @@ mod plot;
 mod report;
 mod scenarios;
 mod settings;
+mod soak;
 mod targets;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::args::{ClusterArgs, CompareArgs};
+use crate::args::{ClusterArgs, CompareArgs, GroupsArgs, SoakArgs};
 
 /// As in TiKV. Contenders with a writer thread free memory that other threads have allocated, which
 /// causes lock contention in glibc's allocator.
@@ -49,6 +51,10 @@ enum Command {
     /// Compares three nodes of raft-rocks-server with three of etcd, if installed; writes
     /// cluster.json and an SVG plot
     Cluster(ClusterArgs),
+    /// Measures the CPU time to open and to destroy many groups
+    Groups(GroupsArgs),
+    /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
+    Soak(SoakArgs),
     /// Runs one measurement that needs its own process, and prints the result as JSON
     #[command(hide = true)]
     Child(child::Task),
@@ -58,6 +64,8 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Cluster(args) => cluster::run(&args),
+        Command::Groups(args) => groups::run(&args),
+        Command::Soak(args) => soak::run(&args),
         Command::Child(task) => child::run(&task),
     };
     match result {

@@ -17,12 +17,14 @@ pub struct Line {
     pub points: Vec<(f64, f64)>,
 }
 
-/// A chart. The x axis is logarithmic, except for percentiles, which start at 0.
+/// A chart.
 pub struct Chart {
     pub title: String,
     pub x: &'static str,
     pub y: &'static str,
     pub lines: Vec<Line>,
+    /// Whether the x axis is logarithmic, unless it starts below 1 as percentiles do.
+    pub log_x: bool,
     /// Whether the y axis is logarithmic; otherwise it starts at 0.
     pub log_y: bool,
 }
@@ -74,6 +76,10 @@ impl Chart {
         // Each combination of axes has another type.
         let percentiles = left < 1.0;
         match (percentiles, self.log_y) {
+            _ if !self.log_x && !self.log_y => {
+                let mut chart = builder.build_cartesian_2d(0.0..right, 0.0..high * 1.25)?;
+                self.draw_lines(&mut chart)
+            }
             (true, _) => {
                 let axes = (left..right, (low.max(0.01)..high * 1.1).log_scale());
                 let mut chart = builder.build_cartesian_2d(axes.0, axes.1)?;
@@ -140,8 +146,8 @@ fn label(value: f64) -> String {
 fn colour(system: &str) -> RGBColor {
     match system {
         "raft-rocks-server" => RGBColor(214, 39, 40),
-        "etcd" => RGBColor(31, 119, 180),
-        "raft-rocks" => RGBColor(214, 39, 40),
+        "etcd" | "under load" => RGBColor(31, 119, 180),
+        "raft-rocks" | "at rest" => RGBColor(214, 39, 40),
         "raft-rocks-threads" => RGBColor(255, 152, 150),
         "raft-engine" => RGBColor(31, 119, 180),
         "raft-engine-writer" => RGBColor(23, 60, 120),

@@ -130,6 +130,7 @@ fn latency(results: &[Outcome]) -> Vec<Chart> {
                 x: "percentile",
                 y: "microseconds",
                 lines: vec![line],
+                log_x: true,
                 log_y: true,
             }),
         }
@@ -149,6 +150,7 @@ fn throughput(results: &[Outcome]) -> Chart {
         x: "groups",
         y: "entries per second",
         lines: lines(results, &SCENARIOS, |outcome| outcome.per_s),
+        log_x: true,
         log_y: false,
     }
 }
@@ -164,6 +166,7 @@ fn log_length(results: &[Outcome]) -> Chart {
         x: "entries",
         y: "milliseconds",
         lines: lines(results, &SCENARIOS, |outcome| outcome.value),
+        log_x: true,
         log_y: true,
     }
 }

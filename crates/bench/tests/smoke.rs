@@ -195,3 +195,18 @@ fn compare_refuses_invalid_selection() {
     assert!(!output.status.success());
     assert!(!dir.path().join("compare.json").exists());
 }
+
+#[test]
+fn soak_and_groups_run_on_a_minimal_load() {
+    let dir = new_dir();
+    for args in [
+        "soak --rounds 4 --round-mib 4 --groups 4",
+        "groups --groups 3",
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
+        let output = command.args(args.split(' ')).current_dir(&dir).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    assert!(dir.path().join("target/bench/soak.svg").exists());
+}

@@ -249,6 +249,7 @@ fn charts(disk: &Disk) -> [Chart; 2] {
             x: "clients",
             y,
             lines: systems.iter().filter_map(line).collect(),
+            log_x: true,
             log_y,
         }
     };

@@ -1,0 +1,267 @@
+//! The soak test: the resources of a store must follow its live data, not its history.
+//!
+//! In each round, groups are written, compacted, destroyed and replaced at random. Then all logs are
+//! compacted and the writes pause, so that every round ends with the same live data.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use raft_rocks::raft::eraftpb::ConfState;
+use raft_rocks::{RaftStore, StoreOptions};
+
+use crate::args::SoakArgs;
+use crate::entries::{Noise, Source};
+use crate::plot::{self, Chart, Line};
+use crate::{child, harness};
+
+const MIB: f64 = (1 << 20) as f64;
+const FAMILY: &str = "application";
+const ENTRY_BYTES: usize = 4 << 10;
+const BATCH_ENTRIES: usize = 32;
+const BATCHES_PER_MIB: u64 = (1 << 20) / (ENTRY_BYTES * BATCH_ENTRIES) as u64;
+const KEPT_ENTRIES: u64 = 4;
+/// Half of the snapshots are files.
+const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
+const ROUNDS_PER_RESTART: u64 = 4;
+/// The time without writes in which the space of deleted entries must return.
+const REST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Twice the live records of 256 groups after a round, and the deleted ones that a store tolerates.
+const TABLES_AT_REST_MIB_MAX: f64 = 24.0;
+
+/// A resource with its unit, and the growth that is within the variation of a sound store.
+type Resource = (&'static str, &'static str, fn(&Usage) -> f64, f64);
+
+const RESOURCES: [Resource; 4] = [
+    ("disk", "MiB", |usage| usage.disk_mib, 128.0),
+    ("memory", "MiB", |usage| usage.memory_mib, 128.0),
+    ("descriptors", "count", |usage| usage.descriptors, 20.0),
+    ("tables", "count", |usage| usage.tables, 20.0),
+];
+
+#[derive(Debug, Default)]
+struct Usage {
+    disk_mib: f64,
+    tables_mib: f64,
+    memory_mib: f64,
+    descriptors: f64,
+    tables: f64,
+}
+
+impl Usage {
+    fn measure(dir: &Path) -> Result<Usage> {
+        let mut usage = Usage {
+            memory_mib: child::resident()? as f64 / 1024.0,
+            descriptors: fs::read_dir("/proc/self/fd")?.count() as f64,
+            ..Usage::default()
+        };
+        usage.add_files(dir)?;
+        Ok(usage)
+    }
+
+    fn add_files(&mut self, dir: &Path) -> Result<()> {
+        for file in fs::read_dir(dir)? {
+            let path = file?.path();
+            // The store deletes files meanwhile.
+            let Ok(found) = path.metadata() else { continue };
+            let mib = (found.blocks() * 512) as f64 / MIB;
+            self.disk_mib += mib;
+            if found.is_dir() {
+                self.add_files(&path)?;
+            } else if path.extension().is_some_and(|end| end == "sst") {
+                self.tables += 1.0;
+                self.tables_mib += mib;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the tables have shrunk, at most for [`REST_TIMEOUT`].
+    fn at_rest(dir: &Path) -> Result<Usage> {
+        let start = Instant::now();
+        loop {
+            let usage = Usage::measure(dir)?;
+            if usage.tables_mib <= TABLES_AT_REST_MIB_MAX || start.elapsed() > REST_TIMEOUT {
+                return Ok(usage);
+            }
+            harness::idle(Duration::from_millis(100));
+        }
+    }
+}
+
+struct Round {
+    written_gib: f64,
+    loaded: Usage,
+    at_rest: Usage,
+}
+
+struct Workload {
+    random: fastrand::Rng,
+    noise: Noise,
+    logs: Vec<(u64, Source)>,
+    last_id: u64,
+    batches: u64,
+}
+
+impl Workload {
+    fn new(args: &SoakArgs) -> Self {
+        let noise = Noise::new(args.seed);
+        let logs = (1..=args.groups).map(|id| (id, Source::new(noise.clone(), id)));
+        Workload {
+            random: fastrand::Rng::with_seed(args.seed),
+            logs: logs.collect(),
+            noise,
+            last_id: args.groups,
+            batches: 0,
+        }
+    }
+
+    /// Appends to a random group, and sometimes compacts or replaces it.
+    fn step(&mut self, store: &RaftStore) -> Result<()> {
+        let (mut id, mut source) = self.logs.swap_remove(self.random.usize(..self.logs.len()));
+        let (group, mut entries) = (store.group(id)?, Vec::new());
+        let hard_state = source.hard_state();
+        source.fill(&mut entries, BATCH_ENTRIES, ENTRY_BYTES);
+        let mut batch = group.batch().entries(&entries).hard_state(&hard_state);
+        self.batches += 1;
+        if self.batches.is_multiple_of(16 * BATCHES_PER_MIB) {
+            // Tables of rising keys never overlap, so RocksDB has no reason to merge them.
+            batch = batch.put(FAMILY, self.batches.to_be_bytes(), []);
+        }
+        batch.write()?;
+        match self.random.u32(..64) {
+            0 => {
+                store.destroy_group(id)?;
+                if self.random.bool() {
+                    self.last_id += 1;
+                    id = self.last_id;
+                }
+                source = Source::new(self.noise.clone(), id);
+            }
+            1..=3 => self.compact(store, id)?,
+            _ => {}
+        }
+        self.logs.push((id, source));
+        Ok(())
+    }
+
+    fn compact(&mut self, store: &RaftStore, id: u64) -> Result<()> {
+        let group = store.group(id)?;
+        let end = group.log_range().end;
+        let state = vec![7; self.random.usize(..SNAPSHOT_BYTES_MAX)];
+        group.create_snapshot(end - 1, &ConfState::from(([1], [])), &state)?;
+        Ok(group.compact(end - KEPT_ENTRIES)?)
+    }
+
+    fn check_logs(&self, store: &RaftStore) -> Result<()> {
+        for (id, source) in &self.logs {
+            let group = store.group(*id)?;
+            let entries = group.read_entries(group.log_range(), None)?;
+            let last = entries.last().map_or(0, |entry| entry.index);
+            ensure!(last == source.last_index(), "group {id} ends at {last}");
+        }
+        Ok(())
+    }
+}
+
+/// Runs all rounds, draws `soak.svg`, and fails if a resource has grown.
+pub fn run(args: &SoakArgs) -> Result<()> {
+    fs::create_dir_all(&args.dir)?;
+    fs::create_dir_all(&args.out)?;
+    let dir = tempfile::tempdir_in(&args.dir)?;
+    let options = StoreOptions::default().with_column_families([FAMILY]);
+    let mut store = RaftStore::open(&dir, options.clone())?;
+    let (mut workload, mut rounds) = (Workload::new(args), Vec::new());
+    println!("seed {}", args.seed);
+    for round in 1..=args.rounds {
+        for _ in 0..args.round_mib * BATCHES_PER_MIB {
+            workload.step(&store)?;
+        }
+        let loaded = Usage::measure(dir.path())?;
+        for id in store.groups()? {
+            workload.compact(&store, id)?;
+        }
+        if round.is_multiple_of(ROUNDS_PER_RESTART) {
+            store.close()?;
+            store = RaftStore::open(&dir, options.clone())?;
+        }
+        let at_rest = Usage::at_rest(dir.path())?;
+        workload.check_logs(&store)?;
+        let written_gib = (round * args.round_mib) as f64 / 1024.0;
+        println!("{written_gib:.1} GiB written, at rest: {at_rest:.0?}");
+        rounds.push(Round {
+            written_gib,
+            loaded,
+            at_rest,
+        });
+    }
+    let charts = RESOURCES.iter().map(|resource| chart(resource, &rounds));
+    plot::draw(&args.out, "soak.svg", charts.collect())?;
+    let violations = violations(&rounds);
+    ensure!(violations.is_empty(), "{}", violations.join("; "));
+    println!(
+        "no resource has grown; the plot is in {}",
+        args.out.display()
+    );
+    Ok(())
+}
+
+/// Compares the last third of the rounds with the first.
+fn violations(rounds: &[Round]) -> Vec<String> {
+    let mut violations = Vec::new();
+    let third = rounds.len().div_ceil(3);
+    for (name, unit, value, variation) in RESOURCES {
+        let values = rounds.iter().map(|round| value(&round.at_rest));
+        let early = values.clone().take(third).fold(0.0, f64::max);
+        let late = values.rev().take(third).fold(0.0, f64::max);
+        if late > early + variation {
+            violations.push(format!("{name} grew from {early:.0} to {late:.0} ({unit})"));
+        }
+    }
+    let tables = rounds.iter().map(|round| round.at_rest.tables_mib);
+    let tables = tables.fold(0.0, f64::max);
+    if tables > TABLES_AT_REST_MIB_MAX {
+        violations.push(format!("{tables:.0} MiB of tables remained at rest"));
+    }
+    violations
+}
+
+fn chart((name, unit, value, _): &Resource, rounds: &[Round]) -> Chart {
+    let line = |system, usage: fn(&Round) -> &Usage| {
+        let point = |round: &Round| (round.written_gib, value(usage(round)));
+        let points = rounds.iter().map(point).collect();
+        Line { system, points }
+    };
+    Chart {
+        title: (*name).to_owned(),
+        x: "GiB written",
+        y: unit,
+        lines: vec![
+            line("under load", |round| &round.loaded),
+            line("at rest", |round| &round.at_rest),
+        ],
+        log_x: false,
+        log_y: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn growth_is_a_violation_and_variation_is_not() {
+        let round = |descriptors| Round {
+            written_gib: 0.0,
+            loaded: Usage::default(),
+            at_rest: Usage {
+                descriptors,
+                ..Usage::default()
+            },
+        };
+        assert!(violations(&[20.0, 35.0, 30.0].map(round)).is_empty());
+        assert_eq!(violations(&[20.0, 35.0, 50.0].map(round)).len(), 1);
+    }
+}
