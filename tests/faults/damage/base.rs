@@ -7,7 +7,7 @@ use raft::eraftpb::ConfState;
 use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, VerifyOnOpen, tools};
 
 use crate::common::workload::{Expected, Workload};
-use crate::common::{copy_live, copy_store, mount_logs, wal_files_in};
+use crate::common::{copy_live, copy_store, mount_logs, snapshot_files, wal_files_in};
 
 /// The data of every group, by id.
 pub type State = BTreeMap<u64, (Expected, ConfState)>;
@@ -114,10 +114,7 @@ impl Base {
 
     /// Returns a closed store with a snapshot file, which only one in four random ones has.
     pub fn with_snapshot_file(seed: u64) -> Base {
-        let has_file = |base: &Base| {
-            let files = base.dir.path().join("store/snapshots").read_dir();
-            files.is_ok_and(|mut files| files.next().is_some())
-        };
+        let has_file = |base: &Base| !snapshot_files(&base.dir.path().join("store")).is_empty();
         let mut bases = (0..1_000).map(|number| Base::new(seed.wrapping_sub(number), false));
         bases.find(has_file).unwrap()
     }
