@@ -13,6 +13,8 @@ pub(super) struct Compactions {
     pub is_running: AtomicBool,
     pub restraint: Mutex<Restraint>,
     pub ended: Condvar,
+    /// Held by a manual compaction or by a checkpoint.
+    pub checkpoint: Mutex<()>,
     pub is_cancelled: AtomicBool,
     /// Whether RocksDB's own compactions are off since an open on a nearly full disk.
     pub is_deferred: AtomicBool,

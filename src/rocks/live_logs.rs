@@ -150,7 +150,7 @@ pub(crate) struct Recoverable {
 ///
 /// # Errors
 /// [`Error::Corruption`]: a gap that no power cut leaves. Each log is synced before the next one
-/// begins, so that only the last one can be torn. A log is deleted only after the MANIFEST has
+/// gets a record, so only the last one can be torn. A log is deleted only after the MANIFEST has
 /// durably recorded the tables with its writes.
 pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Result<Recoverable> {
     let mut sequences: Option<Range<u64>> = None;

@@ -30,7 +30,7 @@ impl RaftStore {
     /// column families, the sync marker and the snapshot files. The copy has every write
     /// acknowledged before the call, and the state of all groups at one moment. On the same file
     /// system tables and snapshot files are hard links: move the copy to another disk to protect
-    /// it from a failure of this one.
+    /// it from a failure of this one. The call first waits for a running rewrite of tables.
     ///
     /// Restore it for a *new* node only, with `raft-rocks-ctl restore` or
     /// `raft_rocks::tools::restore`: under its old id the node could vote twice.

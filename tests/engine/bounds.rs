@@ -135,19 +135,52 @@ fn space_returns_after_pinned_reader_is_dropped() {
     wait_for_tables(&database, 5);
 }
 
+/// The rewrite copied the remaining entries, although the backup kept the old tables on the disk.
+#[test]
+fn tables_of_a_backup_are_rewritten_after_it_is_deleted() {
+    let dir = scratch().unwrap();
+    let (database, backup) = (database_dir(dir.path()), dir.path().join("backup"));
+    drop(filled(dir.path(), 1));
+    let store = RaftStore::open(&dir, options()).unwrap();
+    settle(&store);
+    store.backup(&backup).unwrap();
+    compact_keeping(&store.group(0).unwrap(), 10);
+    drop(store);
+    // Without its reserve, a store completes a due rewrite before the close.
+    let reopen = || RaftStore::open(&dir, options().with_reserve_bytes(1 << 60)).unwrap();
+    reopen().close().unwrap();
+    assert!(table_bytes(&database) > LOG_MIB << 20);
+    std::fs::remove_dir_all(backup).unwrap();
+    reopen().close().unwrap();
+    assert!(table_bytes(&database) < 1 << 20);
+}
+
 #[test]
 fn space_returns_in_database_of_the_application() {
+    space_returns_with_db(false);
+}
+
+/// With 19 tables or more, the store waited for compactions that never came.
+#[test]
+fn space_returns_in_database_without_automatic_compactions() {
+    space_returns_with_db(true);
+}
+
+fn space_returns_with_db(disable_auto_compactions: bool) {
     let dir = scratch().unwrap();
     let path = database_dir(dir.path());
     let mut rocks = rocksdb::Options::default();
+    rocks.set_disable_auto_compactions(disable_auto_compactions);
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
     rocks.set_compression_type(rocksdb::DBCompressionType::None);
     let db = Arc::new(DB::open_cf_with_opts(&rocks, &path, [("raft", rocks.clone())]).unwrap());
     let flush = || db.flush_cf(&db.cf_handle("raft").unwrap()).unwrap();
     let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
-    append_mib(&store.group(3).unwrap(), LOG_MIB);
-    flush();
+    for _ in 0..LOG_MIB {
+        append_mib(&store.group(3).unwrap(), 1);
+        flush();
+    }
     compact_keeping(&store.group(3).unwrap(), 10);
     wait_for_tables(&path, 5);
     append_mib(&store.group(3).unwrap(), 1);
@@ -189,6 +222,12 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
     let database = database_dir(dir.path());
     until_blocking("few tables", || {
         (tables(&database).len() < 50).then_some(())
+    });
+    #[cfg(target_os = "linux")]
+    until_blocking("few descriptors", || {
+        let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let open = open.filter_map(|file| file.path().read_link().ok());
+        (open.filter(|file| file.starts_with(&dir)).count() < 50).then_some(())
     });
     drop((group, store));
     let manifest = std::fs::read_to_string(database.join("CURRENT")).unwrap();
@@ -267,20 +306,27 @@ fn opening_all_groups_reads_the_tables_a_few_times() {
 }
 
 #[test]
-#[ignore = "writes 4 GiB"]
+#[ignore = "writes 8 GiB"]
 fn space_of_2_gib_returns_with_default_sizes() {
-    for groups in [1, 256] {
+    for (groups, is_destroyed) in [(1, false), (1, true), (256, false), (256, true)] {
         let dir = scratch().unwrap();
         let store = RaftStore::open(&dir, StoreOptions::default()).unwrap();
         for id in (0..groups).cycle().take(2048) {
             append_mib(&store.group(id).unwrap(), 1);
         }
         settle(&store);
-        (0..groups).for_each(|id| compact_keeping(&store.group(id).unwrap(), 10));
+        for id in 0..groups {
+            if is_destroyed {
+                store.destroy_group(id).unwrap();
+            } else {
+                compact_keeping(&store.group(id).unwrap(), 10);
+            }
+        }
         let start = std::time::Instant::now();
         let left = until_blocking("the space returns", || {
             Some(table_bytes(&database_dir(dir.path())) >> 20).filter(|mib| *mib <= 4 + groups / 6)
         });
-        eprintln!("{groups} groups: {left} MiB after {:?}", start.elapsed());
+        let took = start.elapsed();
+        eprintln!("{groups} groups, destroyed: {is_destroyed}: {left} MiB after {took:?}");
     }
 }

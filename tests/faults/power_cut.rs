@@ -71,6 +71,8 @@ struct Setup {
     strict: bool,
     /// Whether the application has a column family, with its own memtable.
     application: bool,
+    /// Whether another group keeps the store rewriting its tables, which switches logs.
+    rewrites: bool,
     /// The child asks for the cut after so many acknowledgements; 0: before it opens the store.
     cut_after: u64,
 }
@@ -88,6 +90,7 @@ impl Setup {
             u8::from(self.recycle_wal).to_string(),
             u8::from(self.strict).to_string(),
             u8::from(self.application).to_string(),
+            u8::from(self.rewrites).to_string(),
             self.cut_after.to_string(),
         ]
         .join("\n")
@@ -109,6 +112,7 @@ impl Setup {
             recycle_wal: number() == 1,
             strict: number() == 1,
             application: number() == 1,
+            rewrites: number() == 1,
             cut_after: number(),
         }
     }
@@ -131,6 +135,10 @@ impl Setup {
         options.recycle_wal = self.recycle_wal;
         // An existing file needs little writeback.
         options.reserve_bytes = 1 << 20;
+        if self.rewrites {
+            // A store without its reserve rewrites tables directly after a deletion.
+            options.reserve_bytes = DISK_BYTES;
+        }
         if self.strict {
             options.sync_marker = SyncMarkerPolicy::Strict;
         }
@@ -187,12 +195,35 @@ fn child(setup: &Setup) {
         total: AtomicU64::new(0),
         cut_after: setup.cut_after,
     });
+    if setup.rewrites {
+        delete_a_long_log(&store, setup.groups).unwrap();
+    }
     std::thread::scope(|threads| {
         for (group, done) in (0..).zip(setup.read_acknowledged()) {
             let (store, reports) = (&store, Arc::clone(&reports));
             threads.spawn(move || write_group(setup, store, group, done, &reports));
         }
     });
+}
+
+/// Leaves tables of deleted entries, whose rewrite then runs next to the first writes of the groups.
+fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
+    let storage = store.group(id)?;
+    storage.append(&[common::entry(
+        storage.log_range().end,
+        1,
+        random_bytes(5 << 20),
+    )])?;
+    storage.batch().put_metadata("switch", "the log").write()?;
+    let wait = raft_rocks::rocksdb::WaitForCompactOptions::default();
+    store.raw_database().wait_for_compact(&wait).unwrap();
+    store.destroy_group(id)
+}
+
+fn random_bytes(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    fastrand::Rng::with_seed(0).fill(&mut bytes);
+    bytes
 }
 
 /// Reports acknowledged writes to the parent.
@@ -458,6 +489,7 @@ impl Run {
             recycle_wal: self.recycle_wal,
             strict: self.random.u8(..4) == 0,
             application: self.random.bool(),
+            rewrites: !self.syncs.may_lose() && self.random.u8(..4) == 0,
             cut_after: 0,
         };
         let mut groups: Vec<Group> = (0..setup.groups)

@@ -46,6 +46,7 @@ impl Db {
     /// Copies the database to the existing directory `dir`, with a sync marker for `synced`. The
     /// caller has read `synced` before, so that the marker is not ahead of the copy.
     pub(crate) fn checkpoint(&self, dir: &Path, synced: &slot::Record) -> Result<()> {
+        let _no_rewrite = self.compactions.checkpoint.lock();
         self.poison.check()?;
         let path = dir.join(DATABASE_DIR);
         Checkpoint::new(&self.rocks)

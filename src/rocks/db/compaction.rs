@@ -6,6 +6,8 @@
 //! 2. RocksDB refuses all writes after a compaction has met damage, so the range is read first.
 //! 3. It starts only if the disk has room for its output, if necessary that of the reserve. Writes
 //!    that would take this room wait for its end.
+//! 4. If it may free nothing, it leaves the room for logs and flushes, too.
+//! 5. It never overlaps a checkpoint, during which RocksDB deletes no inputs.
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -22,7 +24,8 @@ use crate::files::fs::sync_dir;
 use crate::files::reserve::{self, Reserve};
 use crate::rocks::compactions::TableEvents;
 
-/// RocksDB splits compactions after 1.6 GiB, and deletes the inputs of each part.
+/// With the store's own options, RocksDB splits compactions after 1.6 GiB and deletes the inputs of
+/// each part.
 const OUTPUT_BYTES_MAX: u64 = 2 << 30;
 
 /// RocksDB preallocates 1.1 times its table size of 64 MiB for the output of a compaction.
@@ -51,6 +54,14 @@ pub(crate) struct Rewrite {
     /// The first and the last key; `None` for all tables.
     keys: Option<(Vec<u8>, Vec<u8>)>,
     live_bytes: u64,
+}
+
+/// The effect of a [`Rewrite`] on the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Estimate {
+    /// The most that it adds at any time.
+    output_bytes: u64,
+    frees_space: bool,
 }
 
 fn size_of_tables<'a>(tables: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
@@ -188,6 +199,11 @@ impl Db {
         self.lacks_reserve() || self.free_bytes() < ample
     }
 
+    /// Returns the free space that writes need without any compaction.
+    fn write_room(&self) -> u64 {
+        ample_bytes(0, self.memtable_bytes_max())
+    }
+
     /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies of
     /// entries before the application can delete them.
     pub(crate) fn defers_compactions(&self) -> bool {
@@ -223,8 +239,7 @@ impl Db {
     /// Returns the runs of small tables in the store's own database. RocksDB moves a table that
     /// overlaps no other to the last level as it is, and keeps it open forever.
     pub(crate) fn small_table_runs(&self) -> Result<Vec<Rewrite>> {
-        // Writes would wait for a merge on a nearly full disk, although it frees nothing.
-        if self.claim.is_some() || self.is_nearly_full() {
+        if self.claim.is_some() || self.lacks_reserve() || self.free_bytes() < self.write_room() {
             return Ok(Vec::new());
         }
         let all = self.tables()?;
@@ -246,26 +261,43 @@ impl Db {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
     }
 
-    /// Returns the most that a rewrite adds to the disk at any time, and whether it frees space.
-    fn output_bytes(&self, rewrite: &Rewrite) -> Result<(u64, bool)> {
+    /// Returns the effect of a rewrite on the disk, or `None` if it would certainly only take space.
+    fn estimate(&self, rewrite: &Rewrite) -> Result<Option<Estimate>> {
+        let frees_nothing = |output_bytes| Estimate {
+            output_bytes,
+            frees_space: false,
+        };
         if rewrite.keys.is_some() {
-            return Ok((rewrite.live_bytes, false));
+            return Ok(Some(frees_nothing(rewrite.live_bytes)));
         }
         let mut tables = self.tables()?;
         tables.retain(|table| table.column_family_name == rewrite.family);
         let all = size_of_tables(&tables);
-        // RocksDB copies deleted records too if a reader has pinned them.
-        if self.property(&rewrite.family, properties::NUM_SNAPSHOTS) != Some(0) {
-            return Ok((all, false));
-        }
         // A backup on the same disk keeps tables by hard links.
         tables.retain(|table| {
             let path = self.rocks.path().join(table.name.trim_start_matches('/'));
             path.metadata().is_ok_and(|file| file.nlink() > 1)
         });
         let linked = size_of_tables(&tables);
-        let output = rewrite.live_bytes.min(OUTPUT_BYTES_MAX + linked);
-        Ok((output, all - linked > rewrite.live_bytes))
+        if linked > 0 && all - linked <= rewrite.live_bytes {
+            return Ok(None);
+        }
+        // RocksDB copies deleted records too if a reader has pinned them.
+        if self.property(&rewrite.family, properties::NUM_SNAPSHOTS) != Some(0) {
+            return Ok(Some(frees_nothing(all)));
+        }
+        // A caller's options, such as universal compaction, can make the rewrite one part.
+        let part_max = self.claim.as_ref().map_or(OUTPUT_BYTES_MAX, |_| u64::MAX);
+        Ok(Some(Estimate {
+            output_bytes: rewrite.live_bytes.min(part_max.saturating_add(linked)),
+            frees_space: true,
+        }))
+    }
+
+    /// Returns whether the flush at the start of a rewrite would wait for RocksDB's compactions. The
+    /// owner of a database may have switched them off, and then no number of tables delays a flush.
+    fn would_rewrite_wait(&self) -> bool {
+        self.would_any_flush_wait() && (self.claim.is_none() || self.table_stats().is_compacting)
     }
 
     /// Compacts tables and waits for the end, unless that would harm the store. RocksDB's C interface
@@ -274,22 +306,29 @@ impl Db {
     /// # Errors
     /// A table cannot be read; as [`Db::sync`].
     pub(crate) fn rewrite(&self, rewrite: &Rewrite) -> Result<()> {
+        let _no_checkpoint = self.compactions.checkpoint.lock();
         self.poison.check()?;
-        if self.is_compaction_suspended(&rewrite.family) || self.would_any_flush_wait() {
+        if self.is_compaction_suspended(&rewrite.family) || self.would_rewrite_wait() {
             return Ok(());
         }
-        let (output, frees_space) = self.output_bytes(rewrite)?;
+        let Some(estimate) = self.estimate(rewrite)? else {
+            return Ok(());
+        };
+        let output = estimate.output_bytes;
         let needed = output + self.memtable_bytes(self.families()) + METADATA_BYTES;
-        let mut lacking = needed.saturating_sub(self.free_bytes());
-        let reserve = self.reserves.first().filter(|_| frees_space);
+        let (reserve, wanted) = if estimate.frees_space {
+            (self.reserves.first(), needed)
+        } else {
+            (None, needed.max(output.saturating_add(self.write_room())))
+        };
+        let mut lacking = wanted.saturating_sub(self.free_bytes());
         let reserved = reserve.map_or(0, Reserve::present_bytes);
         let mut of_root = reserve::free_for_root(self.rocks.path());
         // Only an allocation reveals a quota. A smaller output is no greater risk than a flush.
-        let fits = |bytes| reserve::can_allocate(self.rocks.path(), bytes);
-        let has_quota = self.reserves.first().is_some_and(Reserve::has_quota);
-        if lacking == 0 && (has_quota || output > self.memtable_bytes_max()) && !fits(needed) {
-            let fits_with_reserve = reserved > 0 && fits(needed.saturating_sub(reserved));
-            (lacking, of_root) = (if fits_with_reserve { reserved } else { needed }, 0);
+        let is_doubtful = self.has_quota() || output > self.memtable_bytes_max();
+        if lacking == 0 && is_doubtful && !self.can_allocate(needed) {
+            let fits = reserved > 0 && self.can_allocate(needed.saturating_sub(reserved));
+            (lacking, of_root) = (if fits { reserved } else { needed }, 0);
         }
         if lacking > reserved + of_root {
             log::warn!(
@@ -313,6 +352,21 @@ impl Db {
         self.reserves.iter().for_each(Reserve::refill_if_missing);
         drop(running);
         compacted
+    }
+
+    fn has_quota(&self) -> bool {
+        self.reserves.first().is_some_and(Reserve::has_quota)
+    }
+
+    /// Allocates and frees `bytes`, which include the next flush. Where little else is free, writes
+    /// wait meanwhile, and a running flush keeps its part.
+    fn can_allocate(&self, mut bytes: u64) -> bool {
+        let is_tight = self.has_quota() || self.free_bytes() < bytes + self.write_room();
+        let _paused = is_tight.then(|| self.compactions.start(Some(u64::MAX)));
+        if is_tight && self.table_stats().is_flushing {
+            bytes = bytes.saturating_sub(self.memtable_bytes(self.families()));
+        }
+        reserve::can_allocate(self.rocks.path(), bytes)
     }
 
     /// Waits for the space of a compaction's inputs. RocksDB deletes them after it has reported the
@@ -479,17 +533,35 @@ mod tests {
             let keys = rewrite_of_run(run, &tables).unwrap().keys;
             assert_eq!(keys, Some((b"/a".to_vec(), b"d".to_vec())));
         }
-        assert_eq!(db.output_bytes(&rewrite).unwrap(), (10, true));
+        assert_eq!(estimate(&db, &rewrite), Some((10, true)));
         let pinned = db.rocks.snapshot();
-        assert_eq!(
-            db.output_bytes(&rewrite).unwrap(),
-            (size_of_tables(&tables), false)
-        );
+        let all = size_of_tables(&tables);
+        assert_eq!(estimate(&db, &rewrite), Some((all, false)));
         drop(pinned);
         for name in tables.iter().map(|table| &table.name[1..]) {
             std::fs::hard_link(db.rocks.path().join(name), dir.path().join(name)).unwrap();
         }
-        assert_eq!(db.output_bytes(&rewrite).unwrap(), (10, false));
+        assert_eq!(estimate(&db, &rewrite), None);
+    }
+
+    fn estimate(db: &Db, rewrite: &Rewrite) -> Option<(u64, bool)> {
+        let found = db.estimate(rewrite).unwrap();
+        found.map(|found| (found.output_bytes, found.frees_space))
+    }
+
+    /// Universal compaction copies all live records before it deletes a table.
+    #[test]
+    fn only_the_own_database_is_rewritten_in_parts() {
+        let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (options, live) = (StoreOptions::default(), 8 << 30);
+        let db = Db::open(own.path(), &options).unwrap();
+        let rewrite = db.rewrite_of_logs(live);
+        assert_eq!(estimate(&db, &rewrite), Some((OUTPUT_BYTES_MAX, true)));
+        let mut rocks = rocksdb::Options::default();
+        rocks.create_if_missing(true);
+        let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
+        let db = Db::with_db(rocks.into(), RAFT_COLUMN_FAMILY, &options).unwrap();
+        assert_eq!(estimate(&db, &rewrite), Some((live, true)));
     }
 
     #[test]
