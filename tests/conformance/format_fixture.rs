@@ -13,7 +13,7 @@ use raft::Storage;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft_rocks::record::{AppliedConfState, SnapshotRecord};
 use raft_rocks::rocksdb::{DB, IteratorMode, Options as RocksOptions};
-use raft_rocks::{RaftStore, keys, record};
+use raft_rocks::{RaftStore, StoreOptions, keys, record};
 
 const LARGE: usize = 3000;
 const LATEST: u32 = record::STORE_VERSION;
@@ -208,6 +208,18 @@ fn store_of_every_version_opens_with_its_contents() {
         let format = record::decode_format(&format.unwrap().unwrap()).unwrap();
         assert_eq!(format.version, LATEST);
     }
+}
+
+/// The upgrade of the format record failed on such a database.
+#[test]
+fn read_only_database_of_an_older_version_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    copy_store(&of_version(3), dir.path());
+    let db = open_for_reading(dir.path()).into();
+    // The fixture has no OPTIONS file.
+    let options = StoreOptions::default().with_accepted_db_options(["OPTIONS"]);
+    let store = RaftStore::with_db(db, "default", options).unwrap();
+    assert_eq!(store.group(0).unwrap().log_range(), 4..9);
 }
 
 /// The fixture is that of format 2, opened and closed once by RocksDB 10.9.1.

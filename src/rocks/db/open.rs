@@ -185,7 +185,7 @@ impl Db {
         let is_writable = foreign::check_range_deletion(&db.rocks, column_family)?;
         let is_new = found.is_none();
         let mut format = found.map_or_else(format_record::generate, Ok)?;
-        if is_new || format.version != STORE_VERSION {
+        if is_new || (is_writable && format.version != STORE_VERSION) {
             format.version = STORE_VERSION;
             db.write_format(&format)?;
         } else if is_writable {
