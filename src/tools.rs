@@ -221,6 +221,14 @@ impl View {
         metadata::scan(self.db()?, group, b"", |_, _| {})
     }
 
+    /// Reads all tables of a column family, including the deleted records that a compaction would read.
+    ///
+    /// # Errors
+    /// As [`View::groups`].
+    pub fn check_tables(&self, family: &str) -> Result<()> {
+        self.db()?.scrub_family(family)
+    }
+
     /// Checks the complete file of a snapshot, if the snapshot has one.
     ///
     /// # Errors

@@ -16,6 +16,8 @@ use crate::supply::Supplies;
 pub struct Diagnosis {
     pub findings: Vec<Finding>,
     pub plan: RepairPlan,
+    /// Whether the store and all its groups open despite the findings.
+    pub opens: bool,
 }
 
 impl Diagnosis {
@@ -29,9 +31,19 @@ impl Diagnosis {
             }
             findings.extend(found);
         }
+        let mut plan = RepairPlan::new(view, damaged.into_iter(), supplies);
+        let opens = findings.is_empty();
+        // Otherwise the same damage would be listed twice.
+        if opens {
+            for (family, finding) in store::damaged_tables(view) {
+                plan.replace_tables(family);
+                findings.push(finding);
+            }
+        }
         Diagnosis {
             findings,
-            plan: RepairPlan::new(view, damaged.into_iter(), supplies),
+            plan,
+            opens,
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod group;
 
+use raft_rocks::rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
 use raft_rocks::tools::{Change, Current, View};
 use raft_rocks::{CorruptionKind, Error};
 
@@ -18,6 +19,8 @@ pub enum StoreRepair {
     WriteCurrent(String),
     /// Keeps what is readable of the logs, under a new store id.
     AcceptLoss,
+    /// Writes the records of all groups to new tables; loses nothing.
+    ReplaceTables,
 }
 
 /// The repair of a store.
@@ -124,6 +127,23 @@ impl RepairPlan {
             }
         }
         plan
+    }
+
+    /// Adds the remedy for a damaged table in a store whose groups are intact.
+    pub fn replace_tables(&mut self, family: &str) {
+        if family == DEFAULT_COLUMN_FAMILY_NAME {
+            self.store = StoreRepair::ReplaceTables;
+            self.exit = self.exit.max(Exit::Damaged);
+            self.steps.push(Step {
+                what: "write the logs to new tables; only deleted records are damaged".to_owned(),
+                is_lossy: false,
+                changes: Vec::new(),
+            });
+        } else {
+            self.exit = self.exit.max(Exit::Lost);
+            let why = format!("column family {family:?}: its data has no other copy in the store");
+            self.obstacles.push(why);
+        }
     }
 
     pub fn is_lossy(&self) -> bool {

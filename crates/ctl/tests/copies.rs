@@ -264,3 +264,18 @@ fn commands_find_logs_on_another_device() {
         8
     );
 }
+
+/// A backup before an upgrade left two stores that the running version refused.
+#[test]
+fn backup_does_not_upgrade_a_store() {
+    let places = Places::new();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-3");
+    common::copy_store(Path::new(fixture), &places.store);
+    let refused = places.backup();
+    assert!(refused.stderr.contains("has format 3"), "{refused}");
+    assert_eq!(
+        on(&places.store, &["inspect", "--json"]).json()["format"],
+        3
+    );
+    assert!(!places.backup.exists());
+}

@@ -7,7 +7,7 @@
 
 mod common;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use common::damage::{self, After, Repair};
 use common::{contents, entries, fingerprint, make_store, on, open};
@@ -375,5 +375,68 @@ fn verify_agrees_with_open_on_random_damage() {
     assert!(
         (cases / 3..cases).contains(&refused),
         "{refused} of {cases} refused"
+    );
+}
+
+/// Returns a store whose only table of 100 KB has a damaged block in the middle.
+fn with_damaged_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
+    let store = dir.join("store");
+    let options = raft_rocks_testkit::small_files().with_column_families(["rows"]);
+    write(&RaftStore::open(&store, options).unwrap());
+    drop(open(&store));
+    let mut tables = common::files(&store, ".sst").into_iter();
+    let table = tables.find(|table| table.metadata().unwrap().len() > 100_000);
+    common::flip_bit(&table.unwrap(), 50_000);
+    store
+}
+
+/// The store was called sound, although the engine never compacted its logs again.
+#[test]
+fn repair_replaces_a_table_whose_deleted_entries_are_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = with_damaged_table(dir.path(), |store| {
+        let storage = store.group(0).unwrap();
+        storage
+            .append(&common::entries_of(1..101, 1, 1000))
+            .unwrap();
+        // Keeps the deleted entries in the table that the flush writes.
+        let _pinned = store.database().pinned();
+        storage
+            .set_hard_state(&common::hard_state(1, 1, 100))
+            .unwrap();
+        storage
+            .create_snapshot(100, &common::members(), b"")
+            .unwrap();
+        storage.compact(100).unwrap();
+        store.raw_database().flush().unwrap();
+    });
+    let found = on(&store, &["verify", "--json"]);
+    assert_eq!(
+        (found.code, found.codes()),
+        (2, vec!["table-damaged".into()])
+    );
+    assert!(
+        on(&store, &["doctor"])
+            .stdout
+            .starts_with("The node can start")
+    );
+    assert_eq!(on(&store, &["repair", "--yes"]).code, 0);
+    let opened = open(&store);
+    assert_eq!(opened.scrub(&Default::default(), u64::MAX).unwrap(), None);
+    assert_eq!(opened.group(0).unwrap().log_range(), 100..101);
+}
+
+#[test]
+fn verify_finds_a_damaged_table_of_the_application() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = with_damaged_table(dir.path(), |store| {
+        let storage = store.group(0).unwrap();
+        let row = storage.batch().put("rows", "key", vec![7; 100_000]);
+        row.write().unwrap();
+    });
+    let found = on(&store, &["verify", "--json"]);
+    assert_eq!(
+        (found.code, found.codes()),
+        (3, vec!["table-damaged".into()])
     );
 }

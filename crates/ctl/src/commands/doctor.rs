@@ -42,7 +42,11 @@ fn print(diagnosis: &Diagnosis) -> Result<()> {
         outln!("The store is sound; the node can start.");
         return Ok(());
     }
-    outln!("The node cannot start on this store.");
+    if diagnosis.opens {
+        outln!("The node can start, but the store is damaged.");
+    } else {
+        outln!("The node cannot start on this store.");
+    }
     for finding in findings {
         outln!("\n{finding}");
         outln!("  Invariant: {}", finding.code.invariant());
@@ -71,6 +75,7 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
         Exit::Sound => vec!["start the node"],
         Exit::Newer => vec!["run the version of raft-rocks that wrote the store, or a newer one"],
         Exit::Damaged => vec![REPAIR, REPLACE],
+        _ if diagnosis.opens => vec![REPLACE, BACKUP],
         _ => {
             let findings = diagnosis.findings.iter();
             let mut choices: Vec<_> = findings.filter_map(|f| remedy(f.code)).take(1).collect();

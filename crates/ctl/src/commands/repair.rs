@@ -76,7 +76,7 @@ fn repair(
         format!("repairing the store; it may be changed in part, the undo copy is {undo}")
     };
     match &plan.store {
-        StoreRepair::Nothing => {}
+        StoreRepair::Nothing | StoreRepair::ReplaceTables => {}
         StoreRepair::WriteCurrent(manifest) => {
             locked.write_current(manifest).with_context(changed)?
         }
@@ -95,7 +95,7 @@ fn repair(
             healed.with_context(changed)?;
         }
     }
-    if !supplies.is_empty() {
+    if !supplies.is_empty() || plan.store == StoreRepair::ReplaceTables {
         editor.replace_damaged_tables().with_context(changed)?;
     }
     Ok(undo)

@@ -16,6 +16,17 @@ pub fn findings(view: &View) -> Vec<Finding> {
     errors.map(finding).collect()
 }
 
+/// Returns the column families that have damage outside of the groups' records.
+pub fn damaged_tables(view: &View) -> impl Iterator<Item = (&str, Finding)> {
+    let meaning = "the column family is not compacted while its damage is known, so it frees no space; \
+                   reads of damaged keys fail";
+    view.families().iter().filter_map(move |family| {
+        let error = view.check_tables(family).err()?;
+        let finding = Finding::from_error(Code::TableDamaged, None, &error, meaning);
+        Some((family.as_str(), finding))
+    })
+}
+
 fn finding(error: &Error) -> Finding {
     let code = classify(error);
     Finding::from_error(code, None, error, meaning(code))
