@@ -1,8 +1,10 @@
 //! Encodings of openraft's entries, which contain the application's types.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::io;
 
+use raft_rocks::Error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -46,6 +48,20 @@ pub trait Codec<T>: Debug + Send + Sync + 'static {
     /// # Errors
     /// The bytes are no value of this type.
     fn decode(&self, bytes: &[u8]) -> io::Result<T>;
+}
+
+/// Refuses names under which this crate would read or write the entries of another codec by itself.
+pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> raft_rocks::Result<()> {
+    let (name, codec): (_, &dyn Any) = (codec.name(), codec);
+    if codec.is::<MessagePack>() || codec.is::<Postcard>() {
+        return Ok(());
+    }
+    if name.is_empty() || name.starts_with('@') {
+        let reason = format!("its name {name:?} is empty or begins with @; give it another one");
+        let field = "codec";
+        return Err(Error::InvalidOptions { field, reason });
+    }
+    Ok(())
 }
 
 /// The default codec: [MessagePack](https://msgpack.org) with the names of fields and variants.

@@ -42,7 +42,7 @@ use raft_rocks::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::{Codec, MessagePack};
+use crate::codec::{Codec, MessagePack, check_name};
 use crate::encoding::{
     PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record, engine_index,
     engine_range, engine_term,
@@ -94,15 +94,10 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     ///
     /// # Errors
     /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids of
-    /// another type, or the codec has no name. [`Error::Corruption`], [`Error::Rocks`]: reading or moving
+    /// another type, or the name of the codec is empty or reserved. [`Error::Corruption`], [`Error::Rocks`]: reading or moving
     /// failed.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
-        if codec.name().is_empty() {
-            return Err(Error::InvalidOptions {
-                field: "codec",
-                reason: "its name is empty; give it one".to_owned(),
-            });
-        }
+        check_name(&codec)?;
         let Range { start, end } = group.log_range();
         for last in group.read_entries(start.max(end - 1)..end, None)? {
             codec_of::<C>(&codec, group.group_id(), &last)?;

@@ -261,6 +261,8 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
     let with = |name| LogStorage::<V1>::with_codec(group(dir.path()), Json(name));
     append::<V1>(dir.path(), entries(0, [Old::Touch(0)])).await;
     let unnamed = with("").unwrap_err();
+    // A wrapper that passed on the name of its inner codec was bypassed.
+    with("@msgpack").unwrap_err();
     with("json")
         .unwrap()
         .blocking_append(entries(1, [Old::Touch(1)]))
