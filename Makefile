@@ -91,8 +91,8 @@ clusterbench: setup ## Compares three nodes of raft-rocks-server with three of e
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-server --package raft-rocks-bench
 	@$(STAGE) "cluster benchmark" $(CARGO_TARGET_DIR)/release/raft-rocks-bench cluster --etcd "$$(scripts/setup bench)" $(CLUSTER)
 
-large: setup ## Streams a state of 1 GiB to a new node and measures the memory use
-	@$(STAGE) "large snapshot" cargo test --release $(LOCKED) --package raft-rocks-driver --test driver -- --ignored --nocapture
+large: setup ## Measures the memory for a snapshot of 1 GiB, and for a restart with 250 MiB of unapplied entries
+	@$(STAGE) "large snapshot and log" cargo test --release $(LOCKED) --package raft-rocks-driver --test driver -- --ignored --nocapture --test-threads 1
 
 microbench: setup ## Runs the criterion benches in the bench profile; BENCH names one of them
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(FEATURES)

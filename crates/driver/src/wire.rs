@@ -286,7 +286,8 @@ fn encode_response(key: RequestKey, result: RequestResult) -> WireResponse {
                 MembershipError::EarlierVersion => (27, 0, String::new()),
                 MembershipError::MixedVersions => (28, 0, String::new()),
                 MembershipError::ConfigurationChanged => (29, 0, String::new()),
-                MembershipError::AddressInUse(id) => (30, id, String::new()),
+                // Earlier versions know this code, and show the text.
+                e @ MembershipError::AddressInUse(id) => (23, id, e.to_string()),
             };
         }
     }
@@ -325,6 +326,7 @@ fn decode_response(wire: WireResponse) -> Result<Body, PacketError> {
         20 => Err(MembershipError::RetiredId(id).into()),
         21 => Err(MembershipError::StoreMismatch(id).into()),
         22 => Err(MembershipError::UnknownNode(id).into()),
+        23 if id != 0 => Err(MembershipError::AddressInUse(id).into()),
         23 => Err(MembershipError::Raft(text).into()),
         24 => Err(MembershipError::InvalidId(id).into()),
         25 => Err(MembershipError::UnexpectedNode(id).into()),
@@ -332,7 +334,6 @@ fn decode_response(wire: WireResponse) -> Result<Body, PacketError> {
         27 => Err(MembershipError::EarlierVersion.into()),
         28 => Err(MembershipError::MixedVersions.into()),
         29 => Err(MembershipError::ConfigurationChanged.into()),
-        30 => Err(MembershipError::AddressInUse(id).into()),
         31 => Err(RequestError::SessionExpired),
         other => return Err(bad(format!("response of kind {other}"))),
     };

@@ -4,7 +4,8 @@
 //! 1. One snapshot is made at a time. A compaction waits for it, because its receiver needs the
 //!    entries after it, and follows it whether it succeeds or not.
 //! 2. The pause before a failed snapshot is made or sent again doubles with each failure. The log is
-//!    not kept for a follower during such a pause.
+//!    not kept for a follower during such a pause. A stream has also failed if its receiver needs
+//!    another snapshot before it has caught up.
 
 use raft::eraftpb::Message;
 use raft::{Progress, ProgressState, SnapshotStatus};
@@ -24,6 +25,13 @@ const FREE_STREAMS: u32 = 2;
 const FORGET_ELECTIONS: u64 = 10;
 
 impl Backoff {
+    /// Counts a delivered stream as failed, because its receiver needs another snapshot.
+    fn repeat(&mut self, now: u64, election_ticks: usize) {
+        if std::mem::take(&mut self.is_delivered) {
+            self.fail(now, election_ticks, FREE_STREAMS);
+        }
+    }
+
     fn fail(&mut self, now: u64, election_ticks: usize, free: u32) {
         self.failures = self.failures.saturating_add(1);
         if self.failures > free {
@@ -58,10 +66,9 @@ impl<S: LogStore> Peer<S> {
 
     /// Reports the end of a snapshot stream.
     pub fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
-        if status == SnapshotStatus::Finish {
-            self.compaction.streams.remove(&id);
-        } else {
-            let backoff = self.compaction.streams.entry(id).or_default();
+        let backoff = self.compaction.streams.entry(id).or_default();
+        backoff.is_delivered = status == SnapshotStatus::Finish;
+        if !backoff.is_delivered {
             backoff.fail(self.ticks, self.options.election_ticks, FREE_STREAMS);
             self.compaction.sent.remove(&id);
         }
@@ -76,6 +83,14 @@ impl<S: LogStore> Peer<S> {
         failures.fold(self.compaction.making.failures, u32::max)
     }
 
+    /// Returns whether this leader is making or sending a snapshot for a live member, without failures.
+    pub(super) fn is_serving_snapshot(&self) -> bool {
+        let first = self.raw.raft.raft_log.first_index();
+        let mut progress = self.raw.raft.prs().iter();
+        progress.any(|(id, of)| of.matched + 1 < first && self.is_recent_active(*id))
+            && self.snapshot_failures() == 0
+    }
+
     fn may_stream_to(&self, id: u64) -> bool {
         let backoff = self.compaction.streams.get(&id);
         backoff.is_none_or(|backoff| backoff.until <= self.ticks)
@@ -84,6 +99,9 @@ impl<S: LogStore> Peer<S> {
     /// Outputs the message of a snapshot, if its receiver can use it now.
     pub(super) fn send_snapshot(&mut self, message: Message) {
         let (to, metadata) = (message.to, message.get_snapshot().get_metadata());
+        if let Some(backoff) = self.compaction.streams.get_mut(&to) {
+            backoff.repeat(self.ticks, self.options.election_ticks);
+        }
         if self.may_stream_to(to) {
             // The receiver ignores a snapshot that is older than its membership.
             if membership::contains(metadata.get_conf_state(), to) {
@@ -105,6 +123,11 @@ impl<S: LogStore> Peer<S> {
     pub(super) fn check_snapshots(&mut self) {
         let (first, is_leader) = (self.raw.raft.raft_log.first_index(), self.is_leader());
         let progress = self.raw.raft.prs();
+        for (id, backoff) in &mut self.compaction.streams {
+            if progress.get(*id).is_some_and(|of| of.next_idx < first) {
+                backoff.repeat(self.ticks, self.options.election_ticks);
+            }
+        }
         let is_waiting = |(id, follower): (&u64, &Progress)| {
             follower.recent_active && follower.next_idx < first && self.may_stream_to(*id)
         };

@@ -9,6 +9,7 @@
 //!    [`HEALTHY_ELECTIONS`] election timeouts.
 //! 3. This time doubles with each attempt until a handover lasts, because a leader accepts no
 //!    proposals during one.
+//! 4. A leader completes its snapshots first. The preferred node may be unable to make one.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -45,7 +46,9 @@ impl<S: LogStore> Peer<S> {
     /// Ends a round, and hands leadership over if a preferred node is ready for it.
     pub(super) fn prefer_priority(&mut self) {
         let (commit, leader) = (self.commit(), self.leader());
-        let can_change = self.can_change() && self.membership.level >= REPORTED_PRIORITIES;
+        let can_change = self.can_change()
+            && self.membership.level >= REPORTED_PRIORITIES
+            && !self.is_serving_snapshot();
         let has_stalled = self.has_left_stalled_disk();
         let state = &mut self.priorities;
         let earlier_commit = std::mem::replace(&mut state.commit, commit);

@@ -26,6 +26,8 @@ pub(super) struct Compaction {
 pub(super) struct Backoff {
     pub failures: u32,
     pub until: u64,
+    /// Whether the last stream has ended without an error.
+    pub is_delivered: bool,
 }
 
 /// The observations of a node, in rounds of one election timeout.

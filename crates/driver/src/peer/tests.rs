@@ -224,8 +224,8 @@ fn pauses_between_failed_snapshots_grow() {
     assert_eq!(peer.status().snapshot_failures, 8);
 }
 
-#[test]
-fn pauses_between_failed_streams_grow() {
+/// Returns the ticks at which streams begin, if raft-rs wants one at each tick and they end with `status`.
+fn stream_ticks(status: raft::SnapshotStatus) -> Vec<u64> {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
     let mut message = Message::default();
@@ -236,11 +236,49 @@ fn pauses_between_failed_streams_grow() {
         peer.send_snapshot(message.clone());
         if !peer.drain().unwrap().snapshots.is_empty() {
             attempts.push(tick);
-            peer.report_snapshot(2, raft::SnapshotStatus::Failure);
+            peer.report_snapshot(2, status);
         }
         peer.tick_quietly(Duration::ZERO);
     }
-    assert_eq!(attempts, [0, 1, 2, 22, 62, 142]);
+    attempts
+}
+
+#[test]
+fn pauses_between_failed_streams_grow() {
+    let ticks = stream_ticks(raft::SnapshotStatus::Failure);
+    assert_eq!(ticks, [0, 1, 2, 22, 62, 142]);
+}
+
+/// A stream that took longer than `keep_entries_max` writes was repeated forever, without an alarm.
+#[test]
+fn pauses_grow_between_streams_that_do_not_help() {
+    let ticks = stream_ticks(raft::SnapshotStatus::Finish);
+    assert_eq!(ticks, [0, 1, 2, 23, 64, 145]);
+}
+
+/// Returns whether a leader hands over to the preferred node 2 while node 3 has the log up to `matched`.
+fn hands_over(matched: u64) -> bool {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    peer.membership.level = crate::membership::LEVEL;
+    let raft = &mut peer.raw.raft;
+    raft.become_candidate();
+    raft.become_leader();
+    (raft.raft_log.committed, raft.raft_log.applied) = (2, 2);
+    raft.mut_prs().get_mut(3).unwrap().matched = matched;
+    raft.mut_prs().get_mut(2).unwrap().matched = 2;
+    for _ in 0..10 {
+        peer.priorities.reported.insert(2, 1);
+        peer.prefer_priority();
+    }
+    peer.priorities.target == 2
+}
+
+/// Leadership returned to a preferred node whose disk was too full for the snapshot.
+#[test]
+fn leader_does_not_hand_over_while_a_member_waits_for_its_snapshot() {
+    assert!(hands_over(1));
+    assert!(!hands_over(0));
 }
 
 fn granted_votes(quiet_ticks: usize) -> usize {

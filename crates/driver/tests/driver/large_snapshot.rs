@@ -1,4 +1,4 @@
-//! A snapshot that is much larger than the memory limit.
+//! A snapshot and a log that are much larger than the memory limits.
 
 use std::io::{self, Read, Write};
 
@@ -8,7 +8,7 @@ use raft_rocks_driver::{
 };
 use raft_rocks_testkit::LocalNetwork;
 
-use crate::cluster::{status_when, unsynced};
+use crate::cluster::{retried, status_when, unsynced, until};
 
 const STATE_BYTES: u64 = 1 << 30;
 const MEMORY_MAX: u64 = 64 << 20;
@@ -134,4 +134,57 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
     assert!(taken < MEMORY_MAX, "{taken} bytes");
     leader.shutdown().await;
     newcomer.shutdown().await;
+}
+
+/// Counts commands, and keeps none.
+#[derive(Default)]
+struct Count(u64);
+
+impl StateMachine for Count {
+    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
+        self.0 += 1;
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The memory grew by the size of the log.
+#[tokio::test]
+#[ignore = "measures the memory of the process; `make large` runs it"]
+async fn restart_with_250_mib_of_unapplied_entries_stays_near_the_apply_limit() {
+    const COMMANDS: u64 = 1000;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut options = NodeOptions::new("a");
+    options.snapshot_bytes = u64::MAX;
+    let builder = || {
+        let store = RaftMachineStorage::open(&dir, store_options(unsynced())).unwrap();
+        let transport = LocalNetwork::new(0).endpoint("a");
+        Builder::new(store, Count::default(), transport, options.clone()).unwrap()
+    };
+    let node = builder().bootstrap(1).unwrap();
+    for _ in 0..COMMANDS {
+        retried("a proposal", || node.propose(vec![7; 256 << 10])).await;
+    }
+    node.shutdown().await;
+    drop(node);
+    let builder = builder();
+    std::fs::write("/proc/self/clear_refs", "5").unwrap();
+    let before = memory("VmRSS:");
+    let node = builder.open().unwrap();
+    until("all commands are applied", || async {
+        let count = node.query(Consistency::Stale, |count| count.0).await;
+        (count == Ok(COMMANDS)).then_some(())
+    })
+    .await;
+    let taken = memory("VmHWM:").saturating_sub(before);
+    eprintln!("{} MiB more resident memory at the most", taken >> 20);
+    assert!(taken < 2 * options.apply_bytes_max as u64, "{taken} bytes");
+    node.shutdown().await;
 }

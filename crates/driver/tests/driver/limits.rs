@@ -64,7 +64,10 @@ async fn log_is_limited_in_bytes_over_restarts() {
 /// A retry in a forgotten session was applied again.
 #[tokio::test]
 async fn retry_in_a_forgotten_session_is_refused() {
-    let mut cluster = Cluster::of(&[1]).await;
+    let mut cluster = Cluster::empty();
+    // Requests wait for 500 others, or for a replay of the log.
+    cluster.adapt = Box::new(|options| options.peer.request_ticks = 3_000);
+    let mut cluster = cluster.start(&[1]).await;
     let node = cluster.node(1);
     let first = retried("a session", || node.open_session()).await;
     retried("a proposal", || node.propose_in(first, "once")).await;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver::{NodeInfo, Packet, PeerOptions, SendError, Transport};
+use raft_rocks_driver::{NodeInfo, NodeOptions, Packet, SendError, Transport};
 
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
 use crate::slow_store::SlowStore;
@@ -43,11 +43,11 @@ async fn watched() -> Watched {
     watched_with(|_| {}).await
 }
 
-async fn watched_with(adapt: fn(&mut PeerOptions)) -> Watched {
+async fn watched_with(adapt: fn(&mut NodeOptions)) -> Watched {
     let mut cluster = Cluster::empty();
     cluster.store_options.entry_cache_bytes = 0;
     cluster.adapt = Box::new(move |options| {
-        adapt(&mut options.peer);
+        adapt(options);
         options.tick = TICK;
         options.peer.heartbeat_ticks = 1;
     });
@@ -134,10 +134,30 @@ async fn slow_sync_does_not_delay_tick() {
     drop(watched.cluster);
 }
 
+/// Of equal followers a leader hands over to node 3. The others refused it for its priority, which
+/// cost another term.
+async fn with_low_priority_of_node_3() -> Watched {
+    let watched = watched_with(|of| of.peer.priority = (of.address != address(3)).into()).await;
+    watched.cluster.agreed(1).await;
+    watched
+}
+
+#[tokio::test]
+async fn shutdown_hands_over_despite_priorities() {
+    let watched = with_low_priority_of_node_3().await;
+    let (term, other) = (watched.leader.leader().term, watched.cluster.node(2));
+    watched.leader.shutdown().await;
+    let next = until("another node leads", || async {
+        Some(other.leader()).filter(|known| known.leader > 1)
+    });
+    assert_eq!(next.await.term, term + 1);
+}
+
 /// Regression: a leader whose disk hung kept leading, and no command was applied.
 #[tokio::test]
 async fn leader_with_a_hanging_disk_hands_over() {
-    let watched = watched().await;
+    let watched = with_low_priority_of_node_3().await;
+    let term = watched.leader.leader().term;
     watched.store.delay_ms.store(60_000, Ordering::SeqCst);
     let (leader, other) = (watched.leader.clone(), watched.cluster.node(2));
     let stuck = tokio::spawn(async move { leader.propose("stuck").await });
@@ -146,6 +166,7 @@ async fn leader_with_a_hanging_disk_hands_over() {
         (known == 2 || known == 3).then_some(())
     })
     .await;
+    assert_eq!(other.leader().term, term + 1, "the transfer has failed");
     watched.cluster.propose("after").await;
     // The new leader has the entry that the old one could not store.
     let commands = watched.cluster.agreed(3).await;
@@ -159,7 +180,7 @@ async fn leader_with_a_hanging_disk_hands_over() {
 #[tokio::test]
 async fn leader_applies_entries_before_its_disk_has_them() {
     let watched =
-        watched_with(|peer| (peer.apply_unpersisted_max, peer.stall_ticks) = (1_000, 0)).await;
+        watched_with(|of| (of.peer.apply_unpersisted_max, of.peer.stall_ticks) = (1_000, 0)).await;
     watched.store.delay_ms.store(600_000, Ordering::SeqCst);
     propose_some(&watched.leader, 10).await;
     assert_eq!(watched.leader.leader().leader, 1);
