@@ -43,7 +43,8 @@ enum Subcommands {
     Certs(CertsArgs),
 }
 
-/// Time for which a node serves with its damaged store after a failed attempt to replace it.
+/// Time for which a node serves with its damaged store after a failed attempt to replace it. It doubles
+/// with each failure, up to 256 times.
 const REPLACEMENT_PAUSE: Duration = Duration::from_secs(600);
 
 /// How [`run_until`] ends a node.
@@ -156,7 +157,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
 pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> anyhow::Result<()> {
     let mut stop = pin!(stop);
     let stall_max = Duration::from_millis(settings.config.disk_stall_exit_ms);
-    let mut next_attempt = Instant::now();
+    let (mut next_attempt, mut failures) = (Instant::now(), 0);
     loop {
         let cancel = watch::Sender::new(false);
         let mut cancelled = cancel.subscribe();
@@ -214,7 +215,10 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
         if !is_damaged {
             return Err(stopped);
         }
-        let repaired = async { heal(&settings).await || is_intact(&settings).await };
+        // Each check counts against the daily limit of repairs.
+        let is_checked = is_voluntary && failures > 0;
+        let repaired =
+            async { heal(&settings).await || (!is_checked && is_intact(&settings).await) };
         let is_usable = !needs_new_store
             && tokio::select! {
                 is_usable = repaired => is_usable,
@@ -229,7 +233,10 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
                 "the node continues with its damaged store: {}",
                 describe(e.as_ref())
             );
-            next_attempt = Instant::now() + REPLACEMENT_PAUSE;
+            next_attempt = Instant::now() + REPLACEMENT_PAUSE * (1 << failures.min(8));
+            failures += 1;
+        } else {
+            failures = 0;
         }
     }
 }

@@ -459,9 +459,8 @@ impl Member {
         let mut server = raft_rocks_grpc::Server::new(builder.transport_handle(), tls.clone());
         server = server.with_entries(storage.entry_supplier());
         let scrubber = Scrubber::start(storage.store(), &config.dir, config.scrub_kib << 10);
-        let alarm = scrubber.alarm();
         server = server.with_scrub(scrubber.starter());
-        server = server.with_damage(move || alarm.borrow().is_some());
+        server = server.with_damage(scrubber.damage_reporter());
         if let Some(invitations) = &invitations {
             server = server.with_invitations(invitations);
         }

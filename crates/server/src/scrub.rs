@@ -37,9 +37,10 @@ enum Command {
 
 /// A thread that reads the store. The drop ends it and releases the store.
 pub struct Scrubber {
-    store: RaftStore,
+    store: Arc<RaftStore>,
     commands: Sender<Command>,
     thread: Option<JoinHandle<()>>,
+    /// The description of damage that a second read has confirmed, while it lasts.
     alarm: watch::Receiver<Option<Arc<str>>>,
 }
 
@@ -58,7 +59,7 @@ impl Scrubber {
             tracing::warn!("the store is not checked for damage: no thread: {e}");
         });
         Scrubber {
-            store: store.clone(),
+            store: Arc::new(store.clone()),
             commands,
             thread: thread.ok(),
             alarm,
@@ -72,19 +73,23 @@ impl Scrubber {
         move || drop(commands.send(Command::Start))
     }
 
-    /// Returns the description of damage that a second read has confirmed, while it lasts.
-    pub fn alarm(&self) -> watch::Receiver<Option<Arc<str>>> {
-        self.alarm.clone()
+    /// Returns a function that tells other nodes of damage, also before it is confirmed: they must not count
+    /// on this node meanwhile. It does not keep the store open.
+    pub fn damage_reporter(&self) -> impl Fn() -> bool + use<> {
+        let (alarm, store) = (self.alarm.clone(), Arc::downgrade(&self.store));
+        let has_damage = |store: Arc<RaftStore>| !store.damage().is_empty();
+        move || alarm.borrow().is_some() || store.upgrade().is_some_and(has_damage)
     }
 
-    /// Returns whether any read has found damage, confirmed or not.
+    /// Returns whether a read has found damage, confirmed or not, in a store that still accepts writes.
+    /// A failed write or sync must end the process, whatever else is damaged.
     pub fn suspects_damage(&self) -> bool {
-        !self.store.damage().is_empty()
+        !self.store.damage().is_empty() && self.store.sync().is_ok()
     }
 
     /// Waits until damage is confirmed, and describes it.
     pub async fn damage(&self) -> Arc<str> {
-        let mut alarm = self.alarm();
+        let mut alarm = self.alarm.clone();
         let found = alarm
             .wait_for(Option::is_some)
             .await

@@ -143,7 +143,10 @@ async fn serve_with_damage(is_of_log: bool) -> (Cluster, Program) {
         own.first_index > before.last_index
     })
     .await;
-    assert!(node.tables(is_of_log, "wwwwwwww").len() >= 30);
+    until("30 flushes", || async {
+        (node.tables(is_of_log, "wwwwwwww").len() >= 30).then_some(())
+    })
+    .await;
     (cluster, node)
 }
 
@@ -183,7 +186,8 @@ async fn restart_repairs_damaged_log_while_a_node_is_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_that_a_client_finds_is_repaired() {
-    let (cluster, node) = start().await;
+    let (mut cluster, node) = start().await;
+    cluster.kill(2).await;
     node.damage(false);
     let url = format!("redis://{}/", node.settings.config.listen);
     common::Client::connect(&url)
@@ -191,6 +195,9 @@ async fn damage_that_a_client_finds_is_repaired() {
         .unwrap()
         .fails("GET k10")
         .await;
+    // Until its scrub had confirmed the damage, another damaged node counted on this one.
+    assert!(node.until("its status", |_| true).await.damaged);
+    cluster.start(2).await;
     node.until("its replacement", |own| own.voters.contains(&1_000_000_003))
         .await;
     node.halt().await;
