@@ -25,7 +25,6 @@ const BATCHES_PER_MIB: u64 = (1 << 20) / (ENTRY_BYTES * BATCH_ENTRIES) as u64;
 const KEPT_ENTRIES: u64 = 4;
 /// Half of the snapshots are files.
 const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
-const ROUNDS_PER_RESTART: u64 = 4;
 /// The time without writes in which the space of deleted entries must return.
 const REST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Twice the live records of 256 groups after a round, and the deleted ones that a store tolerates.
@@ -183,7 +182,8 @@ pub fn run(args: &SoakArgs) -> Result<()> {
         for id in store.groups()? {
             workload.compact(&store, id)?;
         }
-        if round.is_multiple_of(ROUNDS_PER_RESTART) {
+        // Restarts in the later rounds would hide the leaks of an open store.
+        if round <= args.rounds / 3 || round == args.rounds {
             store.close()?;
             store = RaftStore::open(&dir, options.clone())?;
         }
