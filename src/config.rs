@@ -321,7 +321,7 @@ mod tests {
         }
     }
 
-    /// A new field does not compile until `crates/testkit/src/model/settings.rs` draws or excuses it.
+    /// A new field does not compile until `testing/testkit/src/model/settings.rs` draws or excuses it.
     #[test]
     fn model_draws_every_field() {
         let raft_rocks_testkit::drawn_fields!(StoreOptions) = StoreOptions::default();

@@ -13,7 +13,7 @@ fn main() -> io::Result<()> {
     let manifest = fs::read_to_string("Cargo.toml")?;
     let pinned = manifest.lines().filter(|line| line.contains("\"="));
     pinned.for_each(|line| line.hash(&mut hasher));
-    for sources in ["src/kv", "../driver/src"] {
+    for sources in ["src/kv", "../../crates/driver/src"] {
         println!("cargo:rerun-if-changed={sources}");
         add(Path::new(sources), &mut hasher)?;
     }
