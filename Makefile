@@ -79,7 +79,7 @@ damage: setup ## Damages files of one node of three, 10,000 times (DAMAGE="--cas
 	@$(STAGE) "damage to one node of three" cargo run $(LOCKED) --package raft-rocks-nemesis -- damage $(or $(DAMAGE),--cases 10000)
 
 crash: setup ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
-	@$(STAGE) "fault harness" cargo run $(LOCKED) --package raft-rocks-crash -- --rounds $(CRASH_ROUNDS) $(CRASH)
+	@$(STAGE) "fault harness" cargo run $(LOCKED) --package raft-rocks-nemesis -- crash --rounds $(CRASH_ROUNDS) $(CRASH)
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -8,10 +8,12 @@
 //! - [`fault`]: the faults of a cluster under load.
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
 //! - [`damage`]: damage to the files of one node, in many cases.
+//! - [`crash`]: the fault tests of a single store.
 
 pub mod admin;
 pub mod checker;
 pub mod cluster;
+pub mod crash;
 pub mod damage;
 pub mod demo;
 pub mod dialer;

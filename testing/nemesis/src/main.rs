@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use raft_rocks_nemesis::node::configure;
-use raft_rocks_nemesis::{damage, demo, process, run};
+use raft_rocks_nemesis::{crash, damage, demo, process, run};
 
 /// Runs clusters of raft-rocks-server on this machine under faults, and checks that no acknowledged
 /// write is lost and no read is stale.
@@ -24,6 +24,8 @@ enum Command {
     Run(run::Arguments),
     /// Damages files of one node at a time, and checks that it recovers without an operator
     Damage(damage::Arguments),
+    /// Tests a single store with power cuts, I/O errors, full disks and damaged files; needs root
+    Crash(crash::Arguments),
     #[command(hide = true)]
     Server(Server),
 }
@@ -42,6 +44,7 @@ fn main() -> ExitCode {
         Command::Demo(arguments) => demo::demo(&arguments),
         Command::Run(arguments) => run::run(&arguments),
         Command::Damage(arguments) => damage::run(&arguments),
+        Command::Crash(arguments) => crash::run(&arguments),
         Command::Server(server) => return serve(server),
     };
     match result {

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use anyhow::Result;
 use serde_json::{Map, Value, json};
 
-use crate::parts::Part;
-use crate::run::PartResult;
+use super::parts::Part;
+use super::run::PartResult;
 
 /// The counts of every report, in order.
 const COUNTS: [&str; 18] = [

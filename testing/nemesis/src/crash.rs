@@ -1,26 +1,23 @@
-//! `raft-rocks-crash`: runs all fault tests (`make crash`) and reports their results.
+//! `make crash`: runs all fault tests of the storage engine and reports their results.
 //!
 //! The tests are in `tests/faults` of raft-rocks: power cuts, I/O errors, full disks, damaged files.
 //! Each can run alone, takes a seed, and writes its counts to the file in `RAFT_ROCKS_REPORT`. This
-//! program builds them, runs them at the given scale with a progress bar, and adds the counts up.
+//! module builds them, runs them at the given scale with a progress bar, and adds the counts up.
 
 mod parts;
 mod report;
 mod run;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use clap::Parser;
+use clap::Args;
 
-use crate::report::Report;
+use self::report::Report;
 
-/// Tests raft-rocks with power cuts, I/O errors, full disks and damaged files, and reports lost
-/// acknowledged writes and undetected damage. Power cuts and full disks need root and loop devices.
-#[derive(Parser)]
-#[command(version)]
-struct Cli {
+/// Arguments of `crash`.
+#[derive(Args)]
+pub struct Arguments {
     /// Number of power cuts; scales the other parts too. From 1,000 on, every I/O point is tested
     #[arg(long, value_name = "N", default_value_t = 160, value_parser = clap::value_parser!(u64).range(20..))]
     rounds: u64,
@@ -38,24 +35,18 @@ struct Cli {
     out: PathBuf,
 }
 
-fn main() -> ExitCode {
-    match run_parts(&Cli::parse()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(e) => {
-            eprintln!("raft-rocks-crash: {e:#}");
-            ExitCode::FAILURE
-        }
-    }
-}
-
-/// Returns whether there are no violations.
-fn run_parts(cli: &Cli) -> Result<bool> {
-    std::fs::create_dir_all(&cli.out).with_context(|| format!("creating {}", cli.out.display()))?;
-    let seed = cli.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
-    let is_selected =
-        |name: &str| cli.part.is_empty() || cli.part.iter().any(|p| name.starts_with(p));
-    let parts: Vec<_> = parts::all(cli.rounds)
+/// Runs the selected parts and returns whether there are no violations.
+///
+/// # Errors
+/// The tests cannot be built or started, or the report cannot be written.
+pub fn run(arguments: &Arguments) -> Result<bool> {
+    std::fs::create_dir_all(&arguments.out)
+        .with_context(|| format!("creating {}", arguments.out.display()))?;
+    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
+    let is_selected = |name: &str| {
+        arguments.part.is_empty() || arguments.part.iter().any(|p| name.starts_with(p))
+    };
+    let parts: Vec<_> = parts::all(arguments.rounds)
         .into_iter()
         .filter(|part| is_selected(part.name))
         .collect();
@@ -66,10 +57,10 @@ fn run_parts(cli: &Cli) -> Result<bool> {
     let program = run::build()?;
     let mut report = Report::default();
     for part in &parts {
-        let result = run::run(part, &program, seed, &cli.out)?;
+        let result = run::run(part, &program, seed, &arguments.out)?;
         report.add(part, seed, result);
     }
-    let path = cli.out.join("report.json");
+    let path = arguments.out.join("report.json");
     std::fs::write(&path, report.to_json()?)
         .with_context(|| format!("writing {}", path.display()))?;
     print!("{}", report.table());
