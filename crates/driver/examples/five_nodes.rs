@@ -1,0 +1,162 @@
+//! Five nodes in one process, like raft-rs's `five_mem_node`, but durable. A client adds 100 numbers to a
+//! replicated sum. Meanwhile the leader is halted, and then all nodes at once.
+//!
+//! `cargo run -p raft-rocks-driver --example five_nodes`
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_driver::{
+    Builder, Command, Consistency, Durability, Node, NodeOptions, RequestError, StateMachine,
+    Writes, store_options,
+};
+use raft_rocks_testkit::LocalNetwork;
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+const IDS: [u64; 5] = [1, 2, 3, 4, 5];
+const FAMILY: &str = "application";
+const KEY: &str = "sum";
+
+/// The sum of the commands' bytes. With [`Durability::Shared`], the driver writes it in one batch with
+/// the applied index, so a restart applies no entry twice.
+struct Sum {
+    value: u64,
+    storage: RaftMachineStorage,
+}
+
+fn decode(bytes: &[u8]) -> io::Result<u64> {
+    Ok(u64::from_be_bytes(
+        bytes.try_into().map_err(io::Error::other)?,
+    ))
+}
+
+impl StateMachine for Sum {
+    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+        self.value += command.iter().copied().map(u64::from).sum::<u64>();
+        Vec::new()
+    }
+
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        writes: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        let apply = |command: &Command<'_>| self.apply(command.index, command.data);
+        let outputs = commands.iter().map(apply).collect();
+        writes.put(FAMILY, KEY, self.snapshot());
+        Ok(outputs)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.value.to_be_bytes().to_vec()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+        self.value = decode(snapshot)?;
+        let batch = self.storage.batch().put(FAMILY, KEY, snapshot);
+        batch.write().map_err(io::Error::other)
+    }
+
+    fn durability(&self) -> Durability {
+        Durability::Shared
+    }
+}
+
+/// Returns a node that is ready to start, with the sum in its directory.
+fn prepare(
+    dir: &Path,
+    network: &LocalNetwork,
+    id: u64,
+) -> Result<Builder<RaftMachineStorage, Sum>, Failure> {
+    let address = format!("node-{id}");
+    let options = store_options(StoreOptions::default().with_column_families([FAMILY]));
+    let storage = RaftMachineStorage::open(dir.join(&address), options)?;
+    let stored = storage.store().database().get(FAMILY, KEY)?;
+    let machine = Sum {
+        value: stored.map_or(Ok(0), |bytes| decode(&bytes))?,
+        storage: storage.clone(),
+    };
+    let (transport, options) = (network.endpoint(&address), NodeOptions::new(&address));
+    let builder = Builder::new(storage, machine, transport, options)?;
+    network.listen(address, builder.transport_handle());
+    Ok(builder)
+}
+
+/// Repeats a request, also after an unknown outcome. That is safe for reads, and for commands in a session.
+async fn repeated<T>(request: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, Failure> {
+    loop {
+        match request().await {
+            Err(e) if e.is_retryable() || e == RequestError::OutcomeUnknown => {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            result => return Ok(result?),
+        }
+    }
+}
+
+async fn demonstrate(dir: &Path) -> Result<(), Failure> {
+    let network = LocalNetwork::new(0);
+    let (mut builders, mut members) = (Vec::new(), Vec::new());
+    for id in IDS {
+        let builder = prepare(dir, &network, id)?;
+        members.push(builder.node_info(id)?);
+        builders.push((id, builder));
+    }
+    let mut nodes = BTreeMap::new();
+    for (id, builder) in builders {
+        nodes.insert(id, builder.bootstrap_with(id, [7; 16], members.clone())?);
+    }
+    let any = |nodes: &BTreeMap<u64, Node<Sum>>| nodes.values().next().cloned().ok_or("no node");
+    let mut session = {
+        let node = any(&nodes)?;
+        repeated(async || node.open_session().await).await?
+    };
+
+    for number in 1..=100 {
+        // Any node forwards the command to the leader.
+        let node = any(&nodes)?;
+        repeated(async || node.propose_in(session, [number]).await).await?;
+        session.sequence += 1;
+        let halted = match number {
+            30 => vec![node.leader().leader],
+            60 => IDS.to_vec(),
+            _ => continue,
+        };
+        drop(node);
+        println!("{number} commands applied; halting the nodes {halted:?}");
+        for node in halted.iter().filter_map(|id| nodes.remove(id)) {
+            node.halt().await;
+        }
+        if nodes.is_empty() {
+            for id in IDS {
+                nodes.insert(id, prepare(dir, &network, id)?.open()?);
+            }
+        }
+    }
+
+    for (id, node) in &nodes {
+        let sum = repeated(async || node.query(Consistency::Linearizable, |sum| sum.value).await);
+        match sum.await? {
+            5050 => println!("node {id} has the sum 5050"),
+            other => return Err(format!("node {id} has the sum {other}").into()),
+        }
+    }
+    for node in nodes.values() {
+        node.shutdown().await;
+    }
+    Ok(())
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Failure> {
+    demonstrate(tempfile::tempdir()?.path()).await
+}
+
+#[test]
+fn each_command_is_applied_once_over_restarts() -> Result<(), Failure> {
+    main()
+}
