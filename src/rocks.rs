@@ -1,5 +1,6 @@
 //! RocksDB: the database handle, and the checks of the database's files before they are written.
 
+pub(crate) mod build_warnings;
 mod check;
 pub(crate) mod compactions;
 pub(crate) mod db;

@@ -33,11 +33,11 @@ use crate::log::group_commit::queue::{Backlog, CommitStats};
 use crate::log::raft_log::{self, RaftLog, metadata_of};
 use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
+use crate::rocks::build_warnings;
 use crate::rocks::db::damage::TableDamage;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::db::scrub::ScrubPosition;
 use crate::rocks::db::{Counters, Database, Db};
-use crate::rocks::options::report_slow_build;
 
 pub use self::builder::Batch;
 
@@ -113,7 +113,7 @@ impl RaftStore {
 
     fn start(db: Db, snapshots: PathBuf, options: StoreOptions) -> Result<Self> {
         let snapshots = SnapshotDir::open(options.snapshot_dir.clone().unwrap_or(snapshots))?;
-        report_slow_build();
+        build_warnings::log_once(DatabaseReader::new(&db).path());
         let known = recovery::list_groups(&db)?;
         snapshots.load(|group, _| known.binary_search(&group).is_err())?;
         let db = Arc::new(db);

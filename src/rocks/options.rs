@@ -177,21 +177,6 @@ fn descriptors<'a>(
     std::iter::once(log).chain(others).collect()
 }
 
-/// Logs once per process that this build of RocksDB computes checksums in software.
-pub(crate) fn report_slow_build() {
-    static ONCE: std::sync::Once = std::sync::Once::new();
-    let slow = cfg!(all(target_arch = "x86_64", not(target_feature = "sse4.2")))
-        || cfg!(all(target_arch = "aarch64", not(target_feature = "crc")));
-    if slow {
-        ONCE.call_once(|| {
-            log::warn!(
-                "RocksDB was built without the CPU's CRC instructions, which slows every append; \
-                 see \"CPU features\" in the README of raft-rocks"
-            );
-        });
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
