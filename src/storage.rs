@@ -5,7 +5,6 @@ mod builder;
 mod groups;
 mod metadata;
 mod reads;
-#[cfg(feature = "tools")]
 pub(crate) mod supply;
 
 use std::fmt;

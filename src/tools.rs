@@ -28,10 +28,10 @@ use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::tools::salvage;
 use crate::rocks::tools::view::{self, write_current};
+use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{DamagedEntries, HealError};
 pub use crate::rocks::tools::view::Current;
-pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
 
 /// Reads a store and prevents its opening meanwhile. A store that was never opened has no lock file,
 /// so that its opening is not prevented.

@@ -452,7 +452,6 @@ pub fn decode_format(bytes: &[u8]) -> Result<StoreFormat, Damage> {
 ///
 /// # Errors
 /// [`Error::TooLong`] if the context is 4 GiB or longer; `out` is then empty.
-#[cfg(any(test, feature = "tools"))]
 pub fn encode_entry(group: u64, entry: &eraftpb::Entry, out: &mut Vec<u8>) -> Result<(), Error> {
     out.clear();
     append_entry(group, entry, None, out)

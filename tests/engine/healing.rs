@@ -13,8 +13,8 @@ use raft::eraftpb::Entry;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{self, LastIndex};
 use raft_rocks::rocksdb::{DB, IteratorMode};
-use raft_rocks::tools::{EntryId, HealError, Locked, SuppliedEntries};
-use raft_rocks::{Error, RaftStore, ScrubPosition, StoreOptions};
+use raft_rocks::tools::{HealError, Locked};
+use raft_rocks::{EntryId, Error, RaftStore, ScrubPosition, StoreOptions, SuppliedEntries};
 
 const GROUP: u64 = 7;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use raft_rocks::Error;
-use raft_rocks::tools::{SuppliedEntries, View};
+use raft_rocks::tools::View;
+use raft_rocks::{Error, SuppliedEntries};
 use raft_rocks_driver::Identity;
 use raft_rocks_grpc::{Tls, fetch_entries};
 

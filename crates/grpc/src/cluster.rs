@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_rocks::tools::EntrySupplier;
+use raft_rocks::EntrySupplier;
 use raft_rocks_driver::{Node, RequestError, Session, StateMachine, node_number};
 use tonic::{Request, Response, Status};
 

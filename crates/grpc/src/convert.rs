@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft::StateRole;
-use raft_rocks::tools::{EntryId, SuppliedEntries};
+use raft_rocks::{EntryId, SuppliedEntries};
 use raft_rocks_driver::{Consistency, MemberChange, NodeInfo, NodeStatus};
 
 use crate::proto::member_change::Change;

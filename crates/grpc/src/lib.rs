@@ -27,11 +27,21 @@
 //! let node = Arc::new(OnceLock::new());
 //! let server = Server::new(builder.transport_handle(), None).with_cluster(Arc::clone(&node));
 //! let served = tokio::spawn(server.serve(listener, std::future::pending()));
-//! node.get_or_init(|| builder.bootstrap(1).expect("a fresh store"));
+//! // Only the first start founds the cluster. Other nodes call `join` instead, at every start.
+//! let started = match builder.identity()? {
+//!     Some(_) => builder.open()?,
+//!     None => builder.bootstrap(1)?,
+//! };
+//! node.get_or_init(|| started);
 //! served.await??;
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! # Cargo features
+//!
+//! - `protobuf-codec` (default) or `prost-codec`: the codec of `raft`, as in `raft-rocks`.
+//! - `certs`: creates a private authority and certificates, for trials and tests.
 //!
 //! [`Transport`]: raft_rocks_driver::Transport
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_rocks::tools::{DamagedEntries, HealError, SuppliedEntries};
+use raft_rocks::SuppliedEntries;
+use raft_rocks::tools::{DamagedEntries, HealError};
 use tokio::time::{Instant, timeout};
 
 use crate::client::{ClientError, ClusterClient};

@@ -6,7 +6,8 @@
 use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
 use raft_rocks::record;
-use raft_rocks::tools::{DamagedEntries, EntryId, SuppliedEntries};
+use raft_rocks::tools::DamagedEntries;
+use raft_rocks::{EntryId, SuppliedEntries};
 
 use super::{Step, World, io};
 use crate::node::Node;
