@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test openapi fuzz sim nemesis damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup demo test check openapi fuzz sim nemesis damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -45,15 +45,16 @@ setup: ## Installs missing packages (Debian, Ubuntu), or names them
 demo: setup ## Runs three servers under load with crashes, partitions and a joining node, and checks the history
 	@$(STAGE) "demo: a cluster under load and kills" cargo run $(LOCKED) --package raft-rocks-nemesis -- demo $(DEMO)
 
-test: setup ## Runs what CI runs: format, lints, all tests with both codecs, documents, package
-	@scripts/setup clients
+test: setup ## Runs the tests of every crate once
+	@scripts/test --workspace $(FEATURES)
+
+check: setup ## Checks format, lints, the second codec, benches, alerts, documents and packages
 	@$(STAGE) "format" cargo fmt --all --check
 	@$(STAGE) "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets $(FEATURES) -- -D warnings
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(PROST) -- -D warnings
-	@$(STAGE) "tests" cargo test --workspace $(FEATURES)
-	@$(STAGE) "tests, prost codec" cargo test $(PROST) $(PROST_TESTS)
+	@$(STAGE) "tests, prost codec" scripts/test $(PROST) $(PROST_TESTS)
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(FEATURES) -- --test
 	@scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests

@@ -6,7 +6,6 @@
     reason = "helpers of tests: each test uses some of them, and a failure may stop it"
 )]
 
-pub mod environment;
 pub mod groups;
 pub mod report;
 pub mod workload;

@@ -14,8 +14,8 @@ use raft_rocks_testkit::model::{
 };
 use raft_rocks_testkit::scratch;
 
-use crate::common::environment::{seed, var};
 use crate::common::unsynced;
+use raft_rocks_testkit::environment::{seed, var};
 use table::{Class, classes};
 
 #[path = "../../src/rocks/foreign/table.rs"]

@@ -7,9 +7,9 @@
 use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::common::environment::{seed, var};
 use proptest::strategy::{NewTree, Strategy, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
+use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::model::{Run, SETTINGS_BYTES, STEP_BYTES, Script, check};
 
 /// The scripts per run, and the steps of each. About half end at once, with refused options.

@@ -8,10 +8,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::Stdio;
 
-use crate::common::environment::{seed, var};
 use crate::common::workload::{Expected, Workload};
 use crate::process::{test_name, test_process};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::environment::{seed, var};
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
 const CHILD_SEED: &str = "RAFT_ROCKS_CRASH_CHILD_SEED";

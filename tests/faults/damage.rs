@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use crate::common::environment::{seed, var};
 use crate::common::report;
 use base::{Base, State, read};
 use raft_rocks::{Error, RocksOp};
 use raft_rocks_testkit::Damage;
+use raft_rocks_testkit::environment::{seed, var};
 
 /// Cases per store.
 const CASES_PER_BASE: u64 = 100;

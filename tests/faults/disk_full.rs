@@ -6,7 +6,6 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use crate::common::environment::{seed, skip, var};
 use crate::common::groups::Group;
 use crate::common::workload::{Expected, Workload};
 use crate::common::{
@@ -16,6 +15,7 @@ use crate::disk::{Disk, FileSystem};
 use raft::Storage;
 use raft_rocks::rocksdb::WaitForCompactOptions;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::until_blocking;
 
 const GROUPS: u64 = 3;
@@ -210,7 +210,7 @@ fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl F
 /// Runs a check on a disk with free space that the store may not use.
 fn on_quota(check: impl Fn(&Disk, Sizes, u64)) {
     if !FileSystem::Btrfs.is_in_kernel() {
-        return eprintln!("NOT RUN: quotas need btrfs, which this kernel lacks");
+        return skip("quotas need btrfs", "the kernel lacks it");
     }
     on("quota", |sizes| Disk::with_quota(sizes.disk_bytes()), check);
 }

@@ -4,8 +4,8 @@ use raft_rocks::{Error, RaftMachineStorage, tools};
 use raft_rocks_testkit::{scratch, small_files};
 
 use crate::common::entries;
-use crate::common::environment::skip;
 use crate::disk::{Disk, FileSystem};
+use raft_rocks_testkit::environment::skip;
 
 /// Regression: the snapshot recovered the last writes of the original, and deleted their log.
 #[test]

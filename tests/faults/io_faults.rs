@@ -19,10 +19,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::common;
-use crate::common::environment::{seed, skip, var};
 use crate::common::report::progress;
 use crate::io_shim::{Case, Places, Point, Shim, cases, unknown_to};
 use child::{Job, Setup, Task};
+use raft_rocks_testkit::environment::{seed, skip, var};
 use run::{CHILD, Left, run};
 
 const POINTS: usize = 40;

@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
 use crate::common;
-use crate::common::environment::{seed, skip, var};
 use crate::common::groups::{Group, Place};
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
@@ -26,6 +25,7 @@ use crate::disk::{Disk, FileSystem};
 use crate::process::{test_name, test_process};
 use raft::eraftpb::HardState;
 use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, SyncMarkerPolicy};
+use raft_rocks_testkit::environment::{seed, skip, var};
 
 const CHILD: &str = "RAFT_ROCKS_CUT_CHILD";
 /// mkfs.xfs refuses less than 300 MiB.

@@ -10,8 +10,6 @@
     reason = "a test may stop"
 )]
 
-#[path = "../common/environment.rs"]
-mod environment;
 #[allow(dead_code, reason = "the crate uses all of it")]
 #[path = "../../src/log/group_commit/queue.rs"]
 mod queue;
@@ -20,8 +18,8 @@ mod sync;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use environment::var;
 use queue::{Journal, Limits, Queue, Request};
+use raft_rocks_testkit::environment::var;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
 

@@ -10,6 +10,7 @@ use std::process::Command;
 
 use common::{contents, make_store, on};
 use raft_rocks::{Error, RaftStore, StoreOptions};
+use raft_rocks_testkit::environment::skip;
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -74,8 +75,7 @@ fn interrupted_restore_does_not_open_and_can_be_repeated() {
 fn commands_create_no_files_for_another_user() {
     let dir = tempfile::tempdir().unwrap();
     if dir.path().metadata().unwrap().uid() != 0 {
-        eprintln!("skipped: only root can give files to another user");
-        return;
+        return skip("giving files to another user needs root", "not root");
     }
     let (sound, damaged) = (dir.path().join("sound"), dir.path().join("damaged"));
     make_store(&sound);

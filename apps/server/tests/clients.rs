@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use common::Cluster;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_server::client_tls::ClientTls;
+use raft_rocks_testkit::environment::skip;
 
 /// Returns the output of a program; `None` if it is not installed.
 async fn run(program: &str, arguments: &[&str]) -> Option<String> {
@@ -31,8 +32,7 @@ async fn run(program: &str, arguments: &[&str]) -> Option<String> {
     let output = match output.await.unwrap() {
         Ok(output) => output,
         Err(e) => {
-            assert!(std::env::var_os("CI").is_none(), "{program}: {e}");
-            eprintln!("skipped: {program}: {e}");
+            skip(&format!("it needs {program}"), e);
             return None;
         }
     };
@@ -183,11 +183,18 @@ print("done, redis-py", redis.__version__)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_py_works_with_both_protocol_versions() {
-    let (cluster, addresses) = cluster().await;
     // The system's redis-py may lack version 3 of the protocol.
     let venv = concat!(env!("CARGO_TARGET_TMPDIR"), "/../clients/bin/python3");
     let is_installed = std::path::Path::new(venv).exists();
     let python = if is_installed { venv } else { "python3" };
+    let find = "import importlib.util; print(bool(importlib.util.find_spec('redis')))";
+    if run(python, &["-c", find])
+        .await
+        .is_none_or(|found| found.trim() != "True")
+    {
+        return skip("it needs redis-py", "not installed");
+    }
+    let (cluster, addresses) = cluster().await;
     let guide = include_str!("../../../docs/redis.md");
     let unlock = guide
         .split("```")
@@ -288,7 +295,7 @@ async fn clients_use_tls_and_new_certificates() {
     let http = cluster.nodes[&1].http_address().unwrap();
     let url = format!("https://{http}/livez");
     let curl = ["-fsS", "--cacert", &ca, &url];
-    assert_eq!(run("curl", &curl).await.as_deref(), Some("ok"));
+    assert!(run("curl", &curl).await.is_none_or(|text| text == "ok"));
 
     fs::write(&cert, "broken").unwrap();
     let error = reloaded.reload_now().unwrap_err();

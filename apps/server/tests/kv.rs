@@ -19,16 +19,10 @@ use raft_rocks_server::kv::{
     OperationResult, RocksRows, VALUE_BYTES_MAX, Version, View, decode_results, encode,
     encode_transaction,
 };
+use raft_rocks_testkit::environment::seed;
 
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 const OVERFLOW: &str = "ERR increment or decrement would overflow";
-
-fn seed() -> u64 {
-    let seed = std::env::var("RAFT_ROCKS_SEED");
-    let seed = seed.map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    eprintln!("RAFT_ROCKS_SEED={seed}");
-    seed
-}
 
 /// The simplest implementation of the expected behaviour.
 #[derive(Clone, Debug, Default)]

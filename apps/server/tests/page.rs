@@ -16,6 +16,7 @@ use std::process::{Child, Command, Stdio};
 use common::{Cluster, Connect, TokenFile, until};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;
+use raft_rocks_testkit::environment::skip;
 use serde_json::{Value, json};
 
 /// A browser with its driver.
@@ -37,8 +38,7 @@ impl Browser {
         let driver = match started {
             Ok(driver) => driver,
             Err(e) => {
-                assert!(std::env::var_os("CI").is_none(), "chromedriver: {e}");
-                eprintln!("skipped: chromedriver: {e}");
+                skip("the status page needs chromedriver", e);
                 return None;
             }
         };

@@ -19,7 +19,6 @@ use std::process::Stdio;
 use std::task::Poll;
 
 use disk::{Disk, FileSystem};
-use environment::{seed, skip, var};
 use fastrand::Rng;
 use machine::{Put, TypeConfig};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -27,13 +26,12 @@ use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, Sto
 use process::{test_name, test_process};
 use raft_rocks_openraft::LogStorage;
 use raft_rocks_openraft::raft_rocks::StoreOptions;
+use raft_rocks_testkit::environment::{seed, skip, var};
 use tempfile::TempDir;
 
 #[path = "../../../tests/faults/disk.rs"]
 #[expect(dead_code, reason = "these tests fill no disk")]
 mod disk;
-#[path = "../../../tests/common/environment.rs"]
-mod environment;
 #[path = "../examples/three_nodes/machine.rs"]
 #[expect(dead_code, reason = "these tests need no state machine")]
 mod machine;

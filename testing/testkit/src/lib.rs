@@ -3,6 +3,7 @@
 //! a model with random operations.
 
 mod damage;
+pub mod environment;
 mod local;
 mod memory_log;
 pub mod model;

@@ -7,9 +7,9 @@ use super::child::{Setup, Task};
 use super::run::{Left, contents, run};
 use super::{describe, points_of, points_wanted, report, sample, shim, try_all};
 use crate::common::copy_store;
-use crate::common::environment::{seed, var};
 use crate::common::workload::Expected;
 use crate::io_shim::{Case, Fault, Point, Shim, cases};
+use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::scratch;
 
 /// The number of crashes to recover from.

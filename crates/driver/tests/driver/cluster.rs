@@ -12,6 +12,7 @@ use raft_rocks_driver::{
     Builder, JoinOptions, LogStore, Node, NodeInfo, NodeOptions, NodeStatus, RequestError,
     StateMachine, Transport, store_options,
 };
+pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
 use raft_rocks_testkit::{Faults, LocalNetwork};
 use tempfile::TempDir;
@@ -42,14 +43,6 @@ pub fn unsynced() -> StoreOptions {
     options.reserve_bytes = 0;
     options.column_families = vec![FAMILY.to_owned()];
     store_options(options)
-}
-
-/// Returns the seed of random faults.
-pub fn seed() -> u64 {
-    let seed = std::env::var("RAFT_ROCKS_SEED");
-    let seed = seed.map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    eprintln!("RAFT_ROCKS_SEED={seed}");
-    seed
 }
 
 /// Retries a request as long as it has no effect.

@@ -1,6 +1,7 @@
-//! Settings of a test run.
-#![allow(dead_code, reason = "each test binary uses some of it")]
+//! Settings of a test run, and tests that cannot run.
 
+use std::fmt::Display;
+use std::io::Write as _;
 use std::str::FromStr;
 
 /// Reads a setting from the environment.
@@ -19,12 +20,19 @@ pub fn seed() -> u64 {
     seed
 }
 
-/// Reports a test that this machine cannot run.
+/// Reports that this machine cannot run the current test, which then returns. `scripts/test` counts
+/// these lines.
 ///
 /// # Panics
 /// Under `CI=true`, where every test has to run.
-pub fn skip(needs: &str, error: &str) {
+pub fn skip(needs: &str, error: impl Display) {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     assert!(!is_ci, "{needs}: {error}");
-    eprintln!("NOT RUN: {needs}: {error}");
+    let thread = std::thread::current();
+    let line = format!(
+        "\nSKIPPED {} ({needs}: {error})\n",
+        thread.name().unwrap_or("a test")
+    );
+    // The test harness hides the output of `eprintln!` in tests that pass.
+    drop(std::io::stderr().write_all(line.as_bytes()));
 }
