@@ -199,6 +199,9 @@ fn child(setup: &Setup) {
         delete_a_long_log(&store, setup.groups).unwrap();
     }
     std::thread::scope(|threads| {
+        if setup.rewrites {
+            threads.spawn(|| while delete_a_long_log(&store, setup.groups).is_ok() {});
+        }
         for (group, done) in (0..).zip(setup.read_acknowledged()) {
             let (store, reports) = (&store, Arc::clone(&reports));
             threads.spawn(move || write_group(setup, store, group, done, &reports));
@@ -206,7 +209,7 @@ fn child(setup: &Setup) {
     });
 }
 
-/// Leaves tables of deleted entries, whose rewrite then runs next to the first writes of the groups.
+/// Leaves tables of deleted entries, whose rewrite then runs next to the writes of the other groups.
 fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
     let storage = store.group(id)?;
     storage.append(&[common::entry(
@@ -216,7 +219,8 @@ fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
     )])?;
     storage.batch().put_metadata("switch", "the log").write()?;
     let wait = raft_rocks::rocksdb::WaitForCompactOptions::default();
-    store.raw_database().wait_for_compact(&wait).unwrap();
+    // After a cut, the next write fails too.
+    drop(store.raw_database().wait_for_compact(&wait));
     store.destroy_group(id)
 }
 

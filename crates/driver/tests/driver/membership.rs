@@ -161,6 +161,8 @@ async fn concurrent_changes_of_role_and_address_both_take_effect() {
         if !is_published {
             publishing.await;
         }
+        let status = cluster.leader().await.status().await.unwrap().raft;
+        assert_eq!(status.conf_state.get_voters().contains(&id), round % 2 == 1);
         retried("a repetition", || {
             leader.change_membership(vec![change(stored.clone())])
         })
