@@ -62,8 +62,9 @@ pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()
         };
         doubts.check_values(field, &header, &section, rows)?;
         check_requirement(field, &header, &section)?;
+        let known: BTreeMap<_, _> = classes(rows).collect();
         for (name, value) in section {
-            if !classes(rows).any(|(known, _)| known == name) {
+            if !known.contains_key(name) {
                 doubts.add(
                     name,
                     format!("[{header}] has the unknown option {name}={value}"),

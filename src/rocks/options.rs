@@ -7,6 +7,7 @@ use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, DB, DBCompressionType, 
 use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::format::keys;
+use crate::rocks::compatibility;
 
 /// Reads cover many entries, so blocks larger than RocksDB's default of 4 KiB need fewer lookups.
 const BLOCK_LEN: usize = 16 << 10;
@@ -31,14 +32,23 @@ pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::
 }
 
 /// Returns the options for a nearly full disk, where the preallocation of a log would take all space.
-pub(super) fn without_preallocation(mut rocks: rocksdb::Options) -> Result<rocksdb::Options> {
-    let changed = rocks.get_options_from_string("allow_fallocate=false");
-    changed.map_err(Error::rocks(RocksOp::Open))
+/// `dir` is the store's directory.
+pub(super) fn without_preallocation(
+    options: &StoreOptions,
+    dir: &Path,
+    logs: &Path,
+) -> Result<rocksdb::Options> {
+    let mut rocks = configured(compatibility::without_preallocation(dir)?, options);
+    rocks.set_wal_dir(logs);
+    Ok(rocks)
 }
 
 /// Returns the options that databases and column families share.
 pub(super) fn rocks_options(options: &StoreOptions) -> rocksdb::Options {
-    let mut rocks = rocksdb::Options::default();
+    configured(rocksdb::Options::default(), options)
+}
+
+fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::Options {
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
     let mut table = table_options(options);
@@ -110,21 +120,13 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
 /// Returns the options of the log. Its keys are inserted next to earlier ones of the same prefix: a
 /// hint at the last one shortens the search.
 fn log_options(options: &StoreOptions) -> rocksdb::Options {
-    let mut rocks = rocks_options(options);
-    if let Ok(hinted) = rocks.get_options_from_string(insert_hint(options)) {
-        rocks = hinted;
-    }
-    rocks
-}
-
-/// Returns an option that RocksDB's C interface accepts only as text.
-fn insert_hint(options: &StoreOptions) -> String {
     let prefix = if options.is_for_group_zero {
         keys::GROUP_ZERO_ENTRIES_PREFIX_LEN
     } else {
         keys::ENTRIES_PREFIX_LEN
     };
-    format!("memtable_insert_with_hint_prefix_extractor={{id=rocksdb.FixedPrefix.{prefix}}}")
+    let mut rocks = rocks_options(options);
+    compatibility::with_insert_hint(&mut rocks, prefix).unwrap_or(rocks)
 }
 
 /// Opens the database at `path` for writing.
@@ -183,9 +185,8 @@ mod tests {
 
     #[test]
     fn rocksdb_accepts_insert_hint() {
-        let mut options = rocksdb::Options::default();
-        let hint = insert_hint(&StoreOptions::default());
-        options.get_options_from_string(hint).unwrap();
+        let hinted = compatibility::with_insert_hint(&mut rocksdb::Options::default(), 8);
+        assert_eq!(hinted.is_some(), cfg!(not(rocksdb_10)));
     }
 
     /// Without filters, a server with a million keys answered 27,000 instead of 400,000 lookups of

@@ -1,12 +1,12 @@
 //! Distinguishes the files of another RocksDB version from damaged ones.
 //!
-//! The checks of an open know the files of [`SUPPORTED`]. RocksDB keeps its formats compatible, but
+//! The checks of an open know the files of [`VERSION`]. RocksDB keeps its formats compatible, but
 //! not forever, so a failed check proves damage only if no newer version has written to the database.
 //! Two kinds of evidence show that:
 //!
 //! 1. The newest `OPTIONS` file names a newer version. RocksDB writes this file at the end of each
 //!    open.
-//! 2. A file has content that [`SUPPORTED`] does not know, in a record with a valid checksum or in a
+//! 2. A file has content that [`VERSION`] does not know, in a record with a valid checksum or in a
 //!    table's footer. An open that was interrupted before it wrote `OPTIONS` leaves only this.
 //!
 //! Neither makes an open fail. Only a failed check is explained by them.
@@ -17,12 +17,10 @@ use std::path::Path;
 
 use crate::error::{Error, Result};
 use crate::files::fs::list_if_present;
+use crate::rocks::compatibility::VERSION;
 use crate::rocks::{foreign, live_logs, manifest};
 
-/// The version whose files this crate can check. A test compares it with the linked RocksDB.
-const SUPPORTED: [u32; 3] = [11, 8, 1];
-
-/// The newest format of tables that [`SUPPORTED`] reads (`kLatestBbtFormatVersion` in
+/// The newest format of tables that [`VERSION`] reads (`kLatestBbtFormatVersion` in
 /// `table/format.h`).
 const TABLE_FORMAT: u32 = 7;
 /// `kBlockBasedTableMagicNumber`, after the format at the end of each table.
@@ -41,7 +39,7 @@ pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
     match newer_version(path, logs) {
         Ok(Some(found)) => Error::UnsupportedRocksDb {
             found,
-            supported: display(SUPPORTED),
+            supported: VERSION.to_owned(),
             reason: reason(&error),
         },
         Ok(None) => error,
@@ -56,7 +54,7 @@ pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
 /// Returns the newer version that has written to the database, `unknown` if only its files show it.
 fn newer_version(path: &Path, logs: &Path) -> Result<Option<String>> {
     let version = last_version(path)?;
-    if let Some(version) = version.filter(|version| *version > SUPPORTED) {
+    if let Some(version) = version.filter(|version| Some(*version) > parse(VERSION)) {
         return Ok(Some(display(version)));
     }
     let has_foreign_files =
@@ -76,7 +74,10 @@ fn last_version(path: &Path) -> Result<Option<[u32; 3]>> {
 /// Returns the version in the text of an `OPTIONS` file.
 fn version_of(text: &str) -> Option<[u32; 3]> {
     let mut lines = text.lines();
-    let version = lines.find_map(|line| line.trim().strip_prefix("rocksdb_version="))?;
+    parse(lines.find_map(|line| line.trim().strip_prefix("rocksdb_version="))?)
+}
+
+fn parse(version: &str) -> Option<[u32; 3]> {
     let mut parts = version.split('.').map(|part| part.parse().ok());
     Some([parts.next()??, parts.next()??, parts.next()??])
 }
@@ -140,7 +141,7 @@ mod tests {
     use crate::error::RocksOp;
     use crate::rocks::options::{open, rocks_options};
 
-    /// After an upgrade of RocksDB, compare the checks of this crate with its formats first.
+    /// Before Cargo.toml admits another RocksDB, compare the checks of this crate with its formats.
     #[test]
     fn supported_version_is_that_of_the_linked_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
@@ -148,7 +149,7 @@ mod tests {
         let db = open(dir.path(), &rocks_options(&options), &options, []).unwrap();
         db.put("key", "value").unwrap();
         db.flush().unwrap();
-        assert_eq!(last_version(dir.path()).unwrap(), Some(SUPPORTED));
+        assert_eq!(last_version(dir.path()).unwrap(), parse(VERSION));
         assert_eq!(newer_version(dir.path(), dir.path()).unwrap(), None);
         let tables = list_if_present(dir.path()).unwrap().into_iter();
         let mut tables = tables.filter(|file| file.extension().is_some_and(|end| end == "sst"));
@@ -180,7 +181,6 @@ mod tests {
     fn version_of_reads_only_complete_versions() {
         let text = |version: &str| format!("[Version]\n  rocksdb_version={version}\n  options=1\n");
         assert_eq!(version_of(&text("11.13.2")), Some([11, 13, 2]));
-        assert!([11, 13, 2] > SUPPORTED && [10, 9, 1] < SUPPORTED);
         for other in ["", "11", "11.8", "11.8.x", "-1.0.0"] {
             assert_eq!(version_of(&text(other)), None, "{other}");
         }

@@ -76,6 +76,12 @@ fn classified() -> impl Iterator<Item = (&'static str, Class)> {
         .flat_map(classes)
 }
 
+/// Returns whether the linked RocksDB has the first of these options.
+fn exists(options: &&&str) -> bool {
+    let name = first_name(options);
+    name == "row_cache" || classified().any(|(known, _)| known == name)
+}
+
 fn first_name(options: &str) -> &str {
     options
         .trim_start_matches("table.")
@@ -219,7 +225,7 @@ fn defaults_and_presets_of_rocksdb_are_accepted() {
 /// a long truncation, and `enable_blob_direct_write` acknowledged entries without a sync.
 #[test]
 fn unsafe_values_are_refused_even_if_accepted() {
-    for options in UNSAFE {
+    for options in UNSAFE.iter().filter(exists) {
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), options).unwrap();
         assert_unsafe(&db, first_name(options));
@@ -275,7 +281,7 @@ fn suspended_compactions_are_accepted() {
 
 #[test]
 fn doubtful_values_are_refused_unless_accepted() {
-    for options in DOUBTFUL {
+    for options in DOUBTFUL.iter().filter(exists) {
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), options).unwrap();
         assert_doubtful(&db, first_name(options));
@@ -288,7 +294,10 @@ fn options_are_checked_at_each_open() {
         "best_efforts_recovery=true",
         "min_tombstones_for_range_conversion=2",
         "row_cache",
-    ] {
+    ]
+    .iter()
+    .filter(exists)
+    {
         let dir = scratch().unwrap();
         let path = dir.path().join("db");
         let db = open_database(&path, "").unwrap();
@@ -343,20 +352,19 @@ fn unrecorded_options_are_refused_unless_accepted() {
 
 #[test]
 fn other_families_are_refused_only_if_they_affect_the_store() {
-    let dir = tempfile::tempdir().unwrap();
+    let dir = scratch().unwrap();
     let with = |text: &str| {
-        database(&dir.path().join(first_name(text)), "other", |options| {
-            options.set_allow_concurrent_memtable_write(false);
-            *options = options.get_options_from_string(text).unwrap();
-        })
+        let options = format!("allow_concurrent_memtable_write=false;other.{text}");
+        open_database(&dir.path().join(first_name(text)), &options).unwrap()
     };
     open(&with("compaction_style=kCompactionStyleFIFO"), &[]).unwrap();
     assert_doubtful(
         &with("inplace_update_support=true"),
         "inplace_update_support",
     );
-    let conversion = "min_tombstones_for_range_conversion";
-    assert_unsafe(&with(&format!("{conversion}=2")), conversion);
-    let blobs = with("enable_blob_direct_write=true;enable_blob_files=true");
-    assert_unsafe(&blobs, "enable_blob_direct_write");
+    let conversion = "min_tombstones_for_range_conversion=2";
+    let blobs = "enable_blob_direct_write=true;other.enable_blob_files=true";
+    for options in [conversion, blobs].iter().filter(exists) {
+        assert_unsafe(&with(options), first_name(options));
+    }
 }

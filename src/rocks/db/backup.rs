@@ -4,20 +4,14 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use rocksdb::checkpoint::Checkpoint;
-
 use super::Db;
 use super::suspensions::Suspensions;
 use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
-use crate::error::{Error, Result, RocksOp};
+use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, sync_dir};
 use crate::files::sync_marker::{self, slot};
 use crate::rocks::check::Check;
-use crate::rocks::{format_record, live_logs};
-
-/// Makes RocksDB copy the logs as they are. A flush would begin a new log without a sync of the old
-/// one, which invariant 5 of [`super`] forbids.
-const NO_FLUSH: u64 = u64::MAX;
+use crate::rocks::{compatibility, format_record, live_logs};
 
 impl Db {
     /// Returns the store's id.
@@ -49,9 +43,12 @@ impl Db {
         let _no_rewrite = self.compactions.checkpoint.lock();
         self.poison.check()?;
         let path = dir.join(DATABASE_DIR);
-        Checkpoint::new(&self.rocks)
-            .and_then(|checkpoint| checkpoint.create_checkpoint_with_log_size(&path, NO_FLUSH))
-            .map_err(Error::rocks(RocksOp::Checkpoint))?;
+        let copy = || compatibility::checkpoint(&self.rocks, &path);
+        if compatibility::CHECKPOINT_FLUSHES {
+            self.with_flushes(copy)?;
+        } else {
+            copy()?;
+        }
         unlink_logs(&path)?;
         if !self.damage().is_empty() {
             Suspensions::new(Some(dir)).create_file();

@@ -440,6 +440,16 @@ impl Db {
         self.sync_if_needed()
     }
 
+    /// Runs a call of RocksDB that flushes at any moment, as in rule 1. No rewrite may be running.
+    pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
+        let _running = self.compactions.start(None);
+        // No number of records is lower, so writes sync until the end.
+        self.compactions.restraint.lock().awaited_flush = Some((self.column_family.clone(), 0));
+        self.sync_if_needed()?;
+        let result = call();
+        self.sync_if_needed().and(result)
+    }
+
     /// Prepares a write during a manual compaction.
     #[cold]
     pub(super) fn yield_to_compaction(&self) -> Result<()> {
@@ -518,6 +528,23 @@ mod tests {
             drop(running);
             assert!(!write_follows_sync(&db));
         }
+    }
+
+    #[test]
+    fn writes_follow_syncs_throughout_a_call_that_flushes() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+        write_follows_sync(&db);
+        let call = || {
+            for _ in 0..3 {
+                assert!(write_follows_sync(&db) && write_follows_sync(&db));
+                db.rocks.flush().unwrap();
+            }
+            Ok(())
+        };
+        db.with_flushes(call).unwrap();
+        assert!(write_follows_sync(&db));
+        assert!(!write_follows_sync(&db));
     }
 
     #[test]

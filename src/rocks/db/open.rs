@@ -130,10 +130,11 @@ impl Db {
         let mut options = options.clone();
         options.compacts_tables &= !was_damaged && !is_nearly_full;
         let options = &options;
-        let mut rocks_options = database_options(options, logs);
-        if is_nearly_full {
-            rocks_options = without_preallocation(rocks_options)?;
-        }
+        let rocks_options = if is_nearly_full {
+            without_preallocation(options, dir, logs)?
+        } else {
+            database_options(options, logs)
+        };
         let mut rocks = open(path, &rocks_options, options, families.iter().copied())?;
         let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
         if others().next().is_some() && (families.len() > existing.len() || has_batches) {

@@ -73,7 +73,6 @@ fn open_fifo(path: &Path, logs: &Path) -> Result<DB> {
         let mut rocks = rocks_options(&options);
         if name == RAFT_COLUMN_FAMILY {
             rocks.set_compaction_style(DBCompactionStyle::Fifo);
-            rocks.set_ttl(0);
         }
         ColumnFamilyDescriptor::new(name, rocks)
     });
@@ -89,6 +88,8 @@ fn delete_oldest(rocks: &DB, bytes_max: usize) -> Result<()> {
     let limit = format!("{{max_table_files_size={bytes_max}}}");
     let limit = [
         ("compaction_options_fifo", &*limit),
+        // By default, FIFO compaction also deletes tables after 30 days.
+        ("ttl", "0"),
         ("disable_auto_compactions", "false"),
     ];
     rocks

@@ -3,10 +3,11 @@
 //! The lists are independent of the engine's table of options. Random scripts draw from all three, and
 //! require only that the store refuses the database or matches the model.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_rocks::rocksdb::{Cache, DB, Error, Options};
+use raft_rocks::rocksdb::{Cache, DB, Env, Options};
 
 /// The column family of raft's records in an application's database.
 pub const LOG_FAMILY: &str = "raft";
@@ -65,7 +66,8 @@ pub const ACCEPTED: &[&str] = &[
     "num_levels=2",
     "periodic_compaction_seconds=1;ttl=1",
     "compression=kNoCompression;bottommost_compression=kLZ4HCCompression",
-    "compression_per_level=kNoCompression:kLZ4Compression;compression_opts={max_dict_bytes=1024}",
+    "compression=kLZ4Compression;compression_per_level=kNoCompression:kLZ4Compression;\
+     compression_opts={max_dict_bytes=1024}",
     "enable_blob_files=true;enable_blob_garbage_collection=true",
     "enable_blob_files=true;min_blob_size=100;blob_compression_type=kLZ4Compression",
     "block_protection_bytes_per_key=8;paranoid_file_checks=true",
@@ -75,14 +77,14 @@ pub const ACCEPTED: &[&str] = &[
     "table.checksum=kxxHash64;table.format_version=6",
     "table.block_align=true;compression=kNoCompression",
     "table.block_size=128;table.block_restart_interval=2;table.index_block_restart_interval=4",
-    "table.data_block_index_type=kDataBlockBinaryAndHash",
+    "table.data_block_index_type=kDataBlockBinaryAndHash;table.format_version=7",
     "table.index_block_search_type=kInterpolation;table.block_size=128",
     "table.index_block_search_type=kAuto;table.uniform_cv_threshold=10;table.block_size=128",
     "table.index_shortening=kShortenSeparatorsAndSuccessor;table.enable_index_compression=false",
     "table.index_type=kBinarySearchWithFirstKey;table.index_shortening=kNoShortening",
     "table.index_type=kTwoLevelIndexSearch;table.partition_filters=true;table.metadata_block_size=128;\
      table.decouple_partitioned_filters=false;table.filter_policy=bloomfilter:10",
-    "table.separate_key_value_in_data_block=true",
+    "table.separate_key_value_in_data_block=true;table.decouple_partitioned_filters=true",
     "table.super_block_alignment_size=8192",
     "table.use_delta_encoding=false;table.format_version=3",
     "table.cache_index_and_filter_blocks=true;table.prepopulate_block_cache=kFlushOnly",
@@ -115,30 +117,45 @@ pub const UNSAFE: &[&str] = &[
 ];
 
 /// Opens the database at `path`. `text` has the options of the database and of [`LOG_FAMILY`], separated
-/// by semicolons. Those of tables begin with `table.`; `wal_dir` and `row_cache` have no value.
+/// by semicolons. Those of tables begin with `table.`, and those of the other families with `other.`;
+/// `wal_dir` and `row_cache` have no value. Options that the linked RocksDB lacks are ignored.
 ///
 /// # Errors
 /// RocksDB refuses the options, or cannot open the database.
-pub fn open_database(path: &Path, text: &str) -> Result<Arc<DB>, Error> {
-    let base = Options::default().get_options_from_string(BASE)?;
-    let mut options = base.clone();
-    let (mut general, mut table) = (Vec::new(), Vec::new());
+pub fn open_database(path: &Path, text: &str) -> io::Result<Arc<DB>> {
+    let lines = |text: &str, prefix: &str| -> String {
+        let options = text
+            .split(';')
+            .filter_map(|option| option.strip_prefix(prefix));
+        let options = options.filter(|option| {
+            option
+                .split_once('=')
+                .is_some_and(|(name, _)| !name.contains('.'))
+        });
+        options.map(|option| format!("{option}\n")).collect()
+    };
+    // The first value of an option counts.
+    let (base, table) = (lines(BASE, ""), lines(text, "table."));
+    let (general, other) = (lines(text, "") + &base, lines(text, "other.") + &base);
+    // Version 0.24 of the crate reads options as text only from a file. In a file of a later version, each
+    // section ignores the names that it does not know.
+    let file = format!(
+        "[Version]\nrocksdb_version=99.0.0\noptions_file_version=1.1\n[DBOptions]\n{general}\
+         [CFOptions \"default\"]\n{other}[CFOptions \"{FAMILY}\"]\n{other}\
+         [CFOptions \"{LOG_FAMILY}\"]\n{general}[TableOptions/BlockBasedTable \"{LOG_FAMILY}\"]\n{table}"
+    );
+    let dir = crate::scratch()?;
+    std::fs::write(dir.path().join("OPTIONS-000001"), file)?;
+    let cache = || Cache::new_lru_cache(32 << 20);
+    let loaded = Env::new().and_then(|env| Options::load_latest(&dir, env, true, cache()));
+    let (mut options, families) = loaded.map_err(io::Error::other)?;
     for option in text.split(';') {
-        match (option, option.strip_prefix("table.")) {
-            ("", _) => {}
-            ("wal_dir", _) => options.set_wal_dir(path.with_extension("logs")),
-            ("row_cache", _) => options.set_row_cache(&Cache::new_lru_cache(1 << 20)),
-            (_, Some(option)) => table.push(option),
-            (_, None) => general.push(option),
+        match option {
+            "wal_dir" => options.set_wal_dir(path.with_extension("logs")),
+            "row_cache" => options.set_row_cache(&cache()),
+            _ => {}
         }
     }
-    let table = format!("block_based_table_factory={{{}}}", table.join(";"));
-    general.push(&table);
-    let options = options.get_options_from_string(general.join(";"))?;
-    let families = [
-        ("default", base.clone()),
-        (FAMILY, base),
-        (LOG_FAMILY, options.clone()),
-    ];
-    DB::open_cf_with_opts(&options, path, families).map(Arc::new)
+    let opened = DB::open_cf_descriptors(&options, path, families);
+    opened.map(Arc::new).map_err(io::Error::other)
 }

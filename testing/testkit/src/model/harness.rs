@@ -31,7 +31,7 @@ pub enum Run {
     /// The store refused the options of the database, and wrote nothing.
     Refused(Error),
     /// RocksDB refused to create a database with these options.
-    Unsupported(raft_rocks::rocksdb::Error),
+    Unsupported(std::io::Error),
 }
 
 /// The first difference between store and model, with the steps before it.

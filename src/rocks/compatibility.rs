@@ -1,0 +1,80 @@
+//! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and 0.24
+//! (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
+//!
+//! 0.24 accepts no options as text, and its checkpoints always flush. `foreign/table.rs` lists the options
+//! that only one version of RocksDB has. `scripts/rocksdb-version` runs the tests with a version.
+
+pub(super) use self::calls::*;
+
+/// The version of RocksDB whose headers this crate is built with.
+pub(super) const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
+
+/// Whether a checkpoint starts a new log without a sync of the old one.
+pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
+
+#[cfg(not(rocksdb_10))]
+mod calls {
+    use std::path::Path;
+
+    use rocksdb::checkpoint::Checkpoint;
+    use rocksdb::{DB, Options};
+
+    use crate::error::{Error, Result, RocksOp};
+
+    /// Returns RocksDB's default options, but without the preallocation of files.
+    pub(in crate::rocks) fn without_preallocation(_store: &Path) -> Result<Options> {
+        let changed = Options::default().get_options_from_string("allow_fallocate=false");
+        changed.map_err(Error::rocks(RocksOp::Open))
+    }
+
+    /// Returns the options with an insertion hint for each prefix of this length, if they can have one.
+    pub(in crate::rocks) fn with_insert_hint(options: &mut Options, len: usize) -> Option<Options> {
+        let extractor = format!("{{id=rocksdb.FixedPrefix.{len}}}");
+        let hint = format!("memtable_insert_with_hint_prefix_extractor={extractor}");
+        options.get_options_from_string(hint).ok()
+    }
+
+    /// Copies the database with its logs as they are.
+    pub(in crate::rocks) fn checkpoint(rocks: &DB, path: &Path) -> Result<()> {
+        Checkpoint::new(rocks)
+            .and_then(|checkpoint| checkpoint.create_checkpoint_with_log_size(path, u64::MAX))
+            .map_err(Error::rocks(RocksOp::Checkpoint))
+    }
+}
+
+#[cfg(rocksdb_10)]
+mod calls {
+    use std::path::Path;
+
+    use rocksdb::checkpoint::Checkpoint;
+    use rocksdb::{Cache, DB, Env, Options};
+
+    use crate::error::{Error, Result, RocksOp};
+    use crate::files::fs::{make_dir, remove_dir};
+
+    const WITHOUT_PREALLOCATION: &str = "[Version]\nrocksdb_version=10.4.2\noptions_file_version=1.1\n\
+        [DBOptions]\nallow_fallocate=false\n[CFOptions \"default\"]\n";
+
+    /// Only a file can set this option. The open has made room for it in the store's directory.
+    pub(in crate::rocks) fn without_preallocation(store: &Path) -> Result<Options> {
+        let dir = store.join("options.tmp");
+        let file = dir.join("OPTIONS-000001");
+        make_dir(&dir)?;
+        std::fs::write(&file, WITHOUT_PREALLOCATION).map_err(|e| Error::io("write", &file, e))?;
+        let cache = Cache::new_lru_cache(0);
+        let loaded = Env::new().and_then(|env| Options::load_latest(&dir, env, false, cache));
+        remove_dir(&dir)?;
+        Ok(loaded.map_err(Error::rocks(RocksOp::Open))?.0)
+    }
+
+    /// Appends are correct without the hint, but slower.
+    pub(in crate::rocks) fn with_insert_hint(_: &mut Options, _len: usize) -> Option<Options> {
+        None
+    }
+
+    pub(in crate::rocks) fn checkpoint(rocks: &DB, path: &Path) -> Result<()> {
+        Checkpoint::new(rocks)
+            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
+            .map_err(Error::rocks(RocksOp::Checkpoint))
+    }
+}
