@@ -8,7 +8,7 @@ use raft_rocks::Error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// An encoding of entries of type `T`, for [`LogStorage::with_codec`](crate::LogStorage::with_codec).
+/// An encoding of entries of type `T`, for `LogStorage::with_codec`.
 ///
 /// ```
 /// use std::io;

@@ -1,52 +1,54 @@
-//! Copies the log of a stopped node from another storage.
+//! The steps that copy the log of a stopped node from another storage.
 
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{RaftLogReader, RaftTypeConfig, StorageError, StorageIOError};
-use raft_rocks::Error;
+use std::ops::Range;
 
-use crate::log_storage::LogStorage;
+use raft_rocks::{Error, Result};
+
+use crate::log_storage::{Bounds, GroupLog, acknowledgement};
+use crate::types::Types;
 
 /// Entries per write.
 const ENTRIES: u64 = 1000;
 
-impl<C: RaftTypeConfig> LogStorage<C> {
-    /// Copies entries, vote and committed log id of a stopped node from another storage, so that the node can
-    /// continue with this one under its id. The state machine and its snapshots stay as they are.
-    ///
-    /// # Errors
-    /// [`Error::AlreadyInitialized`] as the source: this storage is not empty. After any other error or a crash,
-    /// delete this storage and repeat the copy: it lacks the vote.
-    pub async fn copy_from<L: RaftLogStorage<C>>(
-        &mut self,
-        other: &mut L,
-    ) -> Result<(), StorageError<C::NodeId>> {
-        if self.get_log_state().await?.last_log_id.is_some() || self.read_vote().await?.is_some() {
+impl<T: Types> GroupLog<T> {
+    /// Moves the start of an empty log to that of the source, and returns the ranges to copy.
+    pub(crate) async fn begin_copy(&self, source: &Bounds<T::LogId>) -> Result<Vec<Range<u64>>> {
+        if self.bounds()?.last.is_some() || self.vote()?.is_some() {
             let group = self.group_id();
-            let error = Error::AlreadyInitialized { group };
-            return Err(StorageIOError::write_logs(&error).into());
+            return Err(Error::AlreadyInitialized { group });
         }
-        let state = other.get_log_state().await?;
-        let mut next = 0;
-        if let Some(purged) = &state.last_purged_log_id {
-            next = purged.index + 1;
-            self.purge(purged.clone()).await?;
+        if let Some(purged) = &source.purged {
+            self.purge(purged).await?;
         }
-        let end = state.last_log_id.as_ref().map_or(0, |last| last.index + 1);
-        let mut reader = other.get_log_reader().await;
-        while next < end {
-            let to = end.min(next + ENTRIES);
-            let entries = reader.try_get_log_entries(next..to).await?;
-            self.blocking_append(entries).await?;
-            next = to;
+        let after = |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id) + 1);
+        let end = after(&source.last);
+        let starts = (after(&source.purged)..end).step_by(ENTRIES as usize);
+        Ok(starts
+            .map(|start| start..end.min(start + ENTRIES))
+            .collect())
+    }
+
+    pub(crate) async fn copy_entries(&self, entries: Vec<T::Entry>) -> Result<()> {
+        let (on_durable, outcome) = acknowledgement();
+        self.append(entries, on_durable)?;
+        outcome.await
+    }
+
+    /// Checks that the log is complete, and stores the other records of the source.
+    pub(crate) async fn finish_copy(
+        &self,
+        source: &Bounds<T::LogId>,
+        committed: Option<T::LogId>,
+        vote: Option<T::Vote>,
+    ) -> Result<()> {
+        let copied = self.bounds()?;
+        if copied != *source {
+            let (expected, found) = (format!("{source:?}"), format!("{copied:?}"));
+            return Err(Error::Inconsistent { expected, found });
         }
-        let copied = self.get_log_state().await?;
-        if copied != state {
-            let (expected, found) = (format!("{state:?}"), format!("{copied:?}"));
-            return Err(StorageIOError::read_logs(&Error::Inconsistent { expected, found }).into());
-        }
-        self.save_committed(other.read_committed().await?).await?;
+        self.save_committed(committed.as_ref())?;
         // The last write, which also makes the others durable.
-        match other.read_vote().await? {
+        match vote {
             Some(vote) => self.save_vote(&vote).await,
             None => Ok(()),
         }

@@ -9,7 +9,6 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Once;
 
-use openraft::{LogId, RaftLogId, RaftTypeConfig};
 use raft_rocks::raft::eraftpb;
 use raft_rocks::{Error, Result};
 use serde::Serialize;
@@ -17,6 +16,7 @@ use serde::de::DeserializeOwned;
 
 use crate::codec::{Codec, MessagePack, Postcard, Ron};
 use crate::shape::Shape;
+use crate::types::{Record, Types};
 
 /// The key of the vote in the group's metadata.
 pub(crate) const VOTE: &str = "openraft/vote";
@@ -48,33 +48,33 @@ pub(crate) fn engine_range(range: impl RangeBounds<u64>) -> Range<u64> {
 }
 
 /// Returns the engine's term of an entry.
-pub(crate) fn engine_term<C: RaftTypeConfig>(log_id: &LogId<C::NodeId>) -> u64 {
-    log_id.leader_id.term.saturating_add(1)
+pub(crate) fn engine_term<T: Types>(log_id: &T::LogId) -> u64 {
+    T::term(log_id).saturating_add(1)
 }
 
 /// Encodes an entry.
 ///
 /// # Errors
-/// The application's data cannot be serialized, or not be read again.
-pub(crate) fn encode_entry<C: RaftTypeConfig>(
-    codec: &dyn Codec<C::Entry>,
-    entry: &C::Entry,
-) -> io::Result<eraftpb::Entry> {
-    let name = codec.name();
-    let refuse = |e| {
-        io::Error::other(format!(
-            "codec {name} cannot store this entry: {e}; change its type or serde attributes, or use another codec"
-        ))
+/// [`Error::InvalidOptions`]: the application's data cannot be serialized, or not be read again.
+pub(crate) fn encode_entry<T: Types>(
+    codec: &dyn Codec<T::Entry>,
+    entry: &T::Entry,
+) -> Result<eraftpb::Entry> {
+    let (name, log_id) = (codec.name(), T::log_id(entry));
+    let refuse = |e| Error::InvalidOptions {
+        field: "codec",
+        reason: format!(
+            "{name} cannot store entry {log_id}: {e}; change its type or serde attributes, or use another codec"
+        ),
     };
     let (name, data) = if name == MessagePack::NAME {
-        encode_unchanged(entry, entry.get_log_id()).map_err(refuse)?
+        encode_unchanged(entry, &log_id).map_err(refuse)?
     } else {
         (name, round_trip(codec, entry).map_err(refuse)?.0)
     };
-    let log_id = entry.get_log_id();
     let mut encoded = eraftpb::Entry::default();
-    encoded.index = engine_index(log_id.index);
-    encoded.term = engine_term::<C>(log_id);
+    encoded.index = engine_index(T::index(&log_id));
+    encoded.term = engine_term::<T>(&log_id);
     encoded.data = data.into();
     encoded.context = name.as_bytes().to_vec().into();
     Ok(encoded)
@@ -129,11 +129,11 @@ pub(crate) fn is_postcard(entry: &eraftpb::Entry) -> bool {
 ///
 /// # Errors
 /// [`Error::InvalidOptions`]: another codec has written it.
-pub(crate) fn codec_of<'a, C: RaftTypeConfig>(
-    codec: &'a dyn Codec<C::Entry>,
+pub(crate) fn codec_of<'a, T: Types>(
+    codec: &'a dyn Codec<T::Entry>,
     group: u64,
     entry: &eraftpb::Entry,
-) -> Result<&'a dyn Codec<C::Entry>> {
+) -> Result<&'a dyn Codec<T::Entry>> {
     match &*String::from_utf8_lossy(&entry.context) {
         "" | Postcard::NAME => Ok(&Postcard),
         MessagePack::NAME => Ok(&MessagePack),
@@ -153,20 +153,25 @@ pub(crate) fn codec_of<'a, C: RaftTypeConfig>(
 ///
 /// # Errors
 /// [`Error::InvalidOptions`]: the entry has another codec or type.
-pub(crate) fn decode_entry<C: RaftTypeConfig>(
-    codec: &dyn Codec<C::Entry>,
+pub(crate) fn decode_entry<T: Types>(
+    codec: &dyn Codec<T::Entry>,
     group: u64,
     entry: &eraftpb::Entry,
-) -> Result<C::Entry> {
-    let decoded = codec_of::<C>(codec, group, entry)?.decode(&entry.data);
+) -> Result<T::Entry> {
+    let decoded = codec_of::<T>(codec, group, entry)?.decode(&entry.data);
     decoded.map_err(|e| undecodable(format_args!("entry {}", entry.index), group, &e))
 }
 
-/// Encodes a vote or a log id.
-pub(crate) fn encode_record<T: Serialize + DeserializeOwned + 'static>(
-    value: &T,
-) -> io::Result<Vec<u8>> {
-    Ok([vec![MESSAGE_PACK], round_trip(&MessagePack, value)?.0].concat())
+/// Encodes a vote or a log id for the record at `key`.
+///
+/// # Errors
+/// [`Error::InvalidOptions`]: the value cannot be serialized, or not be read again.
+pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
+    let (bytes, _) = round_trip(&MessagePack, value).map_err(|e| Error::InvalidOptions {
+        field: "types",
+        reason: format!("MessagePack cannot store {key}: {e}; change the type of the node ids"),
+    })?;
+    Ok([vec![MESSAGE_PACK], bytes].concat())
 }
 
 /// Returns the record for a vote or a log id that an earlier version has encoded.
@@ -178,11 +183,7 @@ pub(crate) fn postcard_record(bytes: &[u8]) -> Vec<u8> {
 ///
 /// # Errors
 /// [`Error::InvalidOptions`]: the record has another type.
-pub(crate) fn decode_record<T: Serialize + DeserializeOwned>(
-    group: u64,
-    key: &str,
-    bytes: &[u8],
-) -> Result<T> {
+pub(crate) fn decode_record<T: Record>(group: u64, key: &str, bytes: &[u8]) -> Result<T> {
     let decoded = match bytes {
         [POSTCARD, value @ ..] => Postcard.decode(value),
         [MESSAGE_PACK, value @ ..] => MessagePack.decode(value),

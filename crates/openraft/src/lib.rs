@@ -91,9 +91,11 @@ mod copy;
 mod encoding;
 mod log_storage;
 mod shape;
+mod types;
 mod upgrade;
+mod v0_9;
 
 pub use codec::{Codec, MessagePack, Postcard};
-pub use log_storage::LogStorage;
 pub use raft_rocks;
 pub use upgrade::{FAMILY, destroy, upgrade};
+pub use v0_9::LogStorage;

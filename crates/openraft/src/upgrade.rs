@@ -8,12 +8,12 @@
 //!    therefore belongs to a destroyed group.
 //! 3. A vote is always kept: a group that was created again may have cast it, and would vote twice without it.
 
-use openraft::RaftTypeConfig;
 use parking_lot::Mutex;
 use raft_rocks::{Batch, Error, RaftMachineStorage, RaftStore, Result};
 
 use crate::codec::{Codec, Postcard};
 use crate::encoding::{PURGED, VOTE, decode_entry, encode_entry, is_postcard, postcard_record};
+use crate::types::Types;
 
 /// The column family in which earlier versions kept votes and purged log ids. New stores do not need it.
 pub const FAMILY: &str = "openraft";
@@ -30,7 +30,7 @@ static MOVING: Mutex<()> = Mutex::new(());
 
 /// Moves the votes that an earlier version has stored into their groups; does nothing in a new store.
 ///
-/// [`LogStorage::new`](crate::LogStorage::new) does this for its group. Call this function before
+/// `LogStorage::new` does this for its group. Call this function before
 /// [`RaftStore::groups`] or [`RaftStore::destroy_group`], which do not know the old records.
 ///
 /// # Errors
@@ -129,9 +129,9 @@ pub(crate) fn warn_of_postcard(group: &RaftMachineStorage, codec: &str) {
 }
 
 /// Encodes the postcard entries of a log again, and returns whether none remains.
-pub(crate) fn convert_entries<C: RaftTypeConfig>(
+pub(crate) fn convert_entries<T: Types>(
     group: &RaftMachineStorage,
-    codec: &dyn Codec<C::Entry>,
+    codec: &dyn Codec<T::Entry>,
 ) -> Result<bool> {
     let mut rest = group.log_range();
     while !rest.is_empty() {
@@ -149,11 +149,8 @@ pub(crate) fn convert_entries<C: RaftTypeConfig>(
         }
         // Also the later entries, so that the last one shows the application's codec.
         for entry in &mut entries {
-            let decoded = decode_entry::<C>(codec, group.group_id(), entry)?;
-            let new = encode_entry::<C>(codec, &decoded).map_err(|e| Error::InvalidOptions {
-                field: "codec",
-                reason: e.to_string(),
-            })?;
+            let decoded = decode_entry::<T>(codec, group.group_id(), entry)?;
+            let new = encode_entry::<T>(codec, &decoded)?;
             (entry.data, entry.context) = (new.data, new.context);
         }
         group.append(&entries)?;

@@ -1,0 +1,221 @@
+//! The storage traits of openraft 0.9.
+
+use std::fmt::Debug;
+use std::io;
+use std::marker::PhantomData;
+use std::ops::RangeBounds;
+use std::path::Path;
+
+use openraft::storage::{LogFlushed, RaftLogStorage};
+use openraft::{
+    LogId, LogState, OptionalSend, RaftLogId, RaftLogReader, RaftTypeConfig, StorageError,
+    StorageIOError, Vote,
+};
+use raft_rocks::{Error, RaftMachineStorage, Result, StoreOptions};
+
+use crate::codec::{Codec, MessagePack};
+use crate::log_storage::{Bounds, GroupLog};
+use crate::types::Types;
+
+type StorageResult<C, T> =
+    std::result::Result<T, StorageError<<C as RaftTypeConfig>::NodeId>>;
+
+#[derive(Clone, Debug)]
+struct TypesOf<C>(PhantomData<C>);
+
+impl<C: RaftTypeConfig> Types for TypesOf<C> {
+    type Entry = C::Entry;
+    type LogId = LogId<C::NodeId>;
+    type Vote = Vote<C::NodeId>;
+
+    fn log_id(entry: &C::Entry) -> Self::LogId {
+        entry.get_log_id().clone()
+    }
+
+    fn index(log_id: &Self::LogId) -> u64 {
+        log_id.index
+    }
+
+    fn term(log_id: &Self::LogId) -> u64 {
+        log_id.leader_id.term
+    }
+}
+
+/// The durable log of an openraft 0.9 node. A clone is another handle of the same log.
+///
+/// Votes and truncations are durable when the call returns, and entries when openraft's callback
+/// runs. Entries that are appended at the same time, also in other groups of the store, share a
+/// sync.
+#[derive(Clone, Debug)]
+pub struct LogStorage<C: RaftTypeConfig> {
+    log: GroupLog<TypesOf<C>>,
+    /// The number of rewrites when a reader was created. The storage itself reads at any time.
+    unchanged_since: Option<u64>,
+}
+
+impl<C: RaftTypeConfig> LogStorage<C> {
+    /// Opens the store in `dir`, or creates it, for a node with one group. The store is closed when
+    /// the last handle is dropped, which can be shortly after
+    /// [`Raft::shutdown`](openraft::Raft::shutdown).
+    ///
+    /// # Errors
+    /// As [`RaftMachineStorage::open`] and [`LogStorage::new`].
+    pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        LogStorage::new(RaftMachineStorage::open(dir, options)?)
+    }
+
+    /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to this group.
+    ///
+    /// # Errors
+    /// As [`LogStorage::with_codec`].
+    pub fn new(group: RaftMachineStorage) -> Result<Self> {
+        LogStorage::with_codec(group, MessagePack)
+    }
+
+    /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's codecs
+    /// stay readable. Moves the vote of an earlier version into the group.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
+    /// leader ids of another type, or the name of the codec is empty or reserved.
+    /// [`Error::Corruption`], [`Error::Rocks`]: reading or moving failed.
+    pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
+        Ok(LogStorage {
+            log: GroupLog::open(group, codec)?,
+            unchanged_since: None,
+        })
+    }
+
+    /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, in one blocking write.
+    /// Call it before the node starts, and only with the types that wrote them: with other types it can
+    /// replace one command by another, irreversibly.
+    ///
+    /// Returns whether no such entry remains, so that the types may change. They remain until they are purged
+    /// if the log has more than 64 MiB from the first one on, or if only postcard can store them.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOptions`]: an entry does not fit the types or the codec; nothing was written.
+    /// Otherwise as [`RaftMachineStorage::read_entries`] and [`RaftMachineStorage::append`].
+    pub fn convert_entries(&mut self) -> Result<bool> {
+        self.log.convert_entries()
+    }
+
+    /// Copies entries, vote and committed log id of a stopped node from another storage, so that the node can
+    /// continue with this one under its id. The state machine and its snapshots stay as they are.
+    ///
+    /// # Errors
+    /// [`Error::AlreadyInitialized`] as the source: this storage is not empty. After any other error or a crash,
+    /// delete this storage and repeat the copy: it lacks the vote.
+    pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
+        let state = other.get_log_state().await?;
+        let (purged, last) = (state.last_purged_log_id, state.last_log_id);
+        let bounds = Bounds { purged, last };
+        let mut reader = other.get_log_reader().await;
+        let ranges = self.log.begin_copy(&bounds).await;
+        for range in ranges.map_err(write_error::<C>)? {
+            let entries = reader.try_get_log_entries(range).await?;
+            let copied = self.log.copy_entries(entries).await;
+            copied.map_err(write_error::<C>)?;
+        }
+        let (committed, vote) = (other.read_committed().await?, other.read_vote().await?);
+        let finished = self.log.finish_copy(&bounds, committed, vote).await;
+        finished.map_err(write_error::<C>)
+    }
+}
+
+fn read_error<C: RaftTypeConfig>(error: Error) -> StorageError<C::NodeId> {
+    StorageIOError::read_logs(&error).into()
+}
+
+fn write_error<C: RaftTypeConfig>(error: Error) -> StorageError<C::NodeId> {
+    StorageIOError::write_logs(&error).into()
+}
+
+impl<C: RaftTypeConfig> RaftLogReader<C> for LogStorage<C> {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> StorageResult<C, Vec<C::Entry>> {
+        self.log.entries(range).map_err(read_error::<C>)
+    }
+
+    /// Returns the entries of a message to a follower. They begin at `start` and come from an unchanged
+    /// log, because others would corrupt that of the follower. Otherwise none are returned, and
+    /// openraft sends a heartbeat.
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> StorageResult<C, Vec<C::Entry>> {
+        let mut entries = self.log.message(start..end).map_err(read_error::<C>)?;
+        // Replication tasks outlive the leadership of their node, and only a later leader rewrites the log.
+        // The check follows the read, which may have seen the change.
+        let is_changed = |since| since != self.log.rewrites();
+        if self.unchanged_since.is_some_and(is_changed) {
+            entries.clear();
+        }
+        Ok(entries)
+    }
+}
+
+impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> StorageResult<C, LogState<C>> {
+        let bounds = self.log.bounds().map_err(read_error::<C>)?;
+        Ok(LogState {
+            last_purged_log_id: bounds.purged,
+            last_log_id: bounds.last,
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        LogStorage {
+            log: self.log.clone(),
+            unchanged_since: Some(self.log.rewrites()),
+        }
+    }
+
+    async fn save_vote(&mut self, vote: &Vote<C::NodeId>) -> StorageResult<C, ()> {
+        let saved = self.log.save_vote(vote).await;
+        saved.map_err(|e| StorageIOError::write_vote(&e).into())
+    }
+
+    async fn read_vote(&mut self) -> StorageResult<C, Option<Vote<C::NodeId>>> {
+        let vote = self.log.vote();
+        vote.map_err(|e| StorageIOError::read_vote(&e).into())
+    }
+
+    async fn save_committed(
+        &mut self,
+        committed: Option<LogId<C::NodeId>>,
+    ) -> StorageResult<C, ()> {
+        let submitted = self.log.save_committed(committed.as_ref());
+        submitted.map_err(write_error::<C>)
+    }
+
+    async fn read_committed(&mut self) -> StorageResult<C, Option<LogId<C::NodeId>>> {
+        self.log.committed().map_err(read_error::<C>)
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<C>) -> StorageResult<C, ()>
+    where
+        I: IntoIterator<Item = C::Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let on_durable = move |result: Result<()>| {
+            callback.log_io_completed(result.map_err(io::Error::other));
+        };
+        let submitted = self.log.append(entries, on_durable);
+        submitted.map_err(write_error::<C>)
+    }
+
+    async fn truncate(&mut self, log_id: LogId<C::NodeId>) -> StorageResult<C, ()> {
+        let truncated = self.log.truncate(log_id.index).await;
+        truncated.map_err(write_error::<C>)
+    }
+
+    async fn purge(&mut self, log_id: LogId<C::NodeId>) -> StorageResult<C, ()> {
+        self.log.purge(&log_id).await.map_err(write_error::<C>)
+    }
+}
