@@ -58,7 +58,7 @@ check: setup ## Checks format, lints, the second codec, benches, alerts, documen
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(FEATURES) -- --test
 	@scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
-	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES)
+	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10
 	@$(STAGE) "package" cargo package --package raft-rocks --allow-dirty $(LOCKED)
 
 openapi: setup ## Tests a server against its OpenAPI document with schemathesis (OPENAPI passes flags)

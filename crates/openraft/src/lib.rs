@@ -1,8 +1,17 @@
-//! Durable log storage for [openraft] 0.9 on [raft-rocks](raft_rocks).
+//! Durable log storage for [openraft] 0.9 and 0.10 on [raft-rocks](raft_rocks).
 //!
 //! [`LogStorage`] implements [`RaftLogStorage`](openraft::storage::RaftLogStorage) and
 //! [`RaftLogReader`](openraft::RaftLogReader): it stores entries, votes and the committed log id.
 //! The application implements the state machine, which also keeps the snapshots.
+//!
+//! # Versions of openraft
+//!
+//! | openraft | Cargo feature | storage | tested with |
+//! |---|---|---|---|
+//! | 0.9 | `openraft-0-9` (default) | [`LogStorage`] | 0.9.26 |
+//! | 0.10 | `openraft-0-10` | `v0_10::LogStorage` | 0.10.0-alpha.37 |
+//!
+//! The features can be combined. Both storages share their code and format, so this page applies to both.
 //!
 //! # Example
 //!
@@ -51,8 +60,8 @@
 //!
 //! # Migration
 //!
-//! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of openraft 0.9.
-//! `docs/migration.md` also describes how to replace the nodes of a running cluster.
+//! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of the same version of
+//! openraft. `docs/migration.md` also describes how to replace the nodes of a running cluster.
 //!
 //! # Guarantees
 //!
@@ -82,9 +91,14 @@
 //!   block it while [`write_queue_bytes`](raft_rocks::StoreOptions::write_queue_bytes) are not durable.
 //! - `raft_rocks::tools` cannot copy damaged entries from another member: that needs a single
 //!   leader per term, but openraft can have several.
-//! - openraft's feature `singlethreaded` is not supported.
+//! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.
 //!
 //! [`append`]: openraft::storage::RaftLogStorage::append
+
+#[cfg(not(any(feature = "openraft-0-9", feature = "openraft-0-10")))]
+compile_error!(
+    "no version of openraft is selected; enable the feature openraft-0-9 or openraft-0-10"
+);
 
 mod codec;
 mod copy;
@@ -93,9 +107,13 @@ mod log_storage;
 mod shape;
 mod types;
 mod upgrade;
+#[cfg(feature = "openraft-0-10")]
+pub mod v0_10;
+#[cfg(feature = "openraft-0-9")]
 mod v0_9;
 
 pub use codec::{Codec, MessagePack, Postcard};
 pub use raft_rocks;
 pub use upgrade::{FAMILY, destroy, upgrade};
+#[cfg(feature = "openraft-0-9")]
 pub use v0_9::LogStorage;

@@ -90,6 +90,7 @@ impl<T: Types> GroupLog<T> {
     }
 
     /// Returns the number of truncations and replacements since the log was opened.
+    #[cfg(feature = "openraft-0-9")]
     pub(crate) fn rewrites(&self) -> u64 {
         *self.rewrites.read()
     }
