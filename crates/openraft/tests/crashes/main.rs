@@ -1,6 +1,6 @@
 //! Process kills and power cuts. A child process writes to a log, with several appends under way, and
 //! reports its acknowledged writes. Afterwards the log must contain these, and perhaps some of the next
-//! ones.
+//! ones. The same code tests both versions of openraft, and logs that alternate between them.
 //!
 //! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (60), `RAFT_ROCKS_CUT_ROUNDS` that of power cuts (20),
 //! and `RAFT_ROCKS_SEED` repeats a run.
@@ -15,84 +15,56 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::task::Poll;
 
 use disk::{Disk, FileSystem};
 use fastrand::Rng;
-use machine::{Put, TypeConfig};
-use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, StorageError, Vote};
+use log::{Entry, Leader, Log, LogId, State};
 use process::{test_name, test_process};
-use raft_rocks_openraft::LogStorage;
 use raft_rocks_openraft::raft_rocks::StoreOptions;
 use raft_rocks_testkit::environment::{seed, skip, var};
 use tempfile::TempDir;
 
-#[path = "../../../tests/faults/disk.rs"]
+#[path = "../../../../tests/faults/disk.rs"]
 #[expect(dead_code, reason = "these tests fill no disk")]
 mod disk;
-#[path = "../examples/three_nodes/machine.rs"]
-#[expect(dead_code, reason = "these tests need no state machine")]
-mod machine;
-#[path = "../../../tests/common/process.rs"]
+mod log;
+#[path = "../../../../tests/common/process.rs"]
 mod process;
+mod v0_10;
+mod v0_9;
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
 const CHILD_SEED: &str = "RAFT_ROCKS_CRASH_CHILD_SEED";
 const CHILD_DONE: &str = "RAFT_ROCKS_CRASH_CHILD_DONE";
+const CHILD_VERSION: &str = "RAFT_ROCKS_CRASH_CHILD_VERSION";
 const UNDER_WAY_MAX: usize = 8;
 /// The most writes after the last acknowledged one: appends, and commits between them.
 const UNREPORTED_MAX: u64 = 30;
 const CRASHES_PER_STORE: u64 = 20;
 const DISK_BYTES: u64 = 320 << 20;
 
-type Log = LogStorage<TypeConfig>;
-type Result<T> = std::result::Result<T, StorageError<u64>>;
+/// A version of openraft.
+#[derive(Clone, Copy, Debug)]
+enum Version {
+    Nine,
+    Ten,
+}
 
 enum Op {
-    Append(Vec<Entry<TypeConfig>>),
-    Truncate(LogId<u64>),
-    Purge(LogId<u64>),
-    Vote(Vote<u64>),
-    Commit(LogId<u64>),
-}
-
-/// The readable state of a log.
-#[derive(Clone, Debug, Default, PartialEq)]
-struct Expected {
-    vote: Option<Vote<u64>>,
-    committed: Option<LogId<u64>>,
-    purged: Option<LogId<u64>>,
-    entries: Vec<Entry<TypeConfig>>,
-}
-
-impl Expected {
-    async fn found_in(log: &mut Log) -> Result<Expected> {
-        let state = log.get_log_state().await?;
-        let entries = log.try_get_log_entries(..).await?;
-        let last = entries.last().map(|entry| entry.log_id);
-        assert_eq!(state.last_log_id, last.or(state.last_purged_log_id));
-        Ok(Expected {
-            vote: log.read_vote().await?,
-            committed: log.read_committed().await?,
-            purged: state.last_purged_log_id,
-            entries,
-        })
-    }
-
-    fn next_index(&self) -> u64 {
-        let last = self.entries.last().map(|entry| entry.log_id);
-        last.or(self.purged).map_or(0, |last| last.index + 1)
-    }
+    Append(Vec<Entry>),
+    Truncate { kept: Option<LogId>, first: LogId },
+    Purge(LogId),
+    Vote(Leader),
+    Commit(LogId),
 }
 
 /// A seeded sequence of writes, with the expected state after each.
 struct Workload {
     random: Rng,
-    /// The term and node id of the current leader.
-    leader: (u64, u64),
-    expected: Expected,
+    leader: Leader,
+    expected: State,
 }
 
 impl Workload {
@@ -100,7 +72,7 @@ impl Workload {
         Workload {
             random: Rng::with_seed(seed),
             leader: (0, 0),
-            expected: Expected::default(),
+            expected: State::default(),
         }
     }
 
@@ -111,11 +83,11 @@ impl Workload {
     fn next(&mut self) -> Op {
         let committed = self.expected.committed;
         let entries = &self.expected.entries;
-        let uncommitted = entries.iter().map(|entry| entry.log_id);
+        let uncommitted = entries.iter().map(|(id, _)| *id);
         let uncommitted: Vec<_> = uncommitted.filter(|id| Some(*id) > committed).collect();
         let op = match self.random.u8(..20) {
             0..4 => match self.random.choice(&uncommitted) {
-                Some(from) => Op::Truncate(*from),
+                Some(first) => self.truncation(*first),
                 None => self.next_vote(),
             },
             4..8 => match self.random.choice(&uncommitted) {
@@ -134,8 +106,14 @@ impl Workload {
         op
     }
 
-    fn log_id(&self, index: u64) -> LogId<u64> {
-        LogId::new(CommittedLeaderId::new(self.leader.0, self.leader.1), index)
+    fn next_index(&self) -> u64 {
+        self.expected.last.map_or(0, |(_, index)| index + 1)
+    }
+
+    fn truncation(&self, first: LogId) -> Op {
+        let ids = self.expected.entries.iter().map(|(id, _)| *id);
+        let kept = ids.filter(|id| *id < first).max().or(self.expected.purged);
+        Op::Truncate { kept, first }
     }
 
     /// Elects a leader in the same or the next term.
@@ -145,26 +123,22 @@ impl Workload {
             true => (term, node + 1),
             false => (term + 1, self.random.u64(..3)),
         };
-        Op::Vote(Vote::new_committed(self.leader.0, self.leader.1))
+        Op::Vote(self.leader)
     }
 
     /// Returns the purge after the state machine has installed a snapshot.
     fn next_snapshot(&mut self) -> Op {
-        let index = self.expected.next_index() + self.random.u64(..50);
-        Op::Purge(self.log_id(index))
+        let index = self.next_index() + self.random.u64(..50);
+        Op::Purge((self.leader, index))
     }
 
     fn next_append(&mut self) -> Op {
-        let from = self.expected.next_index();
+        let from = self.next_index();
         let entries = from..from + self.random.u64(1..8);
         let entries = entries.map(|index| {
             let value = self.random.alphanumeric();
             let value = value.to_string().repeat(self.random.usize(..2000));
-            let key = index.to_string();
-            Entry {
-                log_id: self.log_id(index),
-                payload: EntryPayload::Normal(Put { key, value }),
-            }
+            ((self.leader, index), format!("{index} {value}"))
         });
         Op::Append(entries.collect())
     }
@@ -173,26 +147,28 @@ impl Workload {
         let expected = &mut self.expected;
         match op {
             Op::Append(entries) => expected.entries.extend_from_slice(entries),
-            Op::Truncate(from) => {
-                expected.entries.retain(|entry| entry.log_id < *from);
+            Op::Truncate { first, .. } => {
+                expected.entries.retain(|(id, _)| id < first);
                 // The next leader can have the same term.
                 self.leader.1 += 1;
             }
             Op::Purge(upto) => {
-                expected.entries.retain(|entry| entry.log_id > *upto);
+                expected.entries.retain(|(id, _)| id > upto);
                 expected.purged = Some(*upto);
                 expected.committed = expected.committed.filter(|id| id > upto);
             }
             Op::Vote(vote) => expected.vote = Some(*vote),
             Op::Commit(upto) => expected.committed = Some(*upto),
         }
+        let last = expected.entries.last().map(|(id, _)| *id);
+        expected.last = last.or(expected.purged);
     }
 }
 
-fn open(dir: &Path) -> Log {
+fn open<L: Log>(dir: &Path) -> L {
     // So small that kills also hit flushes and log switches.
     let options = StoreOptions::default().with_memtable_bytes(64 << 10);
-    LogStorage::open(dir, options).unwrap()
+    L::open(dir, options)
 }
 
 /// Reports that all writes up to this one are acknowledged.
@@ -204,11 +180,11 @@ fn report(done: u64) {
     out.flush().unwrap();
 }
 
-async fn child(dir: &Path) -> Result<()> {
+async fn child<L: Log>(dir: &Path) {
     let mut workload = Workload::new(var(CHILD_SEED).unwrap());
     let mut done: u64 = var(CHILD_DONE).unwrap();
     workload.skip(done);
-    let mut log = open(dir);
+    let mut log = open::<L>(dir);
     let mut under_way = VecDeque::new();
     loop {
         let op = workload.next();
@@ -217,7 +193,7 @@ async fn child(dir: &Path) -> Result<()> {
             Op::Append(entries) => {
                 let mut log = log.clone();
                 let mut append = Box::pin(async move {
-                    log.blocking_append(entries).await.unwrap();
+                    log.append(entries).await;
                     report(done);
                 });
                 // The first poll submits the entries.
@@ -234,16 +210,16 @@ async fn child(dir: &Path) -> Result<()> {
             }
             // Not acknowledged by itself.
             Op::Commit(upto) => {
-                log.save_committed(Some(upto)).await?;
+                log.commit(upto).await;
                 continue;
             }
-            Op::Truncate(from) => log.truncate(from).await?,
+            Op::Truncate { kept, first } => log.truncate(kept, first).await,
             // Durable with the next report.
             Op::Purge(upto) => {
-                log.purge(upto).await?;
+                log.purge(upto).await;
                 continue;
             }
-            Op::Vote(vote) => log.save_vote(&vote).await?,
+            Op::Vote(leader) => log.vote(leader).await,
         }
         report(done);
     }
@@ -277,10 +253,9 @@ impl Place {
     }
 
     /// Starts a child after `done` writes, and ends it after some reports.
-    fn crash(&mut self, test: &str, seed: u64, done: u64, random: &mut Rng) -> Acknowledged {
-        let mut child = test_process(test)
+    fn crash(&mut self, mut child: Command, done: u64, random: &mut Rng) -> Acknowledged {
+        let mut child = child
             .env(CHILD_DIR, self.dir())
-            .env(CHILD_SEED, seed.to_string())
             .env(CHILD_DONE, done.to_string())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -312,13 +287,25 @@ impl Place {
     }
 }
 
-fn block_on<T>(future: impl Future<Output = Result<T>>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().build();
-    runtime.unwrap().block_on(future).unwrap()
+    runtime.unwrap().block_on(future)
 }
 
-/// Crashes logs in new places, and compares them with the expected states.
-fn crash_many(test: &str, crashes: u64, new: impl Fn() -> std::result::Result<Place, String>) {
+/// Crashes logs in new places, and compares them with the expected states. After each crash the next of
+/// `versions` reads and continues the log. In a child process, writes until the crash.
+fn crash_many(
+    test: &str,
+    versions: &[Version],
+    crashes: u64,
+    new: impl Fn() -> Result<Place, String>,
+) {
+    if let Some(dir) = var::<PathBuf>(CHILD_DIR) {
+        return match versions[var::<usize>(CHILD_VERSION).unwrap()] {
+            Version::Nine => block_on(child::<v0_9::Storage>(&dir)),
+            Version::Ten => block_on(child::<v0_10::Storage>(&dir)),
+        };
+    }
     let mut random = Rng::with_seed(seed());
     let (mut total, mut further) = (0, 0);
     for store in 0..u64::div_ceil(crashes, CRASHES_PER_STORE) {
@@ -330,8 +317,15 @@ fn crash_many(test: &str, crashes: u64, new: impl Fn() -> std::result::Result<Pl
         let mut workload = Workload::new(seed);
         let mut done = 0;
         for crash in 0..CRASHES_PER_STORE.min(crashes - store * CRASHES_PER_STORE) {
-            let acknowledged = place.crash(test, seed, done, &mut random);
-            let found = block_on(Expected::found_in(&mut open(&place.dir())));
+            let version = crash as usize % versions.len();
+            let mut child = test_process(test);
+            child.env(CHILD_SEED, seed.to_string());
+            child.env(CHILD_VERSION, version.to_string());
+            let acknowledged = place.crash(child, done, &mut random);
+            let found = match versions[(version + 1) % versions.len()] {
+                Version::Nine => block_on(open::<v0_9::Storage>(&place.dir()).state()),
+                Version::Ten => block_on(open::<v0_10::Storage>(&place.dir()).state()),
+            };
             workload.skip(acknowledged.before - done);
             total += acknowledged.before - done;
             done = acknowledged.before;
@@ -352,22 +346,39 @@ fn crash_many(test: &str, crashes: u64, new: impl Fn() -> std::result::Result<Pl
     );
 }
 
-#[test]
-fn acknowledged_writes_survive_a_kill() {
-    if let Some(dir) = std::env::var_os(CHILD_DIR) {
-        return block_on(child(Path::new(&dir)));
-    }
+fn kill(test: &str, versions: &[Version]) {
     let kills = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(60);
     let place = || Ok(Place::Directory(tempfile::tempdir().unwrap()));
-    crash_many(test_name!(), kills, place);
+    crash_many(test, versions, kills, place);
+}
+
+fn cut_power(test: &str, versions: &[Version]) {
+    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(20);
+    let place = || Disk::with_power_switch(FileSystem::Ext4, DISK_BYTES).map(Place::Disk);
+    crash_many(test, versions, cuts, place);
 }
 
 #[test]
-fn acknowledged_writes_survive_a_power_cut() {
-    if let Some(dir) = std::env::var_os(CHILD_DIR) {
-        return block_on(child(Path::new(&dir)));
-    }
-    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(20);
-    let place = || Disk::with_power_switch(FileSystem::Ext4, DISK_BYTES).map(Place::Disk);
-    crash_many(test_name!(), cuts, place);
+fn acknowledged_writes_of_0_9_survive_a_kill() {
+    kill(test_name!(), &[Version::Nine]);
+}
+
+#[test]
+fn acknowledged_writes_of_0_10_survive_a_kill() {
+    kill(test_name!(), &[Version::Ten]);
+}
+
+#[test]
+fn acknowledged_writes_survive_a_kill_and_a_change_of_version() {
+    kill(test_name!(), &[Version::Nine, Version::Ten]);
+}
+
+#[test]
+fn acknowledged_writes_of_0_9_survive_a_power_cut() {
+    cut_power(test_name!(), &[Version::Nine]);
+}
+
+#[test]
+fn acknowledged_writes_of_0_10_survive_a_power_cut() {
+    cut_power(test_name!(), &[Version::Ten]);
 }
