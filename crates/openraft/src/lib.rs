@@ -13,6 +13,10 @@
 //!
 //! The features can be combined. Both storages share their code and format, so this page applies to both.
 //!
+//! `openraft-0-9` enables openraft's feature `storage-v2` for the whole program. That removes
+//! `openraft::storage::Adaptor` and the path `openraft::RaftStorage`. Applications that implement the old trait
+//! use [`LegacyStorage`] instead.
+//!
 //! # Example
 //!
 //! ```no_run
@@ -103,6 +107,8 @@ compile_error!(
 mod codec;
 mod copy;
 mod encoding;
+#[cfg(feature = "openraft-0-9")]
+mod legacy;
 mod log_storage;
 mod shape;
 mod types;
@@ -116,4 +122,4 @@ pub use codec::{Codec, MessagePack, Postcard};
 pub use raft_rocks;
 pub use upgrade::{FAMILY, destroy, upgrade};
 #[cfg(feature = "openraft-0-9")]
-pub use v0_9::LogStorage;
+pub use {legacy::LegacyStorage, v0_9::LogStorage};

@@ -17,7 +17,7 @@ use crate::codec::{Codec, MessagePack};
 use crate::log_storage::{Bounds, GroupLog};
 use crate::types::Types;
 
-type StorageResult<C, T> =
+pub(crate) type StorageResult<C, T> =
     std::result::Result<T, StorageError<<C as RaftTypeConfig>::NodeId>>;
 
 #[derive(Clone, Debug)]
