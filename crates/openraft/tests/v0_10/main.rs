@@ -10,5 +10,6 @@ mod machine;
 mod network;
 mod storage;
 mod suite;
+mod throughput;
 mod types;
 mod upgrade;
