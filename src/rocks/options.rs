@@ -80,7 +80,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     // for its MANIFEST.
     rocks.set_max_file_opening_threads(1);
     rocks.set_manifest_preallocation_size(64 << 10);
-    // Each flush adds to the MANIFEST, by default up to 1 GiB. RocksDB raises this limit to six times
+    // Each flush adds to the MANIFEST, by default up to 1 GiB. RocksDB 11 raises this limit to six times
     // the size of the live state.
     rocks.set_max_manifest_file_size((options.memtable_bytes / 16).max(16 << 10));
     // Bounds RocksDB's info log and keeps periodic statistics out of it.

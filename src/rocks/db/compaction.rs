@@ -19,7 +19,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompac
 
 use super::Db;
 use crate::config::StoreOptions;
-use crate::error::{Result, RocksOp};
+use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::sync_dir;
 use crate::files::reserve::{self, Reserve};
 use crate::rocks::compactions::TableEvents;
@@ -306,7 +306,10 @@ impl Db {
     /// # Errors
     /// A table cannot be read; as [`Db::sync`].
     pub(crate) fn rewrite(&self, rewrite: &Rewrite) -> Result<()> {
-        let _no_checkpoint = self.compactions.checkpoint.lock();
+        // After a wait, the measurements behind `rewrite` would be out of date.
+        let Some(_no_checkpoint) = self.compactions.checkpoint.try_lock() else {
+            return Ok(());
+        };
         self.poison.check()?;
         if self.is_compaction_suspended(&rewrite.family) || self.would_rewrite_wait() {
             return Ok(());
@@ -441,7 +444,14 @@ impl Db {
     }
 
     /// Runs a call of RocksDB that flushes at any moment, as in rule 1. No rewrite may be running.
+    ///
+    /// # Errors
+    /// [`Error::Io`]: the disk is nearly full, so a flush could poison the store or wait forever.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
+        if self.is_nearly_full() {
+            let full = std::io::ErrorKind::StorageFull.into();
+            return Err(Error::io("flush", self.rocks.path(), full));
+        }
         let _running = self.compactions.start(None);
         // No number of records is lower, so writes sync until the end.
         self.compactions.restraint.lock().awaited_flush = Some((self.column_family.clone(), 0));
@@ -545,6 +555,15 @@ mod tests {
         db.with_flushes(call).unwrap();
         assert!(write_follows_sync(&db));
         assert!(!write_follows_sync(&db));
+    }
+
+    #[test]
+    fn nearly_full_disk_refuses_a_call_that_flushes() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default().with_reserve_bytes(1 << 60);
+        let db = Db::open(dir.path(), &options).unwrap();
+        assert!(matches!(db.with_flushes(|| Ok(())), Err(Error::Io { .. })));
+        db.check_poison().unwrap();
     }
 
     #[test]
