@@ -45,6 +45,7 @@ struct Node {
     /// The state machine. It is in memory, so a restart restores the snapshot and applies the log.
     map: BTreeMap<String, String>,
     peers: HashMap<u64, SyncSender<Message>>,
+    sent_snapshots: Vec<u64>,
     /// The waiting clients, by the random context of their entries.
     clients: HashMap<Vec<u8>, (Instant, SyncSender<String>)>,
 }
@@ -72,6 +73,7 @@ impl Node {
             storage,
             map: BTreeMap::new(),
             peers: members.map(|(id, address)| (id, link(*address))).collect(),
+            sent_snapshots: Vec::new(),
             clients: HashMap::new(),
         };
         node.restore()?;
@@ -131,19 +133,21 @@ impl Node {
         self.send(light.take_messages());
         self.apply(&light.take_committed_entries())?;
         self.raft.advance_apply();
+        // 6. Only after `advance` may the node get inputs. It repeats a snapshot that was lost.
+        for to in std::mem::take(&mut self.sent_snapshots) {
+            self.raft.report_snapshot(to, SnapshotStatus::Finish);
+        }
         Ok(())
     }
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
-            let (to, kind) = (message.to, message.get_msg_type());
-            // Raft repeats lost messages.
-            if let Some(peer) = self.peers.get(&to) {
-                drop(peer.try_send(message));
+            if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.sent_snapshots.push(message.to);
             }
-            if kind == MessageType::MsgSnapshot {
-                // The leader then probes the follower, and sends the snapshot again if it was lost.
-                self.raft.report_snapshot(to, SnapshotStatus::Finish);
+            // Raft repeats lost messages.
+            if let Some(peer) = self.peers.get(&message.to) {
+                drop(peer.try_send(message));
             }
         }
     }
@@ -151,14 +155,9 @@ impl Node {
     fn apply(&mut self, entries: &[Entry]) -> Result<()> {
         for entry in entries {
             let command = String::from_utf8_lossy(&entry.data);
-            let key = match command.split_once('=') {
-                // A line feed would end the value in a snapshot.
-                Some((key, value)) if !command.contains('\n') => {
-                    self.map.insert(key.to_owned(), value.to_owned());
-                    key
-                }
-                _ => &command,
-            };
+            let pair = command.split_once('=');
+            self.map.extend(pair.map(|(k, v)| (k.into(), v.into())));
+            let key = pair.map_or(&*command, |(key, _)| key);
             if let Some((_, client)) = self.clients.remove(&entry.context[..]) {
                 let value = self.map.get(key).map_or("", String::as_str);
                 drop(client.try_send(format!("{} {value}", self.raft.raft.leader_id)));
@@ -234,6 +233,7 @@ fn serve(stream: &TcpStream, node: &SyncSender<Input>) -> Result<()> {
     loop {
         match read_frame(stream)? {
             (RAFT, data) => node.send(Input::Raft(Box::new(Message::from_bytes(&data)?)))?,
+            (_, command) if command.contains(&b'\n') => return Err("not one line".into()),
             (_, command) => {
                 let (client, response) = sync_channel(1);
                 node.send(Input::Command(command, client))?;
