@@ -318,8 +318,10 @@ async fn clients_use_tls_and_new_certificates() {
 /// Operators paste the commands as one block, also while the nodes still start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn local_cluster_of_the_documents_starts_as_one_block() {
-    if run("redis-cli", &["--version"]).await.is_none() {
-        return;
+    for program in ["redis-cli", "curl"] {
+        if run(program, &["--version"]).await.is_none() {
+            return;
+        }
     }
     let document = include_str!("../../../docs/operations.md");
     let (_, section) = document.split_once("## Local cluster\n").unwrap();

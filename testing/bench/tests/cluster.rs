@@ -1,4 +1,5 @@
-//! Runs the cluster benchmark with and without etcd on a minimal load, and checks its report.
+//! Runs the cluster benchmark with and without etcd on a minimal load, and checks its report. etcd is optional, also in
+//! CI: without it the benchmark reports only the server.
 //!
 //! The test has no harness: with the arguments of a node it runs one, so that the benchmark needs
 //! no other program.
