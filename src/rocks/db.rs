@@ -397,12 +397,10 @@ impl Db {
         if self.compactions.is_running() {
             self.yield_to_compaction()?;
         }
-        let mut written = self.rocks.write_opt(batch, &WriteOptions::default());
-        if self.claim.is_some() {
-            // The caller may have chosen `manual_wal_flush`, which keeps writes in this process:
-            // its end would lose them.
-            written = written.and_then(|()| self.rocks.flush_wal(false));
-        }
+        let written = self.rocks.write_opt(batch, &WriteOptions::default());
+        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
+        // database has this option, and a caller's may have it.
+        let written = written.and_then(|()| self.rocks.flush_wal(false));
         if batches.iter().any(|batch| batch.has_deletions) {
             self.update_events(|events| events.deleted = true);
         }

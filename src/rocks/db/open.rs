@@ -130,11 +130,14 @@ impl Db {
         let mut options = options.clone();
         options.compacts_tables &= !was_damaged && !is_nearly_full;
         let options = &options;
-        let rocks_options = if is_nearly_full {
+        let mut rocks_options = if is_nearly_full {
             without_preallocation(options, dir, logs)?
         } else {
             database_options(options, logs)
         };
+        // Makes errors of a log final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the log again
+        // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
+        rocks_options.set_manual_wal_flush(true);
         let mut rocks = open(path, &rocks_options, options, families.iter().copied())?;
         let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
         if others().next().is_some() && (families.len() > existing.len() || has_batches) {
