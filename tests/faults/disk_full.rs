@@ -45,7 +45,8 @@ impl Sizes {
     fn disk_bytes(self) -> u64 {
         match self {
             Sizes::Small => 64 << 20,
-            Sizes::Default => 512 << 20,
+            // Twice the reserve must be free next to a preallocated log and the tables of three memtables.
+            Sizes::Default => 768 << 20,
         }
     }
 }
