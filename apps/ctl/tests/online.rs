@@ -12,6 +12,8 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks_grpc::certs::Authority;
@@ -421,9 +423,8 @@ async fn watch_prints_changes_until_interrupted() {
         let _ = tokio::time::timeout(Duration::from_millis(200), proposed).await;
     }
     watching.sees("a lag", lag).await;
-    let pid = watching.child.id().to_string();
-    let sent = Command::new("kill").args(["-INT", &pid]).status().unwrap();
-    assert!(sent.success());
+    let pid = Pid::from_raw(watching.child.id().cast_signed());
+    kill(pid, Signal::SIGINT).unwrap();
     let ended = tokio::task::spawn_blocking(move || watching.child.wait().unwrap().code());
     assert_eq!(ended.await.unwrap(), Some(0));
     cluster.kill(follower).await;

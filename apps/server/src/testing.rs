@@ -4,27 +4,32 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
-use raft_rocks_driver::{node_number, store_options};
-use raft_rocks_testkit::{free_address, scratch, until};
-use tempfile::TempDir;
+use raft_rocks_driver::{Node, store_options};
+use raft_rocks_testkit::{Member, Nodes, free_address, until};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::config::{Config, Durability, Settings};
 use crate::instance::Instance;
-use crate::kv::FAMILY;
+use crate::kv::{FAMILY, Machine};
+
+impl Member for Instance {
+    type Machine = Machine;
+
+    fn node(&self) -> &Node<Machine> {
+        Instance::node(self)
+    }
+}
 
 /// Nodes with their own directories, by id. Every method panics when a node fails.
 pub struct Cluster {
-    dirs: TempDir,
     /// The running nodes.
-    pub nodes: BTreeMap<u64, Instance>,
+    pub nodes: Nodes<Instance>,
     /// Addresses for clients and for nodes, which a restarted node keeps.
     addresses: BTreeMap<u64, (String, String)>,
     /// Changes the settings of each node before it starts.
     pub configure: Box<dyn Fn(&mut Settings)>,
 }
 
-#[expect(clippy::expect_used, reason = "for tests, which may panic")]
 impl Default for Cluster {
     /// Creates a cluster without nodes.
     fn default() -> Self {
@@ -32,8 +37,7 @@ impl Default for Cluster {
         // Fails when another test has set it.
         let _ = log.with_max_level(LevelFilter::WARN).try_init();
         Cluster {
-            dirs: scratch().expect("a directory"),
-            nodes: BTreeMap::new(),
+            nodes: Nodes::default(),
             addresses: BTreeMap::new(),
             configure: Box::new(|_| {}),
         }
@@ -80,7 +84,7 @@ impl Cluster {
         let first = self.addresses.get(&1).filter(|_| id != 1);
         let mut config = Config::default();
         config.id = Some(id);
-        config.dir = self.dirs.path().join(id.to_string());
+        config.dir = self.nodes.dir(id);
         config.listen = listen;
         config.peer_listen = peer_listen;
         config.http_listen = "127.0.0.1:0".to_owned();
@@ -108,27 +112,20 @@ impl Cluster {
     }
 
     /// Shuts all nodes down.
-    pub async fn shutdown(self) {
-        for (_, node) in self.nodes {
+    pub async fn shutdown(mut self) {
+        for (_, node) in std::mem::take(&mut *self.nodes) {
             node.shutdown().await.expect("an orderly shutdown");
         }
     }
 
     /// Waits for a leader among the running nodes and returns its number.
     pub async fn leader(&self) -> u64 {
-        until("a leader", || async {
-            let known = self.nodes.values().map(|node| node.node().leader());
-            let newest = node_number(known.max_by_key(|known| known.term)?.leader);
-            self.nodes.contains_key(&newest).then_some(newest)
-        })
-        .await
+        self.nodes.leader().await
     }
 
     /// Returns a running node that is not the leader.
     pub async fn follower(&self) -> u64 {
-        let leader = self.leader().await;
-        let mut ids = self.nodes.keys().copied();
-        ids.find(|id| *id != leader).expect("a follower")
+        self.nodes.follower().await
     }
 
     /// Whether a node knows that it is a voter.

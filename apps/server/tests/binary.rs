@@ -7,27 +7,26 @@
 )]
 
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
-use std::process::{Child, ChildStderr, Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use expect_test::expect_file;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
+use raft_rocks_testkit::{Server, Signal, command};
 use tempfile::TempDir;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-server");
 
 fn scratch() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
 fn program() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-server"));
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RAFT_ROCKS_")) {
-        command.env_remove(name);
-    }
-    command
+    command(PROGRAM, None)
 }
 
 fn run(arguments: &[&str]) -> (Option<i32>, String) {
@@ -40,100 +39,48 @@ fn run(arguments: &[&str]) -> (Option<i32>, String) {
     (status.code(), String::from_utf8(text).unwrap())
 }
 
-/// Reads the log up to the line with this text.
-fn read_until(log: &mut BufReader<ChildStderr>, text: &str) -> String {
-    let mut read = String::new();
-    while !read.contains(text) {
-        let bytes = log.read_line(&mut read).unwrap();
-        assert!(bytes > 0, "the process ended: {read}");
-    }
-    read
+fn start(dir: &Path, more: &[&str]) -> Server {
+    start_by(program(), dir, more)
 }
 
-/// A server on free ports.
-struct Server {
-    child: Child,
-    log: BufReader<ChildStderr>,
-    /// Its log until it served clients.
-    started: String,
-    address: String,
+/// Starts a server and waits until it serves clients.
+fn start_by(mut command: Command, dir: &Path, more: &[&str]) -> Server {
+    command.args(["--http-listen", "127.0.0.1:0", "--tick-ms", "20"]);
+    let server = Server::start(command.args(more), dir);
+    server.wait_for_line(&format!("serving clients at {}", server.clients), 1);
+    assert!(!server.log().contains('\x1b'), "colours are for terminals");
+    server
 }
 
-impl Server {
-    fn start(dir: &Path, more: &[&str]) -> Self {
-        Self::start_by(program(), dir, more)
-    }
+fn ask(server: &Server, line: &str, expected: &str) {
+    let reply = server.ask(line).unwrap();
+    assert!(reply.starts_with(expected), "{line}: {reply}");
+}
 
-    fn start_by(mut command: Command, dir: &Path, more: &[&str]) -> Self {
-        let mut child = command
-            .args([
-                "--listen",
-                "127.0.0.1:0",
-                "--peer-listen",
-                "127.0.0.1:0",
-                "--http-listen",
-                "127.0.0.1:0",
-                "--tick-ms",
-                "20",
-            ])
-            .arg("--dir")
-            .arg(dir)
-            .args(more)
-            .stdin(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut log = BufReader::new(child.stderr.take().unwrap());
-        let started = read_until(&mut log, "serving clients at");
-        assert!(!started.contains('\x1b'), "colours are for terminals");
-        let address = started.split("serving clients at ").nth(1).unwrap();
-        let address = address.split(',').next().unwrap().to_owned();
-        Server {
-            child,
-            log,
-            started,
-            address,
-        }
-    }
-
-    fn ask(&self, line: &str, expected: &str) {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.write_all(format!("{line}\r\n").as_bytes()).unwrap();
-        let mut found = vec![0; expected.len()];
-        stream.read_exact(&mut found).unwrap();
-        assert_eq!(String::from_utf8(found).unwrap(), expected);
-    }
-
-    fn signal(&self, signal: &str) {
-        let pid = self.child.id().to_string();
-        let sent = Command::new("kill").args([signal, &pid]).status().unwrap();
-        assert!(sent.success());
-    }
-
-    /// Sends a signal and returns the exit code and the rest of the log.
-    fn end(mut self, signal: &str) -> (Option<i32>, String) {
-        self.signal(signal);
-        let mut log = String::new();
-        self.log.read_to_string(&mut log).unwrap();
-        (self.child.wait().unwrap().code(), log)
-    }
+/// Sends a signal and returns the exit code and the log.
+fn end(mut server: Server, signal: Signal) -> (Option<i32>, String) {
+    server.signal(signal).unwrap();
+    (server.wait().code(), server.log())
 }
 
 #[test]
 fn signals_shut_down_gracefully() {
     let dir = scratch();
     let dir = dir.path().join("node");
-    for (n, signal) in ["-TERM", "-INT", "-TERM"].into_iter().enumerate() {
-        let server = Server::start(&dir, &["--join", "127.0.0.1:1"][..2 * n.min(1)]);
-        let is_member = server.started.contains("is already a member");
-        assert_eq!(is_member, n > 0, "{}", server.started);
-        server.ask("INCR n", &format!(":{}\r\n", n + 1));
+    for (n, signal) in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGTERM]
+        .into_iter()
+        .enumerate()
+    {
+        let server = start(&dir, &["--join", "127.0.0.1:1"][..2 * n.min(1)]);
+        let is_member = server.log().contains("is already a member");
+        assert_eq!(is_member, n > 0, "{}", server.log());
+        ask(&server, "INCR n", &format!(":{}\r\n", n + 1));
         // An idle connection does not delay the shutdown.
-        let idle = TcpStream::connect(&server.address).unwrap();
+        let idle = TcpStream::connect(&server.clients).unwrap();
         // As `systemctl reload` does.
-        server.signal("-HUP");
-        server.ask("GET n", &format!("$1\r\n{}\r\n", n + 1));
-        let (code, log) = server.end(signal);
+        server.signal(Signal::SIGHUP).unwrap();
+        ask(&server, "GET n", &format!("$1\r\n{}\r\n", n + 1));
+        let (code, log) = end(server, signal);
         assert_eq!(code, Some(0), "{log}");
         assert!(log.contains("shutting down"), "{log}");
         drop(idle);
@@ -147,42 +94,28 @@ fn waiting_node_shuts_down_on_signal() {
     let dir = scratch();
     let tokens = dir.path().join("tokens");
     fs::write(&tokens, "secret").unwrap();
-    let mut child = program()
-        .args(["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"])
-        .args(["--http-listen", "off", "--await-invitation", "--dir"])
-        .arg(dir.path().join("node"))
-        .arg("--auth-token-file")
-        .arg(tokens)
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut log = BufReader::new(child.stderr.take().unwrap());
-    let mut line = String::new();
-    while !line.contains("waiting for an invitation") {
-        line.clear();
-        assert!(log.read_line(&mut line).unwrap() > 0, "it ended");
-    }
-    let pid = child.id().to_string();
+    let mut command = program();
+    command.args(["--await-invitation", "--auth-token-file"]);
+    let server = Server::start(command.arg(tokens), &dir.path().join("node"));
+    server.wait_for_line("waiting for an invitation", 1);
     // Regression: SIGHUP ended a node that did not serve clients yet.
-    for signal in ["-HUP", "-TERM"] {
-        let sent = Command::new("kill").args([signal, &pid]).status().unwrap();
-        assert!(sent.success());
-    }
-    let mut rest = String::new();
-    log.read_to_string(&mut rest).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(0), "{rest}");
+    server.signal(Signal::SIGHUP).unwrap();
+    let (code, log) = end(server, Signal::SIGTERM);
+    assert_eq!(code, Some(0), "{log}");
 }
 
 #[test]
 fn clients_learn_how_many_may_connect() {
     let dir = scratch();
-    let mut command = Command::new("sh");
-    let program = env!("CARGO_BIN_EXE_raft-rocks-server");
-    command.args(["-c", "ulimit -n 256 && exec \"$0\" \"$@\"", program]);
-    let server = Server::start_by(command, &dir.path().join("node"), &[]);
+    let command = command(PROGRAM, Some(256));
+    let server = start_by(command, &dir.path().join("node"), &[]);
     let info = "# Clients\r\nconnected_clients:1\r\nmaxclients:85\r\n\r\n";
-    server.ask("INFO clients", &format!("${}\r\n{info}", info.len()));
-    server.end("-TERM");
+    ask(
+        &server,
+        "INFO clients",
+        &format!("${}\r\n{info}", info.len()),
+    );
+    end(server, Signal::SIGTERM);
 }
 
 /// The operator of a client with another certificate or without TLS finds the reason in the server's log.
@@ -198,34 +131,37 @@ fn client_without_tls_is_logged() {
     };
     let (cert, key) = (file("cert", &pem.certificate), file("key", &pem.key));
     let options = ["--client-tls-cert", &cert, "--client-tls-key", &key];
-    let mut server = Server::start(&dir.path().join("node"), &options);
-    read_until(&mut server.log, "status page at");
+    let server = start(&dir.path().join("node"), &options);
+    server.wait_for_line("status page at", 1);
     // A probe of the port is not logged.
-    drop(TcpStream::connect(&server.address).unwrap());
-    let mut client = TcpStream::connect(&server.address).unwrap();
+    drop(TcpStream::connect(&server.clients).unwrap());
+    let mut client = TcpStream::connect(&server.clients).unwrap();
     client.write_all(b"PING\r\n").unwrap();
     let own = client.local_addr().unwrap();
-    let log = read_until(&mut server.log, "no TLS");
-    assert!(log.contains(&format!("client {own}: no TLS")), "{log}");
-    assert_eq!(log.lines().count(), 1, "{log}");
-    server.end("-TERM");
+    server.wait_for_line(&format!("client {own}: no TLS"), 1);
+    let log = server.log();
+    let after_start = log
+        .lines()
+        .skip_while(|line| !line.contains("status page at"));
+    assert_eq!(after_start.count(), 2, "{log}");
+    end(server, Signal::SIGTERM);
 }
 
 /// Some clients send commands that the server lacks again and again, without telling their user.
 #[test]
 fn repeated_refusals_are_logged() {
     let dir = scratch();
-    let mut server = Server::start(&dir.path().join("node"), &[]);
-    let mut client = TcpStream::connect(&server.address).unwrap();
+    let server = start(&dir.path().join("node"), &[]);
+    let mut client = TcpStream::connect(&server.clients).unwrap();
     client
         .write_all(&b"EVALSHA secret 0\r\nPING\r\n".repeat(150))
         .unwrap();
-    let log = read_until(&mut server.log, "refused commands");
+    let log = server.wait_for_line("refused commands", 1);
     let own = client.local_addr().unwrap();
     let expected =
-        format!("client {own}: 100 refused commands, the last: ERR unknown command 'EVALSHA'\n");
+        format!("client {own}: 100 refused commands, the last: ERR unknown command 'EVALSHA'");
     assert!(log.ends_with(&expected), "{log}");
-    server.end("-TERM");
+    end(server, Signal::SIGTERM);
 }
 
 #[test]
@@ -233,13 +169,13 @@ fn acknowledged_write_survives_kill() {
     let dir = scratch();
     let dir = dir.path().join("node");
     let more = ["--log-format", "json", "--durability", "high"];
-    let server = Server::start(&dir, &more);
-    server.ask("SET k v", "+OK\r\n");
-    let (code, _) = server.end("-KILL");
+    let server = start(&dir, &more);
+    ask(&server, "SET k v", "+OK\r\n");
+    let (code, _) = end(server, Signal::SIGKILL);
     assert_eq!(code, None);
-    let server = Server::start(&dir, &[]);
-    server.ask("GET k", "$1\r\nv\r\n");
-    server.end("-TERM");
+    let server = start(&dir, &[]);
+    ask(&server, "GET k", "$1\r\nv\r\n");
+    end(server, Signal::SIGTERM);
 }
 
 #[test]
@@ -247,18 +183,18 @@ fn node_keeps_its_logs_in_wal_dir() {
     let dir = scratch();
     let (node, logs) = (dir.path().join("node"), dir.path().join("logs"));
     let wal_dir = ["--wal-dir", logs.to_str().unwrap()];
-    let server = Server::start(&node, &wal_dir);
-    server.ask("SET a 1", "+OK\r\n");
-    server.end("-KILL");
+    let server = start(&node, &wal_dir);
+    ask(&server, "SET a 1", "+OK\r\n");
+    end(server, Signal::SIGKILL);
     assert_eq!(fs::read_dir(&logs).unwrap().count(), 1);
     let without = ["--dir", node.to_str().unwrap(), "--listen", "127.0.0.1:0"];
     let ports = ["--peer-listen", "127.0.0.1:0", "--http-listen", "off"];
     let (code, text) = run(&[&without[..], &ports].concat());
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("invalid wal_dir"), "{text}");
-    let server = Server::start(&node, &wal_dir);
-    server.ask("GET a", "$1\r\n1\r\n");
-    server.end("-TERM");
+    let server = start(&node, &wal_dir);
+    ask(&server, "GET a", "$1\r\n1\r\n");
+    end(server, Signal::SIGTERM);
 }
 
 #[test]
@@ -291,11 +227,11 @@ fn flag_overrides_variable_and_variable_overrides_file() {
             .env("RAFT_ROCKS_TICK_MS", "2"),
     );
     assert!(text.contains("'3' for '--tick-ms"), "{text}");
-    // The flags of Server::start override the invalid tick.
-    let server = Server::start(&node, &["--config", file]);
-    server.ask("SET a 1", "+OK\r\n");
-    server.ask("CLUSTER MYID", &format!("$40\r\n{:040x}\r\n", 5));
-    server.end("-TERM");
+    // The flags of start override the invalid tick.
+    let server = start(&node, &["--config", file]);
+    ask(&server, "SET a 1", "+OK\r\n");
+    ask(&server, "CLUSTER MYID", &format!("$40\r\n{:040x}\r\n", 5));
+    end(server, Signal::SIGTERM);
 }
 
 #[test]
@@ -309,9 +245,9 @@ fn token_file_is_read_again() {
     };
     replace("old\n");
     let options = ["--auth-token-file", file.to_str().unwrap()];
-    let mut server = Server::start(&dir.path().join("node"), &options);
-    server.ask("AUTH old", "+OK\r\n");
-    let page = read_until(&mut server.log, "status page at http://");
+    let server = start(&dir.path().join("node"), &options);
+    ask(&server, "AUTH old", "+OK\r\n");
+    let page = server.wait_for_line("status page at http://", 1);
     let address = page
         .split("http://")
         .nth(1)
@@ -321,24 +257,24 @@ fn token_file_is_read_again() {
     let mut client = TcpStream::connect(address).unwrap();
     let request = "GET /metrics HTTP/1.1\r\nhost: node\r\nauthorization: Bearer other\r\n\r\n";
     client.write_all(request.as_bytes()).unwrap();
-    let log = read_until(&mut server.log, "wrong token");
+    let log = server.wait_for_line("wrong token", 1);
     let own = client.local_addr().unwrap();
     assert!(log.contains(&format!("client {own}: wrong token")), "{log}");
     replace("ops admin new\nshop secret\n");
     // Without the signal, the error is logged only once.
-    for _ in 0..2 {
-        server.signal("-HUP");
-        let log = read_until(&mut server.log, "the previous tokens stay valid");
+    for count in 1..=2 {
+        server.signal(Signal::SIGHUP).unwrap();
+        let log = server.wait_for_line("the previous tokens stay valid", count);
         assert!(log.contains("ERROR"), "{log}");
         assert!(log.contains("line 2: give NAME RIGHTS TOKEN"), "{log}");
         assert!(!log.contains("secret"), "{log}");
     }
-    server.ask("AUTH old", "+OK\r\n");
+    ask(&server, "AUTH old", "+OK\r\n");
     replace("ops admin new\nshop write secret\n");
-    read_until(&mut server.log, "the tokens in ");
-    server.ask("AUTH shop secret", "+OK\r\n");
-    server.ask("AUTH old", "-WRONGPASS");
-    let (code, log) = server.end("-TERM");
+    server.wait_for_line("the tokens in ", 1);
+    ask(&server, "AUTH shop secret", "+OK\r\n");
+    ask(&server, "AUTH old", "-WRONGPASS");
+    let (code, log) = end(server, Signal::SIGTERM);
     assert_eq!(code, Some(0), "{log}");
 }
 
@@ -443,12 +379,12 @@ fn failed_start_exits_with_1() {
         report += &format!("{}\n{}\n\n", arguments.join(" "), error.unwrap());
     }
     expect_file!["golden/start_errors.txt"].assert_eq(&report);
-    let server = Server::start(Path::new(node), &["--id", "3"]);
+    let server = start(Path::new(node), &["--id", "3"]);
     let listen = ["--listen", any, "--peer-listen", any];
     let flags = [&listen[..], &["--http-listen", any, "--dir", node]].concat();
     let (code, text) = run(&flags);
     assert_eq!(code, Some(1), "one process for a directory: {text}");
-    server.end("-TERM");
+    end(server, Signal::SIGTERM);
     let other = [&flags[..], &["--id", "4"]].concat();
     let (code, text) = run(&other);
     assert_eq!(code, Some(1), "{text}");
@@ -504,9 +440,9 @@ fn created_certificates_authenticate_nodes() {
     };
     let node_1 = flags("node-1");
     let mut node_1: Vec<&str> = node_1.iter().map(String::as_str).collect();
-    let first = Server::start(&scratch.path().join("1"), &node_1);
-    first.ask("SET a 1", "+OK\r\n");
-    first.end("-TERM");
+    let first = start(&scratch.path().join("1"), &node_1);
+    ask(&first, "SET a 1", "+OK\r\n");
+    end(first, Signal::SIGTERM);
     // The certificate belongs to another node.
     let node = scratch.path().join("1");
     node_1.extend([
@@ -534,9 +470,9 @@ fn created_certificates_authenticate_nodes() {
 fn restored_backup_starts_new_cluster() {
     let scratch = scratch();
     let (old, new) = (scratch.path().join("old"), scratch.path().join("new"));
-    let server = Server::start(&old, &["--id", "3"]);
-    server.ask("SET k v", "+OK\r\n");
-    server.end("-TERM");
+    let server = start(&old, &["--id", "3"]);
+    ask(&server, "SET k v", "+OK\r\n");
+    end(server, Signal::SIGTERM);
     fs::create_dir(&new).unwrap();
     raft_rocks::tools::restore(&old.join("store"), &new.join("store")).unwrap();
     let any = "127.0.0.1:0";
@@ -562,19 +498,19 @@ fn restored_backup_starts_new_cluster() {
     refused(&[&force[..], &["--dir", nowhere.to_str().unwrap()]].concat());
     refused(&[&force[..], &["--dir", dir, "--id", "4"]].concat());
 
-    let server = Server::start(&new, &force);
-    server.ask("GET k", "$1\r\nv\r\n");
-    server.ask("SET k w", "+OK\r\n");
-    server.end("-TERM");
+    let server = start(&new, &force);
+    ask(&server, "GET k", "$1\r\nv\r\n");
+    ask(&server, "SET k w", "+OK\r\n");
+    end(server, Signal::SIGTERM);
     // The flag has no effect at the next start.
-    let server = Server::start(&new, &force);
+    let server = start(&new, &force);
     assert!(
-        server.started.contains("--force-new-cluster is ignored"),
+        server.log().contains("--force-new-cluster is ignored"),
         "{}",
-        server.started
+        server.log()
     );
-    server.ask("GET k", "$1\r\nw\r\n");
-    server.end("-TERM");
+    ask(&server, "GET k", "$1\r\nw\r\n");
+    end(server, Signal::SIGTERM);
 }
 
 /// After a restore into `--dir` itself, the server started a new cluster without the data.

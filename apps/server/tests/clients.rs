@@ -9,8 +9,6 @@
 )]
 
 mod common;
-#[path = "hostile/process.rs"]
-mod process;
 
 use std::fs;
 use std::process::Command;
@@ -103,10 +101,10 @@ async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
     let requests = std::env::var("RAFT_ROCKS_BENCHMARK_REQUESTS");
     let requests = requests.unwrap_or_else(|_| "2000".to_owned());
     let durable = ["--durability", "high"];
-    let mut cluster = process::Cluster::with(&durable, |_| Vec::new());
-    let leader = process::until("a leader", || {
+    let mut cluster = common::processes(&durable);
+    let leader = common::until_blocking("a leader", || {
         let answer = cluster.first().ask("RAFTLEADER")?;
-        let leads = |node: &process::Process| answer.contains(&node.clients);
+        let leads = |node: &common::Server| answer.contains(&node.clients);
         cluster.nodes.iter().position(leads)
     });
     let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -125,7 +123,7 @@ async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
             assert!(Instant::now() < deadline, "{name}: timeout");
             cluster.nodes[third].kill();
             cluster.restart(third);
-            process::until("a read after the restart", || {
+            common::until_blocking("a read after the restart", || {
                 let read = cluster.nodes[third].ask("GET nothing")?;
                 (read == "$-1\r\n").then_some(())
             });
@@ -215,7 +213,7 @@ async fn redis_py_works_with_both_protocol_versions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curl_works() {
     let (cluster, _) = cluster().await;
-    for (id, node) in &cluster.nodes {
+    for (id, node) in cluster.nodes.iter() {
         let url = format!("http://{}", node.http_address().unwrap());
         let key = format!("{url}/kv/of-{id}");
         for (arguments, expected) in [

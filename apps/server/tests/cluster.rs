@@ -198,7 +198,7 @@ async fn whole_cluster_can_move_at_once() {
         cluster.nodes.insert(id, moved);
     }
     until("the new addresses at all nodes", || async {
-        for (id, node) in &cluster.nodes {
+        for (id, node) in cluster.nodes.iter() {
             let membership = node.node().membership();
             let all_know = cluster.nodes.values().all(|other| {
                 let other = other.node().membership();

@@ -6,8 +6,6 @@
 )]
 
 mod common;
-#[path = "hostile/process.rs"]
-mod process;
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -291,8 +289,8 @@ fn damage_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
 
 /// Starts a cluster that checks its stores all the time. The third node has tables with 100 keys of the
 /// returned value.
-fn cluster_with_tables() -> (process::Cluster, String) {
-    let mut cluster = process::Cluster::with(&["--scrub-kib", "100000"], |_| Vec::new());
+fn cluster_with_tables() -> (common::Servers, String) {
+    let mut cluster = common::processes(&["--scrub-kib", "100000"]);
     let value = "x".repeat(100_000);
     for n in 0..100 {
         let written = cluster.first().ask(&format!("SET k{n} {value}"));
@@ -314,12 +312,12 @@ fn store_that_is_intact_again_is_not_replaced() {
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let (table, original) = damage_table(&cluster.nodes[2].dir, false);
-    cluster.nodes[2].logs("it is not replaced");
+    cluster.nodes[2].wait_for_line("it is not replaced", 1);
     let table = fs::File::options().write(true).open(table).unwrap();
     table.write_all_at(&original, 0).unwrap();
     cluster.restart(0);
     cluster.restart(1);
-    cluster.nodes[2].logs("the store is intact on the disk");
+    cluster.nodes[2].wait_for_line("the store is intact on the disk", 1);
     cluster.assert_serving();
     let stats = cluster.nodes[2].ask("RAFTSTATS").unwrap();
     assert!(stats.contains("$2\r\nid\r\n$1\r\n3\r\n"), "{stats}");
@@ -336,35 +334,35 @@ fn two_damaged_nodes_of_three_keep_serving() {
     cluster.nodes[0].kill();
     for node in &cluster.nodes[1..] {
         damage_table(&node.dir, true);
-        node.logs("it is not replaced");
+        node.wait_for_line("it is not replaced", 1);
     }
     cluster.restart(0);
     for node in &cluster.nodes[1..] {
-        node.logs("intact voters [1] are no majority");
+        node.wait_for_line("intact voters [1] are no majority", 1);
         assert!(!node.log().contains("the node has stopped"));
     }
     cluster.assert_serving();
     // A restart repairs one log, and then the other node can leave.
     cluster.nodes[1].kill();
     cluster.restart(1);
-    cluster.nodes[2].logs("the store was damaged: copied entries");
+    cluster.nodes[2].wait_for_line("the store was damaged: copied entries", 1);
     cluster.assert_serving();
 }
 
 /// A mount point, for instance, cannot be renamed.
 #[test]
 fn node_whose_store_cannot_be_set_aside_serves_again() {
-    let (mut cluster, _) = cluster_with_tables();
+    let (cluster, _) = cluster_with_tables();
     let node = &cluster.nodes[2];
     std::os::unix::fs::symlink("missing", node.dir.join("store.damaged")).unwrap();
     damage_table(&node.dir, false);
-    node.logs("the node continues with its damaged store");
+    node.wait_for_line("the node continues with its damaged store", 1);
     cluster.assert_serving();
 }
 
 /// Waits until node 3 votes under its new id and the old one is no member.
-fn until_replaced(cluster: &process::Cluster, id: &str) {
-    process::until("the new id", || {
+fn until_replaced(cluster: &common::Servers, id: &str) {
+    common::until_blocking("the new id", || {
         let own = cluster.nodes[2].ask("RAFTSTATS")?;
         let others = cluster.nodes[0].ask("RAFTSTATS")?;
         let has = |stats: &str, name: &str, value| {
@@ -377,16 +375,16 @@ fn until_replaced(cluster: &process::Cluster, id: &str) {
 
 #[test]
 fn damaged_table_is_found_while_node_runs() {
-    let (mut cluster, value) = cluster_with_tables();
+    let (cluster, value) = cluster_with_tables();
     damage_table(&cluster.nodes[2].dir, true);
-    cluster.nodes[2].logs("the store was damaged: copied entries");
-    process::until("the old id", || {
+    cluster.nodes[2].wait_for_line("the store was damaged: copied entries", 1);
+    common::until_blocking("the old id", || {
         let stats = cluster.nodes[2].ask("RAFTSTATS")?;
         stats.contains("$2\r\nid\r\n$1\r\n3\r\n").then_some(())
     });
     cluster.assert_serving();
     damage_table(&cluster.nodes[2].dir, false);
-    cluster.nodes[2].logs("joins its cluster again as a replacement of node 3");
+    cluster.nodes[2].wait_for_line("joins its cluster again as a replacement of node 3", 1);
     until_replaced(&cluster, "1000000003");
     cluster.assert_serving();
     assert_eq!(
@@ -397,16 +395,16 @@ fn damaged_table_is_found_while_node_runs() {
 
 #[test]
 fn node_with_a_wrong_value_is_replaced() {
-    let mut cluster = process::Cluster::with(&["--digest-entries", "20"], |_| Vec::new());
-    let set = |cluster: &process::Cluster, line: &str| {
-        process::until(line, || {
+    let mut cluster = common::processes(&["--digest-entries", "20"]);
+    let set = |cluster: &common::Servers, line: &str| {
+        common::until_blocking(line, || {
             (cluster.first().ask(line)? == "+OK\r\n").then_some(())
         });
     };
     set(&cluster, "SET colour blue");
     cluster.assert_serving();
     let dir = cluster.nodes[2].dir.clone();
-    process::until("a record of the members", || {
+    common::until_blocking("a record of the members", || {
         let record = fs::read_to_string(dir.join("member.toml")).ok()?;
         (record.matches("127.0.0.1:").count() == 2).then_some(())
     });
@@ -418,7 +416,7 @@ fn node_with_a_wrong_value_is_replaced() {
         let key = if n == 30 { "colour" } else { "other" };
         set(&cluster, &format!("SET {key} green"));
     }
-    cluster.nodes[2].logs("joins its cluster again as a replacement of node 3");
+    cluster.nodes[2].wait_for_line("joins its cluster again as a replacement of node 3", 1);
     until_replaced(&cluster, "1000000003");
     cluster.assert_serving();
     let found = cluster.nodes[2].ask("GET colour");
@@ -431,10 +429,10 @@ fn node_with_a_wrong_value_is_replaced() {
 /// A copy of the whole directory does not know that its store was replaced since.
 #[test]
 fn older_copy_of_a_replaced_store_is_replaced() {
-    let mut cluster = process::Cluster::of_three();
+    let mut cluster = common::processes(&[]);
     cluster.assert_serving();
     let dir = cluster.nodes[2].dir.clone();
-    process::until("a record of the members", || {
+    common::until_blocking("a record of the members", || {
         let record = fs::read_to_string(dir.join("member.toml")).ok()?;
         (record.matches("127.0.0.1:").count() == 2).then_some(())
     });

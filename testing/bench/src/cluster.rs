@@ -7,7 +7,6 @@
 mod activity;
 mod etcd;
 mod load;
-mod nodes;
 mod report;
 mod server;
 
@@ -17,11 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
+use nix::time::ClockId;
+use raft_rocks_testkit::Process;
 use tokio::runtime::Runtime;
 
 use self::etcd::Etcd;
 use self::load::{Burst, Client};
-use self::nodes::Node;
 use self::report::{Disk, Report, Row};
 use self::server::Server;
 use crate::args::ClusterArgs;
@@ -48,16 +48,20 @@ impl System {
         }
     }
 
-    fn nodes(&self) -> &[Node] {
+    fn nodes(&self) -> Vec<&Process> {
         match self {
-            System::Server(server) => &server.nodes,
-            System::Etcd(etcd) => &etcd.nodes,
+            System::Server(server) => server.0.nodes.iter().map(|node| &**node).collect(),
+            System::Etcd(etcd) => etcd.nodes.iter().collect(),
         }
     }
 
     /// Returns the CPU time of all nodes.
     fn cpu_time(&self) -> Result<Duration> {
-        self.nodes().iter().map(Node::cpu_time).sum()
+        let time = |node: &Process| Ok(ClockId::pid_cpu_clock_id(node.pid())?.now()?.into());
+        self.nodes()
+            .into_iter()
+            .map::<Result<Duration>, _>(time)
+            .sum()
     }
 
     /// Connects clients to the leader.
@@ -135,7 +139,7 @@ fn measure(
         for (system, mut row) in systems.iter().zip(medians(clients, &names, &runs)) {
             // A turn of its own, because counting slows the nodes down.
             let puts = || Ok(load.turn(system, clients)?.0.latencies.len());
-            row.activity = activity::count(system.nodes(), puts)?;
+            row.activity = activity::count(&system.nodes(), puts)?;
             bar.suspend(|| println!("{}", row.line()));
             disk.add(row);
         }
@@ -145,7 +149,7 @@ fn measure(
 }
 
 async fn start(args: &ClusterArgs, dir: &Path, has_etcd: bool) -> Result<Vec<System>> {
-    let server = Server::start(args, &dir.join("server")).await?;
+    let server = Server::start(args, &dir.join("server"))?;
     let mut systems = vec![System::Server(server)];
     if has_etcd {
         let etcd = Etcd::start(&args.etcd, &dir.join("etcd")).await?;

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 fn main() -> ExitCode {
-    let is_node = std::env::args().any(|argument| argument == "--durability");
+    let is_node = std::env::args().any(|argument| argument == "--peer-listen");
     if is_node {
         return raft_rocks_server::cli::main(std::env::args_os());
     }

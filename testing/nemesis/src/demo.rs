@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::checker::{Findings, check};
 use crate::cluster::Cluster;
 use crate::load::{Load, Plan};
-use crate::node::{Flags, serves_http};
+use crate::node::Flags;
 use crate::process::Program;
 use crate::proxy::{Rule, between};
 use crate::{admin, until};
@@ -126,10 +126,8 @@ impl Demo {
             );
             demo.bar.suspend(|| println!("{line}"));
         }
-        if serves_http() {
-            let at = demo.cluster.node(0)?.addresses.http;
-            demo.bar.suspend(|| println!("status page: http://{at}/"));
-        }
+        let at = demo.cluster.node(0)?.addresses.http;
+        demo.bar.suspend(|| println!("status page: http://{at}/"));
         Ok(demo)
     }
 

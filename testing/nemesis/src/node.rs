@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _};
 use raft_rocks_server::config::{self, Config, Settings};
-use raft_rocks_testkit::free_address;
-use tokio::process::Command;
+use raft_rocks_testkit::{command, free_address};
 
 use crate::process::{Process, Program};
 use crate::shim::{Control, Shim};
@@ -151,23 +150,10 @@ impl Node {
             self.process = Some(Process::spawn(settings, &self.log));
             return Ok(None);
         };
-        let mut command = match files_max {
-            None => Command::new(program),
-            Some(max) => {
-                let mut shell = Command::new("sh");
-                let limited = format!("ulimit -n {max} && exec \"$0\" \"$@\"");
-                shell.arg("-c").arg(limited).arg(program);
-                shell
-            }
-        };
+        let mut command = command(program, files_max);
         let small_files = has_small_files.then_some("--small-files");
         command.arg("server").args(small_files);
         command.arg("--").args(arguments);
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("RAFT_ROCKS_") {
-                command.env_remove(name);
-            }
-        }
         if let Some((shim, control)) = &self.shim {
             shim.preload(&mut command, &self.dir, control);
         }
@@ -200,9 +186,7 @@ impl Node {
         };
         add("--scrub-kib", &scrub_kib);
         add("--backend", &flags.backend);
-        if serves_http() {
-            add("--http-listen", &addresses.http);
-        }
+        add("--http-listen", &addresses.http);
         if !join.is_empty() {
             let join: Vec<_> = join.iter().map(SocketAddr::to_string).collect();
             add("--join", &join.join(","));
@@ -293,11 +277,4 @@ fn settings(arguments: Vec<OsString>, has_small_files: bool) -> Result<Settings>
     let mut settings = Settings::load(config)?;
     configure(&mut settings, has_small_files);
     Ok(settings)
-}
-
-/// Returns whether this build of the server has a status page.
-pub fn serves_http() -> bool {
-    let command = Config::augment_args(clap::Command::new("server"));
-    let mut flags = command.get_arguments();
-    flags.any(|flag| flag.get_long() == Some("http-listen"))
 }

@@ -3,8 +3,7 @@
 //! Invariants:
 //! 1. Only the handle that started a process ends it. The process also ends with this one, however
 //!    that ends: it asks the kernel for that itself ([`die_with_parent`]).
-//! 2. A paused process is resumed before SIGTERM, which would stay pending otherwise.
-//!
+//! 2. A paused process is resumed after SIGTERM, which would stay pending otherwise.
 //! 3. A task ends with its handle.
 //!
 //! The output goes to a file outside of the node's directory, so that it survives a wipe.
@@ -13,20 +12,15 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
-use std::time::Duration;
+use std::process::{Command, ExitStatus};
 
 use anyhow::{Context as _, Result, bail};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use raft_rocks_server::cli::{Stop, run_until};
 use raft_rocks_server::config::Settings;
-use tokio::process::{Child, Command};
+use raft_rocks_testkit::Signal;
 use tokio::sync::{oneshot, watch};
 
-use crate::TIMEOUT;
-
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::until;
 
 /// The exit status of a node that has failed.
 const FAILURE: i32 = 1 << 8;
@@ -64,9 +58,9 @@ impl Program {
 pub struct Process(Kind);
 
 enum Kind {
-    Child(Child, Pid),
+    Child(raft_rocks_testkit::Process),
     Task {
-        stop: oneshot::Sender<Stop>,
+        stop: Option<oneshot::Sender<Stop>>,
         ended: watch::Receiver<Option<ExitStatus>>,
     },
 }
@@ -77,15 +71,8 @@ impl Process {
     /// # Errors
     /// The process cannot be started, or the log not be opened.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
-        let open = || OpenOptions::new().create(true).append(true).open(log);
-        let opened = open().and_then(|out| Ok((out, open()?)));
-        let (out, err) = opened.with_context(|| format!("opening {}", log.display()))?;
-        command.stdin(Stdio::null()).stdout(out).stderr(err);
-        let child = command.kill_on_drop(true).spawn();
-        let child = child.context("starting a node")?;
-        let pid = child.id().context("the node has exited at once")?;
-        let pid = Pid::from_raw(pid.try_into()?);
-        Ok(Process(Kind::Child(child, pid)))
+        let child = raft_rocks_testkit::Process::start(&mut command, log)?;
+        Ok(Process(Kind::Child(child)))
     }
 
     /// Runs a node in this process, and appends its last error to `log`.
@@ -105,37 +92,44 @@ impl Process {
             };
             end.send_replace(Some(ExitStatus::from_raw(status)));
         });
+        let stop = Some(stop);
         Process(Kind::Task { stop, ended })
     }
 
     /// Returns the process id; `None` for a task.
     pub fn pid(&self) -> Option<i32> {
         match &self.0 {
-            Kind::Child(_, pid) => Some(pid.as_raw()),
+            Kind::Child(child) => Some(child.pid().as_raw()),
             Kind::Task { .. } => None,
         }
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
-        let Kind::Child(_, pid) = &self.0 else {
+        let Kind::Child(child) = &self.0 else {
             bail!("{signal} would stop all nodes of this process");
         };
-        kill(*pid, signal).with_context(|| format!("sending {signal} to process {pid}"))
+        Ok(child.signal(signal)?)
+    }
+
+    /// Tells the process to end, and waits for its exit.
+    async fn end(mut self, signal: Signal, how: Stop) -> Result<ExitStatus> {
+        match &mut self.0 {
+            Kind::Child(child) => {
+                child.signal(signal)?;
+                child.signal(Signal::SIGCONT)?;
+            }
+            // Fails if the node has ended.
+            Kind::Task { stop, .. } => drop(stop.take().map(|stop| stop.send(how))),
+        }
+        self.wait().await
     }
 
     /// Kills the process (SIGKILL) and waits for its exit.
     ///
     /// # Errors
-    /// The system call failed.
+    /// As [`Process::wait`].
     pub async fn kill(self) -> Result<()> {
-        match self.0 {
-            Kind::Child(mut child, _) => child.kill().await.context("killing a node"),
-            Kind::Task { stop, ended } => {
-                // Fails if the node has ended.
-                let _ = stop.send(Stop::Halt);
-                end_of(ended).await.map(drop)
-            }
-        }
+        self.end(Signal::SIGKILL, Stop::Halt).await.map(drop)
     }
 
     /// Pauses the process (SIGSTOP).
@@ -159,54 +153,25 @@ impl Process {
     /// # Errors
     /// The process did not exit in time.
     pub async fn terminate(self) -> Result<ExitStatus> {
-        let is_child = matches!(self.0, Kind::Child(..));
-        if is_child {
-            self.resume()?;
-            self.signal(Signal::SIGTERM)?;
-        }
-        let exit = async {
-            match self.0 {
-                Kind::Child(mut child, _) => child.wait().await.context("waiting for a node"),
-                Kind::Task { stop, ended } => {
-                    // Fails if the node has ended.
-                    let _ = stop.send(Stop::Shutdown);
-                    end_of(ended).await
-                }
-            }
-        };
-        let exit = tokio::time::timeout(SHUTDOWN_TIMEOUT, exit).await;
-        exit.with_context(|| format!("no exit {SHUTDOWN_TIMEOUT:?} after SIGTERM"))?
+        self.end(Signal::SIGTERM, Stop::Shutdown).await
     }
 
     /// Waits until the process exits by itself.
     ///
     /// # Errors
-    /// The process did not exit within [`TIMEOUT`].
-    pub async fn wait(self) -> Result<ExitStatus> {
-        let exit = async {
-            match self.0 {
-                Kind::Child(mut child, _) => child.wait().await.context("waiting for a node"),
-                Kind::Task { ended, stop: _stop } => end_of(ended).await,
-            }
-        };
-        let exit = tokio::time::timeout(TIMEOUT, exit).await;
-        exit.with_context(|| format!("no exit within {TIMEOUT:?}"))?
+    /// The process did not exit within [`TIMEOUT`](crate::TIMEOUT).
+    pub async fn wait(mut self) -> Result<ExitStatus> {
+        let exited = || std::future::ready(self.exit_status());
+        Ok(until("the node exits", exited).await?)
     }
 
     /// Returns the exit status of a process that has exited by itself.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         match &mut self.0 {
-            // An error means that the process is gone; the next request to the node shows that.
-            Kind::Child(child, _) => child.try_wait().ok().flatten(),
+            Kind::Child(child) => child.exit_status(),
             Kind::Task { ended, .. } => *ended.borrow(),
         }
     }
-}
-
-async fn end_of(mut ended: watch::Receiver<Option<ExitStatus>>) -> Result<ExitStatus> {
-    let status = ended.wait_for(Option::is_some).await;
-    let status = status.ok().and_then(|status| *status);
-    status.context("a node has panicked")
 }
 
 /// Makes the kernel kill this process when its parent ends.

@@ -10,11 +10,11 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use nix::errno::Errno;
-use tokio::process::Command;
 
 const SOURCE: &str = include_str!("shim.c");
 const FIELDS: u64 = 6;
@@ -33,7 +33,7 @@ impl Shim {
     pub fn compile(dir: &Path) -> Result<Self> {
         let (source, library) = (dir.join("shim.c"), dir.join("shim.so"));
         std::fs::write(&source, SOURCE).context("writing shim.c")?;
-        let mut cc = std::process::Command::new("cc");
+        let mut cc = Command::new("cc");
         cc.args(["-std=gnu11", "-O1", "-Wall", "-Werror", "-shared", "-fPIC"]);
         cc.arg("-o").arg(&library).arg(&source).arg("-ldl");
         let output = cc.output().context("running cc to compile the shim")?;

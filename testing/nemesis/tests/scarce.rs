@@ -1,87 +1,48 @@
 //! Servers without enough of what they need.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-use std::net::SocketAddr;
+use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::shim::{Control, Shim};
-use raft_rocks_testkit::{free_address, until};
-use redis::aio::MultiplexedConnection;
+use raft_rocks_testkit::{DEADLINE, Server, command};
 use tempfile::TempDir;
-use tokio::net::TcpStream;
-use tokio::process::{Child, Command};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-struct Server {
-    _dir: TempDir,
-    process: Child,
-    client: SocketAddr,
-}
-
-impl Server {
-    /// Starts a server. `command` runs the program that follows its arguments.
-    fn start(dir: TempDir, mut command: Command, flags: &[&str]) -> Self {
-        let (client, peer) = (free_address().unwrap(), free_address().unwrap());
-        command
-            .args(["server", "--", "--http-listen", "off"])
-            .args(flags);
-        command.args(["--listen", &client.to_string()]);
-        command.args(["--peer-listen", &peer.to_string()]);
-        command.arg("--dir").arg(dir.path().join("data"));
-        Server {
-            process: command.kill_on_drop(true).spawn().unwrap(),
-            client,
-            _dir: dir,
-        }
-    }
-
-    async fn connect(&self) -> MultiplexedConnection {
-        until("it serves clients", || async {
-            let mut connection = admin::connect(self.client, TIMEOUT).await.ok()?;
-            let set = admin::request::<String>(&mut connection, &["SET", "a", "1"]);
-            set.await.is_ok().then_some(connection)
-        })
-        .await
-    }
-}
+const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-nemesis");
 
 fn scratch() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
-#[tokio::test]
-async fn process_ends_when_its_disk_hangs() {
+#[test]
+fn process_ends_when_its_disk_hangs() {
     let dir = scratch();
     let control = Control::create(dir.path().join("control")).unwrap();
+    let (mut command, data) = (command(PROGRAM, None), dir.path().join("data"));
     let shim = Shim::compile(dir.path()).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-nemesis"));
-    shim.preload(&mut command, &dir.path().join("data"), &control);
-    let mut server = Server::start(dir, command, &["--disk-stall-exit-ms", "500"]);
-    let mut connection = server.connect().await;
+    shim.preload(&mut command, &data, &control);
+    command.args(["server", "--", "--disk-stall-exit-ms", "500"]);
+    let mut server = Server::start(&mut command, &data);
+    server.until_reply("SET a 1", "+OK");
     control.delay_syncs(Duration::from_secs(86_400)).unwrap();
-    // The client notices at once, not after its timeout.
-    let set = admin::request::<String>(&mut connection, &["SET", "a", "2"]);
-    let error = set.await.unwrap_err();
-    assert!(!error.is_timeout(), "{error}");
+    assert_eq!(server.ask("SET a 2"), None);
     // SIGKILL
-    assert_eq!(server.process.wait().await.unwrap().signal(), Some(9));
+    assert_eq!(server.wait().signal(), Some(9));
 }
 
 /// Idle clients took the file descriptors that the store needed for its next files.
 #[tokio::test]
 async fn clients_leave_file_descriptors_for_the_store() {
-    let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -n 256 && exec \"$0\" \"$@\""]);
-    command.arg(env!("CARGO_BIN_EXE_raft-rocks-nemesis"));
-    let server = Server::start(scratch(), command, &["--durability", "low"]);
-    let mut connection = server.connect().await;
-    let mut idle = Vec::new();
-    for _ in 0..300 {
-        idle.push(TcpStream::connect(server.client).await);
-    }
+    let (dir, mut command) = (scratch(), command(PROGRAM, Some(256)));
+    command.args(["server", "--", "--durability", "low"]);
+    let server = Server::start(&mut command, &dir.path().join("data"));
+    server.until_reply("SET a 1", "+OK");
+    let connecting = admin::connect(server.clients.parse().unwrap(), DEADLINE);
+    let mut connection = connecting.await.unwrap();
+    let connect = |_| TcpStream::connect(&server.clients);
+    let _idle: Vec<_> = (0..300).map(connect).collect();
     let value = "v".repeat(64 << 10);
     for key in 0..1024 {
         let words = ["SET", &key.to_string(), &value];

@@ -1,12 +1,11 @@
 //! Effects of the shim on `dd` and `date`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-use std::process::Output;
+use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use raft_rocks_nemesis::shim::{Control, Counter, Shim};
 use tempfile::TempDir;
-use tokio::process::Command;
 
 struct Bench {
     dir: TempDir,
@@ -25,69 +24,69 @@ impl Bench {
         }
     }
 
-    async fn run(&self, program: &str, arguments: &[&str]) -> Output {
+    fn run(&self, program: &str, arguments: &[&str]) -> Output {
         let root = self.dir.path().join("root");
         let mut command = Command::new(program);
         command.args(arguments);
         self.shim.preload(&mut command, &root, &self.control);
-        command.env("LC_ALL", "C").output().await.unwrap()
+        command.env("LC_ALL", "C").output().unwrap()
     }
 
     /// Writes a block and syncs it.
-    async fn write(&self, to: &str) -> Output {
+    fn write(&self, to: &str) -> Output {
         let to = format!("of={}", self.dir.path().join(to).display());
         let block = ["if=/dev/zero", &to, "bs=512", "count=1", "conv=fsync"];
-        self.run("dd", &block).await
+        self.run("dd", &block)
     }
 
-    async fn time(&self) -> i64 {
-        let time = self.run("date", &["+%s"]).await.stdout;
+    fn time(&self) -> i64 {
+        let time = self.run("date", &["+%s"]).stdout;
         String::from_utf8(time).unwrap().trim().parse().unwrap()
     }
 }
 
-#[tokio::test]
-async fn full_disk_refuses_writes_only_below_root() {
+#[test]
+fn full_disk_refuses_writes_only_below_root() {
     let bench = Bench::new();
-    assert!(bench.write("root/a").await.status.success());
+    assert!(bench.write("root/a").status.success());
     bench
         .control
         .refuse_writes(Some(nix::errno::Errno::ENOSPC))
         .unwrap();
-    let refused = bench.write("root/b").await;
+    let refused = bench.write("root/b");
     assert!(!refused.status.success());
     let error = String::from_utf8(refused.stderr).unwrap();
     assert!(error.contains("No space left on device"), "{error}");
     assert!(bench.control.count(Counter::RefusedWrites).unwrap() > 0);
-    assert!(bench.write("elsewhere").await.status.success());
+    assert!(bench.write("elsewhere").status.success());
     bench.control.heal().unwrap();
-    assert!(bench.write("root/b").await.status.success());
+    assert!(bench.write("root/b").status.success());
 }
 
-#[tokio::test]
-async fn slow_disk_delays_syncs_only_below_root() {
+#[test]
+fn slow_disk_delays_syncs_only_below_root() {
     let bench = Bench::new();
     let by = Duration::from_millis(700);
     bench.control.delay_syncs(by).unwrap();
-    assert!(bench.write("elsewhere").await.status.success());
+    assert!(bench.write("elsewhere").status.success());
     assert_eq!(bench.control.count(Counter::DelayedSyncs).unwrap(), 0);
     let begun = Instant::now();
-    assert!(bench.write("root/a").await.status.success());
+    assert!(bench.write("root/a").status.success());
     assert!(begun.elapsed() >= by);
     assert_eq!(bench.control.count(Counter::DelayedSyncs).unwrap(), 1);
 }
 
-#[tokio::test]
-async fn clock_jumps_forwards_and_backwards() {
+#[test]
+fn clock_jumps_forwards_and_backwards() {
     let bench = Bench::new();
-    let right = bench.time().await;
+    let right = bench.time();
     assert_eq!(bench.control.count(Counter::ClockReadings).unwrap(), 0);
     for by in [86_400, -86_400] {
         bench.control.shift_clock(by * 1_000 + 1).unwrap();
-        let moved = bench.time().await - right - by;
+        let moved = bench.time() - right - by;
         assert!((0..600).contains(&moved), "{moved}");
     }
     assert!(bench.control.count(Counter::ClockReadings).unwrap() > 0);
     bench.control.heal().unwrap();
-    assert!((0..600).contains(&(bench.time().await - right)));
+    assert!((0..600).contains(&(bench.time() - right)));
 }

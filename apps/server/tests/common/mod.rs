@@ -16,7 +16,7 @@ use std::time::Duration;
 use raft_rocks_server::config::Settings;
 pub use raft_rocks_server::testing::Cluster;
 use raft_rocks_server::tokens::Tokens;
-pub use raft_rocks_testkit::{DEADLINE, until};
+pub use raft_rocks_testkit::{DEADLINE, Server, Servers, until, until_blocking};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisResult};
 use tempfile::TempDir;
@@ -26,6 +26,19 @@ use tokio::time::timeout;
 
 pub fn free_address() -> String {
     raft_rocks_testkit::free_address().unwrap().to_string()
+}
+
+pub const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-server");
+
+/// Starts three voters in separate processes. The flags override those for a quick test.
+pub fn processes(flags: &[&str]) -> Servers {
+    processes_with(flags, |_| Vec::new())
+}
+
+pub fn processes_with(flags: &[&str], each: impl Fn(u64) -> Vec<String>) -> Servers {
+    let flags = [&["--durability", "low", "--tick-ms", "50"], flags].concat();
+    let parent = env!("CARGO_TARGET_TMPDIR").as_ref();
+    Servers::start(PROGRAM.as_ref(), parent, &flags, each)
 }
 
 /// A token file. Nodes that use it do not delay the response to a wrong token.

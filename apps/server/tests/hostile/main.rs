@@ -5,62 +5,77 @@
     reason = "a failed test may panic"
 )]
 
-mod process;
+#[path = "../common/mod.rs"]
+mod common;
 mod proxy;
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use process::{Cluster, DEADLINE, Process, free_address, program, until};
+use common::{PROGRAM, free_address, processes, processes_with};
 use proxy::Proxy;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::Frame;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
 use raft_rocks_grpc::{PROTOCOL, PROTOCOL_KEY};
+use raft_rocks_testkit::{DEADLINE, Server, command, until_blocking as until};
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 
 /// Tolerated memory growth of a node in MiB, which includes its normal work.
 const GROWTH_MIB: u64 = 64;
 
+/// Resets the peak of a node's memory use, and returns the current use in MiB.
+fn reset_peak(node: &Server) -> u64 {
+    fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").unwrap();
+    peak_mib(node)
+}
+
+fn peak_mib(node: &Server) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let kib = line.unwrap().trim().trim_end_matches(" kB");
+    kib.parse::<u64>().unwrap() / 1024
+}
+
 #[test]
 fn node_of_other_cluster_is_refused() {
-    let mut cluster = Cluster::of_three();
+    let mut cluster = processes(&[]);
     // Node 2 takes over the address of another cluster's stopped node, whose peers still send to it.
-    let mut other = Cluster::with(&[], |_| Vec::new());
+    let mut other = processes(&[]);
     let address = other.nodes[1].peers.clone();
     other.nodes[1].kill();
     cluster.nodes[1].kill();
-    let flags = ["--id", "2", "--tick-ms", "50"];
+    let mut command = cluster.command(&["--id", "2"]);
     let (dir, clients) = (cluster.nodes[1].dir.clone(), free_address());
-    cluster.nodes[1] = Process::start(&dir, &clients, &address, &flags);
-    cluster.nodes[1].logs("another cluster");
+    cluster.nodes[1] = Server::start_at(&mut command, &dir, &clients, &address);
+    cluster.nodes[1].wait_for_line("another cluster", 1);
     cluster.assert_serving();
 }
 
 #[test]
 fn wiped_node_is_refused_under_old_id() {
-    let mut cluster = Cluster::of_three();
+    let mut cluster = processes(&[]);
     let mut wiped = cluster.nodes.pop().unwrap();
     wiped.kill();
     fs::remove_dir_all(&wiped.dir).unwrap();
     let peers = cluster.first().peers.clone();
     let again = |id: &str| {
-        let flags = ["--id", id, "--join", &peers];
-        Process::start(&wiped.dir, &wiped.clients, &wiped.peers, &flags)
+        let mut command = cluster.command(&["--id", id, "--join", &peers]);
+        Server::start_at(&mut command, &wiped.dir, &wiped.clients, &wiped.peers)
     };
     let mut refused = again("3");
-    assert_eq!(refused.ended(), Some(1));
-    refused.logs("error: joining the cluster");
+    assert_eq!(refused.wait().code(), Some(1));
+    refused.wait_for_line("error: joining the cluster", 1);
     cluster.assert_serving();
     until("the removal of node 3", || {
         let removed = cluster.first().ask("RAFTREMOVEPEER 3")?;
         (removed == "+OK\r\n" || removed.contains("no member")).then_some(())
     });
-    cluster.nodes.push(again("4"));
-    cluster.until_voter(4);
+    let joins = again("4");
+    cluster.add_voter(joins);
     cluster.assert_serving();
 }
 
@@ -71,7 +86,7 @@ fn node_with_foreign_certificate_is_refused() {
     for (authority, nodes) in [("true", 1..=3), ("false", 4..=4)] {
         for node in nodes {
             let dir = dirs.path().join(authority);
-            let created = program()
+            let created = command(PROGRAM, None)
                 .args(["certs", "--cluster", "blue", "--node", &node.to_string()])
                 .arg("--dir")
                 .arg(dir)
@@ -91,29 +106,26 @@ fn node_with_foreign_certificate_is_refused() {
         .flat_map(|(flag, name)| [flag.to_owned(), file(name)])
         .collect()
     };
-    let mut cluster = Cluster::with(&[], |id| flags("true", id));
-    let more = flags("false", 4);
-    let more: Vec<&str> = more.iter().map(String::as_str).collect();
-    let mut stranger = cluster.node(4, &more);
-    cluster.first().logs("no certificate of this cluster");
+    let cluster = processes_with(&[], |id| flags("true", id));
+    let mut stranger = cluster.join(4, &flags("false", 4));
+    cluster
+        .first()
+        .wait_for_line("no certificate of this cluster", 1);
     cluster.assert_serving();
     stranger.kill();
     // A node without certificates.
-    let without = cluster.node(5, &[]);
-    until("a second refusal", || {
-        let log = cluster.first().log();
-        (log.matches("no certificate of this cluster").count() > 1).then_some(())
-    });
+    let without = cluster.join(5, &[""; 0]);
+    let first = cluster.first();
+    first.wait_for_line("no certificate of this cluster", 2);
     drop(without);
     cluster.assert_serving();
 }
 
 #[test]
 fn oversized_packet_is_refused() {
-    let mut cluster = Cluster::of_three();
+    let cluster = processes(&[]);
     let first = cluster.first();
-    first.forget_peak();
-    let before = first.peak_mib();
+    let before = reset_peak(first);
     let url = format!("http://{}", first.peers);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for _ in 0..20 {
@@ -128,18 +140,17 @@ fn oversized_packet_is_refused() {
         });
         assert_eq!(code, Code::OutOfRange);
     }
-    first.logs("decoded message length too large");
-    let growth = first.peak_mib().saturating_sub(before);
+    first.wait_for_line("decoded message length too large", 1);
+    let growth = peak_mib(first).saturating_sub(before);
     assert!(growth < GROWTH_MIB, "{growth} MiB more");
     cluster.assert_serving();
 }
 
 #[test]
 fn excessive_declared_length_allocates_nothing() {
-    let mut cluster = Cluster::of_three();
+    let cluster = processes(&[]);
     let first = cluster.first();
-    first.forget_peak();
-    let before = first.peak_mib();
+    let before = reset_peak(first);
     // Lengths above the limit.
     for length in ["$1000000000\r\n", "$9223372036854775807\r\n", "$-5\r\n"] {
         let mut stream = TcpStream::connect(&first.clients).unwrap();
@@ -154,7 +165,7 @@ fn excessive_declared_length_allocates_nothing() {
             "{length}: {reply}"
         );
     }
-    first.logs("invalid bulk length");
+    first.wait_for_line("invalid bulk length", 1);
     // A thousand clients declare the largest valid length, 1 GiB in total, and send nothing.
     let clients: Vec<TcpStream> = (0..1_000)
         .map(|_| {
@@ -167,13 +178,13 @@ fn excessive_declared_length_allocates_nothing() {
     until("all connections", || {
         (connected(first)? >= clients.len()).then_some(())
     });
-    let growth = first.peak_mib().saturating_sub(before);
+    let growth = peak_mib(first).saturating_sub(before);
     assert!(growth < GROWTH_MIB, "{growth} MiB more");
     cluster.assert_serving();
 }
 
 /// Returns the number of client connections.
-fn connected(node: &Process) -> Option<usize> {
+fn connected(node: &Server) -> Option<usize> {
     let info = node.ask("INFO clients")?;
     let line = info
         .lines()
@@ -188,10 +199,9 @@ fn node_holds_10000_idle_connections() {
         limit >= 11_000,
         "too few descriptors for this test: {limit}"
     );
-    let mut cluster = Cluster::of_three();
+    let cluster = processes(&[]);
     let first = cluster.first();
-    first.forget_peak();
-    let before = first.peak_mib();
+    let before = reset_peak(first);
     let mut idle: Vec<TcpStream> = Vec::new();
     while idle.len() < 9_990 {
         idle.push(TcpStream::connect(&first.clients).unwrap());
@@ -199,7 +209,7 @@ fn node_holds_10000_idle_connections() {
     until("all connections", || {
         (connected(first)? >= idle.len()).then_some(())
     });
-    let growth = first.peak_mib().saturating_sub(before);
+    let growth = peak_mib(first).saturating_sub(before);
     // Buffers are allocated with the first request.
     assert!(growth < 2 * GROWTH_MIB, "{growth} MiB more");
     cluster.assert_serving();
@@ -207,7 +217,7 @@ fn node_holds_10000_idle_connections() {
     while idle.len() < 10_020 {
         idle.push(TcpStream::connect(&first.clients).unwrap());
     }
-    first.logs("connection refused: limit of 10000 reached");
+    first.wait_for_line("connection refused: limit of 10000 reached", 1);
     drop(idle);
     cluster.assert_serving();
 }
@@ -215,33 +225,29 @@ fn node_holds_10000_idle_connections() {
 #[test]
 fn interrupted_snapshot_is_sent_again() {
     let compaction = ["--snapshot-entries", "10", "--keep-entries", "5"];
-    let mut cluster = Cluster::with(&compaction, |_| Vec::new());
+    let mut cluster = processes(&compaction);
     let value = "v".repeat(512 << 10);
     for n in 0..40 {
-        until("a large value", || {
-            let stored = cluster.first().ask(&format!("SET large-{n} {value}"));
-            (stored? == "+OK\r\n").then_some(())
-        });
+        let set = format!("SET large-{n} {value}");
+        cluster.first().until_reply(&set, "+OK");
     }
-    cluster.nodes.iter().for_each(Process::forget_peak);
-    let before: Vec<u64> = cluster.nodes.iter().map(Process::peak_mib).collect();
+    let before: Vec<u64> = cluster.nodes.iter().map(reset_peak).collect();
     // A proxy drops the snapshot for node 4 after 6 of 20 MB.
     let between = free_address();
-    let joins = cluster.node(4, &["--advertise", &between]);
+    let joins = cluster.join(4, &["--advertise", &between]);
     let proxy = Proxy::start(&between, &joins.peers, 6 << 20);
     until("the interruption", || proxy.is_exhausted().then_some(()));
     cluster.assert_serving();
     until("an error in the leader's log", || {
-        let has_said = |node: &Process| node.log().contains("snapshot stream to node 4 failed");
+        let has_said = |node: &Server| node.log().contains("snapshot stream to node 4 failed");
         cluster.nodes.iter().any(has_said).then_some(())
     });
     for (node, before) in cluster.nodes.iter().zip(before) {
-        let growth = node.peak_mib().saturating_sub(before);
+        let growth = peak_mib(node).saturating_sub(before);
         assert!(growth < GROWTH_MIB, "{growth} MiB more");
     }
     proxy.remove_limit();
-    cluster.nodes.push(joins);
-    cluster.until_voter(4);
+    cluster.add_voter(joins);
     cluster.assert_serving();
     let expected = format!("${}\r\n", value.len());
     let last = cluster.nodes[3].ask("GET large-39").unwrap();
@@ -251,7 +257,7 @@ fn interrupted_snapshot_is_sent_again() {
 /// A malicious page can make a user's browser send requests to local ports.
 #[test]
 fn http_request_executes_no_commands() {
-    let cluster = Cluster::of_three();
+    let cluster = processes(&[]);
     let first = cluster.first();
     first.ask("SET kept 1");
     let mut stream = TcpStream::connect(&first.clients).unwrap();
@@ -262,7 +268,7 @@ fn http_request_executes_no_commands() {
     let _ = stream.read_to_string(&mut reply);
     assert_eq!(reply, "");
     assert_eq!(first.ask("GET kept").unwrap(), "$1\r\n1\r\n");
-    first.logs("HTTP request");
+    first.wait_for_line("HTTP request", 1);
 }
 
 #[test]
@@ -278,22 +284,21 @@ fn nodes_renew_certificates_and_refuse_wrong_ones() {
     let flags = |id| ["ca", "cert", "key"].map(|kind| format!("--tls-{kind}={}", file(id, kind)));
     let [old, new] = [(); 2].map(|()| Authority::new("blue").unwrap());
     (1..=3).for_each(|id| install(&old, id, id));
-    let mut cluster = Cluster::with(&[], |id| flags(id).into());
+    let mut cluster = processes_with(&[], |id| flags(id).into());
 
     install(&old, 1, 2);
     fs::write(file(2, "key"), "broken").unwrap();
     fs::write(file(3, "ca"), &new.pem().certificate).unwrap();
-    cluster.nodes[2].logs("would refuse the new certificate");
-    cluster.nodes[0].logs("belongs to another node");
-    cluster.nodes[1].logs("the previous files stay in use");
+    cluster.nodes[2].wait_for_line("would refuse the new certificate", 1);
+    cluster.nodes[0].wait_for_line("belongs to another node", 1);
+    cluster.nodes[1].wait_for_line("the previous files stay in use", 1);
     cluster.assert_serving();
 
     (1..=3).for_each(|id| install(&new, id, id));
     // Its connections in both directions need the new certificates of the running nodes.
+    let mut command = cluster.command(&flags(3));
     let node = &mut cluster.nodes[2];
     node.kill();
-    let flags = flags(3);
-    let flags = flags.each_ref().map(String::as_str);
-    *node = Process::start(&node.dir, &node.clients, &node.peers, &flags);
+    *node = Server::start_at(&mut command, &node.dir, &node.clients, &node.peers);
     cluster.assert_serving();
 }

@@ -1,7 +1,6 @@
 //! A cluster of nodes with their own directories, on a network within the process.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,11 +13,9 @@ use raft_rocks_driver::{
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
-use raft_rocks_testkit::{Faults, LocalNetwork};
-use tempfile::TempDir;
+use raft_rocks_testkit::{Faults, LocalNetwork, Nodes};
 
 use crate::machines::{FAMILY, Journal};
-use raft_rocks_testkit::scratch;
 
 pub const TICK: Duration = Duration::from_millis(20);
 pub const CLUSTER_ID: [u8; 16] = [7; 16];
@@ -65,8 +62,7 @@ pub async fn retried<T, F: Future<Output = Result<T, RequestError>>>(
 
 pub struct Cluster {
     pub network: LocalNetwork,
-    dirs: TempDir,
-    pub nodes: BTreeMap<u64, TestNode>,
+    pub nodes: Nodes<TestNode>,
     /// Changes the default options.
     pub adapt: Box<dyn Fn(&mut NodeOptions)>,
     pub machine: Journal,
@@ -79,8 +75,7 @@ impl Cluster {
     pub fn empty() -> Self {
         Cluster {
             network: LocalNetwork::new(seed()),
-            dirs: scratch().unwrap(),
-            nodes: BTreeMap::new(),
+            nodes: Nodes::default(),
             adapt: Box::new(|_| {}),
             machine: Journal::default(),
             store_options: unsynced(),
@@ -106,7 +101,7 @@ impl Cluster {
     }
 
     pub fn dir(&self, id: u64) -> PathBuf {
-        self.dirs.path().join(address(id))
+        self.nodes.dir(id)
     }
 
     pub fn store(&self, id: u64) -> RaftMachineStorage {
@@ -157,23 +152,12 @@ impl Cluster {
         node.halt().await;
     }
 
-    /// Returns the leader that a majority of the running nodes know.
     pub async fn leader(&self) -> TestNode {
-        until("a leader", || async {
-            let known = self.nodes.values().map(|node| node.leader());
-            let known = known.filter(|known| known.leader != 0);
-            let newest = known.max_by_key(|known| known.term)?;
-            let agree = self.nodes.values().filter(|node| node.leader() == newest);
-            let node = self.nodes.get(&newest.leader)?;
-            (agree.count() * 2 > self.nodes.len()).then(|| node.clone())
-        })
-        .await
+        self.node(self.nodes.leader().await)
     }
 
     pub async fn follower(&self) -> TestNode {
-        let leader = self.leader().await.id();
-        let other = self.nodes.keys().find(|id| **id != leader).unwrap();
-        self.node(*other)
+        self.node(self.nodes.follower().await)
     }
 
     /// Proposes a command to the leader until it is applied.
@@ -186,16 +170,8 @@ impl Cluster {
 
     /// Waits until every running node has the same commands, and returns them.
     pub async fn agreed(&self, at_least: usize) -> Vec<Vec<u8>> {
-        until("all have the same commands", || async {
-            let mut all = Vec::new();
-            for node in self.nodes.values() {
-                all.push(commands(node).await);
-            }
-            let first = all.pop()?;
-            let agree = all.iter().all(|other| *other == first);
-            (agree && first.len() >= at_least).then_some(first)
-        })
-        .await
+        let commands = |journal: &Journal| journal.commands.clone();
+        self.nodes.agreed(at_least, commands).await
     }
 
     pub fn heal(&self) {
@@ -204,7 +180,7 @@ impl Cluster {
     }
 
     pub async fn shutdown(&mut self) {
-        for (_, node) in std::mem::take(&mut self.nodes) {
+        for (_, node) in std::mem::take(&mut *self.nodes) {
             node.shutdown().await;
         }
     }

@@ -12,13 +12,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
-use raft_rocks_driver::{
-    Builder, Consistency, JoinOptions, Node, NodeOptions, StateMachine, store_options,
-};
+use raft_rocks_driver::{Builder, JoinOptions, Node, NodeOptions, StateMachine, store_options};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
+use raft_rocks_testkit::Nodes;
 pub use raft_rocks_testkit::{DEADLINE, until};
-use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -60,10 +58,9 @@ struct Serving {
 }
 
 pub struct Cluster {
-    dirs: TempDir,
     pub authority: Option<Authority>,
     pub redirect: bool,
-    pub nodes: BTreeMap<u64, Node<Journal>>,
+    pub nodes: Nodes<Node<Journal>>,
     addresses: BTreeMap<u64, SocketAddr>,
     servers: BTreeMap<u64, Serving>,
 }
@@ -73,10 +70,9 @@ impl Cluster {
         // Fails when another test has set it.
         let _ = env_logger::builder().is_test(true).try_init();
         Cluster {
-            dirs: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(),
             authority: with_tls.then(|| Authority::new("blue").unwrap()),
             redirect: false,
-            nodes: BTreeMap::new(),
+            nodes: Nodes::default(),
             addresses: BTreeMap::new(),
             servers: BTreeMap::new(),
         }
@@ -111,7 +107,7 @@ impl Cluster {
         let mut options = StoreOptions::default();
         options.fsync = FsyncPolicy::Never;
         options.reserve_bytes = 0;
-        let dir = self.dirs.path().join(id.to_string());
+        let dir = self.nodes.dir(id);
         let store = RaftMachineStorage::open(dir, store_options(options)).unwrap();
         let transport = GrpcTransport::new(TransportOptions::default(), self.tls(id)).unwrap();
         let transport = Arc::new(transport);
@@ -268,14 +264,7 @@ impl Cluster {
     }
 
     pub async fn leader(&self) -> u64 {
-        until("a leader", || async {
-            let known = self.nodes.values().map(|node| node.leader());
-            let newest = known.max_by_key(|known| known.term)?;
-            self.nodes
-                .contains_key(&newest.leader)
-                .then_some(newest.leader)
-        })
-        .await
+        self.nodes.leader().await
     }
 
     pub async fn propose(&self, command: u8) {
@@ -305,17 +294,8 @@ impl Cluster {
 
     /// Waits until all nodes have the same commands, `at_least` this many.
     pub async fn agreed(&self, at_least: usize) -> Vec<u8> {
-        until("equal state on all nodes", || async {
-            let mut all = Vec::new();
-            for node in self.nodes.values() {
-                let read = node.query(Consistency::Stale, |journal| journal.0.clone());
-                all.push(read.await.unwrap());
-            }
-            let first = all.pop()?;
-            let agree = all.iter().all(|other| *other == first);
-            (agree && first.len() >= at_least).then_some(first)
-        })
-        .await
+        let commands = |journal: &Journal| journal.0.clone();
+        self.nodes.agreed(at_least, commands).await
     }
 }
 

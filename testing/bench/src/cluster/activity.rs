@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::Result;
 use serde::Serialize;
 
-use super::nodes::Node;
+use raft_rocks_testkit::Process;
 
 const SWITCHES: &str = "context-switches";
 const CALLS: &str = "raw_syscalls:sys_enter";
@@ -22,8 +22,8 @@ pub struct Activity {
 
 /// Runs `load`, which returns the number of its puts, and counts what the nodes do for them.
 /// Returns `None` if perf is not installed or not permitted.
-pub fn count(nodes: &[Node], load: impl FnOnce() -> Result<usize>) -> Result<Option<Activity>> {
-    let ids: Vec<_> = nodes.iter().map(|node| node.id().to_string()).collect();
+pub fn count(nodes: &[&Process], load: impl FnOnce() -> Result<usize>) -> Result<Option<Activity>> {
+    let ids: Vec<_> = nodes.iter().map(|node| node.pid().to_string()).collect();
     let events = [&[SWITCHES, CALLS][..], &SYNCS].concat().join(",");
     let started = Command::new("perf")
         .args(["stat", "--field-separator", ",", "--event", &events])

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use raft_rocks_testkit::{Process, free_address, try_until};
 use tonic::transport::{Channel, Endpoint};
 
 use self::proto::StatusRequest;
 use self::proto::kv_client::KvClient;
 use self::proto::maintenance_client::MaintenanceClient;
-use super::nodes::{Node, free_addresses, until};
 
 /// The part of its protocol that the benchmark uses.
 #[allow(
@@ -27,14 +27,14 @@ const NODES: usize = 3;
 /// A running cluster.
 pub struct Etcd {
     clients: Vec<String>,
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<Process>,
 }
 
 impl Etcd {
     /// Starts a new cluster.
     pub async fn start(program: &Path, dir: &Path) -> Result<Etcd> {
-        let addresses = free_addresses(2 * NODES)?;
-        let urls: Vec<String> = addresses.iter().map(|at| format!("http://{at}")).collect();
+        let urls = (0..2 * NODES).map(|_| Ok(format!("http://{}", free_address()?)));
+        let urls = urls.collect::<Result<Vec<_>>>()?;
         let (clients, peers) = urls.split_at(NODES);
         let names: Vec<String> = (0..NODES).map(|n| format!("etcd{n}")).collect();
         let members = names.iter().zip(peers);
@@ -53,13 +53,13 @@ impl Etcd {
                 .args(["--initial-cluster-state", "new"])
                 .arg("--data-dir")
                 .arg(dir.join(&name));
-            nodes.push(Node::start(command, dir, name)?);
+            let log = dir.join(name).with_extension("log");
+            nodes.push(Process::start(&mut command, &log)?);
         }
-        for client in clients {
-            until("etcd has a leader", &mut nodes, || async {
-                Ok(status(client).await?.leader != 0)
-            })
-            .await?;
+        for (client, node) in clients.iter().zip(&nodes) {
+            let leader = || async { status(client).await.ok().filter(|of| of.leader != 0) };
+            let found = try_until("etcd has a leader", leader).await;
+            found.with_context(|| node.log())?;
         }
         Ok(Etcd {
             clients: clients.to_vec(),

@@ -34,8 +34,8 @@ pub fn build() -> Result<PathBuf> {
         "--no-run",
         "--message-format=json-render-diagnostics",
     ]);
-    // The features of `make test`, which shares the compiled RocksDB then.
-    command.args(["--package", "raft-rocks", "--features", "tools,metrics"]);
+    // The features of `make test`, so that cargo reuses its build.
+    command.args(["--workspace", "--features", "tools,metrics"]);
     command.args(["--test", "faults"]);
     let built = command.stderr(Stdio::inherit()).output();
     let built = built.context("running cargo to build the tests")?;
