@@ -32,8 +32,8 @@ const DEAD_BYTES_MIN: u64 = 4 << 20;
 /// RocksDB itself compacts this many deleted bytes after the next flush (`max_bytes_for_level_base`).
 const BUSY_DEAD_BYTES_MIN: u64 = 256 << 20;
 
-/// A measurement reads the bounds of all groups, so it is followed by a pause of this many times its
-/// duration.
+/// A measurement reads the bounds of all groups, and with `rocksdb` 0.23 all live records. It is therefore
+/// followed by a pause of this many times its duration, but of only one on a nearly full disk.
 const PAUSE_PER_MEASUREMENT: u32 = 10;
 
 /// A rewrite that frees less than half of what it copies waits this many times the duration of the last.
@@ -64,7 +64,7 @@ impl Reclaimer {
             tables_at_open: stats.new_tables,
             last_tick: (Instant::now(), stats),
             usage: Usage::default(),
-            next_measurement: Instant::now(),
+            last_measurement: (Instant::now(), Duration::ZERO),
             next_costly_rewrite: Instant::now(),
             merges: Backoff::default(),
             reclaims: Backoff::default(),
@@ -120,16 +120,30 @@ struct Usage {
 impl Usage {
     /// Counts the keys outside all groups and outside the bounds of their logs as dead.
     fn measure(db: &Db) -> Result<Usage> {
-        let mut dead = db.table_bytes_in(keys::group_floor(1)..keys::group_range(0).end);
+        let all_groups = keys::group_floor(1)..keys::group_range(0).end;
+        let Some(mut dead) = db.table_bytes_in(all_groups) else {
+            return Usage::scan(db);
+        };
+        let bytes_in = |keys| db.table_bytes_in(keys).unwrap_or(0);
         for group in recovery::list_groups(db)? {
             if let Some(log) = recovery::stored_range(db, group) {
-                dead += db.table_bytes_in(keys::entry(group, 0)..keys::entry(group, log.start));
-                dead += db.table_bytes_in(keys::entry(group, log.end)..keys::entries_end(group));
+                dead += bytes_in(keys::entry(group, 0)..keys::entry(group, log.start));
+                dead += bytes_in(keys::entry(group, log.end)..keys::entries_end(group));
             }
-            dead = dead.saturating_sub(db.table_bytes_in(keys::group_range(group)));
+            dead = dead.saturating_sub(bytes_in(keys::group_range(group)));
         }
         let live = db.table_stats().bytes.saturating_sub(dead);
         Ok(Usage { live, dead })
+    }
+
+    /// Reads the live records instead. Those in the memtable count too, so dead bytes up to its size can
+    /// stay unnoticed until the next flush.
+    fn scan(db: &Db) -> Result<Usage> {
+        let (live, all) = (db.scan_live_bytes()?, db.table_stats().bytes);
+        Ok(Usage {
+            live: live.min(all),
+            dead: all.saturating_sub(live),
+        })
     }
 
     /// Returns whether the dead bytes justify a copy of the live ones.
@@ -170,7 +184,8 @@ struct Worker {
     last_tick: (Instant, TableStats),
     /// The last measurement. Only deletions and running flushes can add dead bytes to it.
     usage: Usage,
-    next_measurement: Instant,
+    /// Its end and its duration.
+    last_measurement: (Instant, Duration),
     next_costly_rewrite: Instant,
     merges: Backoff,
     reclaims: Backoff,
@@ -222,7 +237,9 @@ impl Worker {
             return must_finish(&self.db).then_some(Load::Urgent);
         }
         let (now, (since, before)) = (Instant::now(), self.last_tick);
-        if now < self.next_measurement {
+        let (end, duration) = self.last_measurement;
+        let pauses = if is_urgent { 1 } else { PAUSE_PER_MEASUREMENT };
+        if now < end + URGENT_TICK.max(duration * pauses) {
             return None;
         }
         if now < since + TICK {
@@ -280,8 +297,7 @@ impl Worker {
         if !is_consistent || before.is_flushing || self.db.are_logs_suspended() {
             self.db.update_events(|events| events.deleted = true);
         }
-        let pause = URGENT_TICK.max(start.elapsed() * PAUSE_PER_MEASUREMENT);
-        self.next_measurement = Instant::now() + pause;
+        self.last_measurement = (Instant::now(), start.elapsed());
     }
 }
 

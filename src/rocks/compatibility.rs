@@ -1,8 +1,11 @@
-//! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and 0.24
+//! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and 0.23 and 0.24
 //! (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
 //!
-//! 0.24 accepts no options as text, and its checkpoints always flush. `foreign/table.rs` lists the options
-//! that only one version of RocksDB has. `scripts/rocksdb-version` runs the tests with a version.
+//! 0.23 and 0.24 accept no options as text, and their checkpoints always flush. 0.23 cannot measure a range of
+//! keys. `foreign/table.rs` lists the options that only one version of RocksDB has. `scripts/rocksdb-version`
+//! runs the tests with a version.
+
+use rocksdb::{AsColumnFamilyRef, DB};
 
 pub(super) use self::calls::*;
 
@@ -11,6 +14,42 @@ pub(super) const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
 
 /// Whether a checkpoint starts a new log without a sync of the old one.
 pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
+
+/// Returns the size of the tables' records in `[low, high)`, if this version can measure it.
+///
+/// 0.23 and 0.24 have the same RocksDB, so no `cfg` tells them apart. The names of `absent` apply only where
+/// the crate lacks them: an inner import shadows an outer one, and a method that of a trait.
+#[allow(dead_code, unused_imports, reason = "depends on the version")]
+pub(super) fn range_bytes(
+    rocks: &DB,
+    family: &impl AsColumnFamilyRef,
+    low: &[u8],
+    high: &[u8],
+) -> Option<u64> {
+    mod absent {
+        pub struct Range;
+
+        impl Range {
+            pub fn new(_low: &[u8], _high: &[u8]) -> Self {
+                Range
+            }
+        }
+
+        pub trait Sizes {
+            fn get_approximate_sizes_cf(&self, _family: impl Sized, _: &[Range]) -> Vec<u64> {
+                Vec::new()
+            }
+        }
+
+        impl Sizes for rocksdb::DB {}
+    }
+    use absent::*;
+    {
+        use rocksdb::*;
+        let sizes = rocks.get_approximate_sizes_cf(family, &[Range::new(low, high)]);
+        sizes.first().copied()
+    }
+}
 
 #[cfg(not(rocksdb_10))]
 mod calls {

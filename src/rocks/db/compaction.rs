@@ -9,7 +9,7 @@
 //! 4. If it may free nothing, it leaves the room for logs and flushes, too.
 //! 5. It never overlaps a checkpoint, during which RocksDB deletes no inputs.
 
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,6 +23,7 @@ use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::sync_dir;
 use crate::files::reserve::{self, Reserve};
 use crate::rocks::compactions::TableEvents;
+use crate::rocks::compatibility;
 
 /// With the store's own options, RocksDB splits compactions after 1.6 GiB and deletes the inputs of
 /// each part.
@@ -168,15 +169,29 @@ impl Db {
     }
 
     /// Returns the size of the raft records in tables, deleted or not, in a range; exact to a block.
-    pub(crate) fn table_bytes_in(&self, keys: Range<Vec<u8>>) -> u64 {
-        let (low, high) = (&keys.start, &keys.end);
-        let handle = self
-            .rocks
-            .cf_handle(&self.column_family)
-            .filter(|_| low < high);
-        let range = [rocksdb::Range::new(low, high)];
-        let sizes = handle.map(|handle| self.rocks.get_approximate_sizes_cf(&handle, &range));
-        sizes.into_iter().flatten().sum()
+    /// `None` if this version of `rocksdb` cannot measure it.
+    pub(crate) fn table_bytes_in(&self, keys: Range<Vec<u8>>) -> Option<u64> {
+        if keys.is_empty() {
+            return Some(0);
+        }
+        let handle = self.rocks.cf_handle(&self.column_family)?;
+        compatibility::range_bytes(&self.rocks, &handle, &keys.start, &keys.end)
+    }
+
+    /// Reads all raft records that are not deleted, and returns an upper bound of their size in tables.
+    pub(crate) fn scan_live_bytes(&self) -> Result<u64> {
+        // A sequence number and three lengths.
+        const RECORD_OVERHEAD_BYTES: usize = 12;
+        let mut bytes = 0;
+        self.scan_counted(b"", None, u64::MAX, |key, value| {
+            bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
+            if self.compactions.is_cancelled.load(Ordering::Relaxed) {
+                bytes = u64::MAX;
+                return Ok(ControlFlow::Break(()));
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(bytes)
     }
 
     fn all_table_bytes(&self) -> u64 {
@@ -608,6 +623,21 @@ mod tests {
         let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
         let db = Db::with_db(rocks.into(), RAFT_COLUMN_FAMILY, &options).unwrap();
         assert_eq!(estimate(&db, &rewrite), Some((live, true)));
+    }
+
+    #[test]
+    fn tables_are_measured_by_range_or_by_a_scan() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+        db.rocks.put("kept", vec![7; 100_000]).unwrap();
+        db.rocks.put("lost", vec![7; 200_000]).unwrap();
+        db.rocks.flush().unwrap();
+        db.rocks.delete("lost").unwrap();
+        assert_eq!(db.scan_live_bytes().unwrap() / 1000, 100);
+        match db.table_bytes_in(b"lost".to_vec()..b"m".to_vec()) {
+            Some(bytes) => assert_eq!(bytes / 10_000, 20),
+            None => assert!(compatibility::VERSION.starts_with("10.")),
+        }
     }
 
     #[test]

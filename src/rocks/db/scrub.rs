@@ -77,7 +77,7 @@ impl Db {
 
     /// Returns an iterator that also reads the records in deleted ranges: a compaction reads them, and fails
     /// if they are damaged.
-    #[expect(
+    #[allow(
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
     )]
