@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test check openapi fuzz sim nemesis damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo test check openapi fuzz sim nemesis damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -21,6 +21,7 @@ FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys peer_frames resp storage_ops transactions
 CRASH_ROUNDS ?= 160
 CARGO_TARGET_DIR ?= target
+NEMESIS_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-nemesis
 # Tests mostly wait for disks and elections.
 export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
 
@@ -28,7 +29,7 @@ export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN)))
 # of conda-forge computes checksums in software.
 ifneq ($(filter bench clusterbench microbench package manual deb,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
-else ifneq ($(filter-out help setup fuzz,$(MAKECMDGOALS)),)
+else ifneq ($(filter-out help setup,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
 endif
 ifneq ($(PREBUILT),)
@@ -41,9 +42,14 @@ help: ## Lists the targets
 
 setup: ## Installs missing packages (Debian, Ubuntu), or names them
 	@scripts/setup
+	@$(if $(PREBUILT),,scripts/rocksdb-progress $$PPID >/dev/null &)
 
-demo: setup ## Runs three servers under load with crashes, partitions and a joining node, and checks the history
-	@$(STAGE) "demo: a cluster under load and kills" cargo run $(LOCKED) --package raft-rocks-nemesis -- demo $(DEMO)
+# With the whole workspace and one test, cargo picks the features of `test`, which then reuses all of this.
+nemesis-program: setup
+	@$(STAGE) "build" cargo build --workspace $(FEATURES) --bin raft-rocks-nemesis --test shim
+
+demo: nemesis-program ## Runs three servers under load with crashes, partitions and a joining node, and checks the history
+	@$(STAGE) "demo: a cluster under load and kills" $(NEMESIS_PROGRAM) demo $(DEMO)
 
 test: setup ## Runs the tests of every crate once
 	@scripts/test --workspace $(FEATURES)
@@ -62,10 +68,10 @@ check: setup ## Checks format, lints, the second codec, benches, alerts, documen
 	@$(STAGE) "package" cargo package --package raft-rocks --allow-dirty $(LOCKED)
 
 openapi: setup ## Tests a server against its OpenAPI document with schemathesis (OPENAPI passes flags)
-	@$(STAGE) "server" cargo build $(LOCKED) --package raft-rocks-server
+	@$(STAGE) "server" cargo build --workspace $(FEATURES) --bin raft-rocks-server --test shim
 	@$(STAGE) "answers against the document" scripts/schemathesis $(OPENAPI)
 
-fuzz: ## Runs each fuzz target for FUZZ_SECONDS (60) on nightly Rust; stops at the first finding
+fuzz: setup ## Runs each fuzz target for FUZZ_SECONDS (60); stops at the first finding
 	@scripts/setup fuzz
 	@scripts/fuzz $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
@@ -73,14 +79,14 @@ sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--see
 	@$(STAGE) "simulation" cargo run --release $(LOCKED) --package raft-rocks-sim -- $(or $(SIM),--seeds 10000)
 	@$(STAGE) "simulation on the durable store" cargo run --release $(LOCKED) --package raft-rocks-sim -- --seeds 50 --durable /dev/shm
 
-nemesis: setup ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")
-	@$(STAGE) "nemesis: clusters under faults" cargo run $(LOCKED) --package raft-rocks-nemesis -- run $(NEMESIS)
+nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")
+	@$(STAGE) "nemesis: clusters under faults" $(NEMESIS_PROGRAM) run $(NEMESIS)
 
-damage: setup ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes")
-	@$(STAGE) "damage to one node of three" cargo run $(LOCKED) --package raft-rocks-nemesis -- damage $(or $(DAMAGE),--cases 10000)
+damage: nemesis-program ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes")
+	@$(STAGE) "damage to one node of three" $(NEMESIS_PROGRAM) damage $(or $(DAMAGE),--cases 10000)
 
-crash: setup ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
-	@$(STAGE) "fault harness" cargo run $(LOCKED) --package raft-rocks-nemesis -- crash --rounds $(CRASH_ROUNDS) $(CRASH)
+crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
+	@$(STAGE) "fault harness" $(NEMESIS_PROGRAM) crash --rounds $(CRASH_ROUNDS) $(CRASH)
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -1,6 +1,6 @@
 //! Scripts of storage operations on a store and on its model, with reopens.
 //!
-//! A finding prints the script; `cargo +nightly fuzz run -s none storage_ops <file>` repeats it.
+//! A finding prints the script; `cargo fuzz run -s none storage_ops <file>` repeats it.
 #![no_main]
 
 use std::env;
