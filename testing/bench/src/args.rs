@@ -124,7 +124,7 @@ pub struct SoakArgs {
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     pub out: PathBuf,
 
-    /// Number of rounds; the store restarts in every fourth
+    /// Number of rounds; the store restarts in the first third of them, and in the last
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(2..=100_000))]
     pub rounds: u64,
 

@@ -1,10 +1,11 @@
-//! Line charts as SVG.
+//! Charts as SVG.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use plotters::coord::Shift;
 use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 const WIDTH: u32 = 900;
 const HEIGHT: u32 = 520;
@@ -132,6 +133,57 @@ impl Chart {
             .draw()?;
         Ok(())
     }
+}
+
+/// The costs of raft-rocks in one scenario, divided by those of each peer that takes part.
+pub struct Ratios {
+    pub label: &'static str,
+    pub by_peer: [Option<f64>; 2],
+}
+
+/// Draws a bar for each ratio: to the left for a win, to the right for a loss.
+pub fn draw_ratios(path: &Path, peers: [&str; 2], rows: &[Ratios]) -> Result<()> {
+    const LABELS: i32 = 290;
+    const PANEL: i32 = 300;
+    const ROW: i32 = 24;
+    const DOUBLING: f64 = 30.0;
+    let bottom = ROW * (rows.len() as i32 + 2);
+    let size = ((LABELS + 2 * PANEL) as u32, (bottom + ROW) as u32);
+    let root = SVGBackend::new(path, size).into_drawing_area();
+    root.fill(&WHITE)?;
+    let text = |text: &str, align, at| {
+        let style = TextStyle::from(("sans-serif", 16));
+        root.draw_text(text, &style.pos(Pos::new(align, VPos::Center)), at)
+    };
+    let middles = [LABELS + PANEL / 2, LABELS + PANEL * 3 / 2];
+    for (peer, x) in peers.iter().zip(middles) {
+        text(
+            &format!("raft-rocks / {peer}"),
+            HPos::Center,
+            (x, ROW * 3 / 4),
+        )?;
+        root.draw(&PathElement::new(
+            [(x, ROW * 3 / 2), (x, bottom - ROW / 2)],
+            BLACK,
+        ))?;
+        text("raft-rocks is better", HPos::Right, (x - 10, bottom))?;
+        text("is worse", HPos::Left, (x + 10, bottom))?;
+    }
+    for (row, y) in rows.iter().zip((2..).map(|line| line * ROW)) {
+        text(row.label, HPos::Left, (10, y))?;
+        for (ratio, x) in row.by_peer.iter().zip(middles) {
+            let Some(ratio) = *ratio else { continue };
+            let end = x + (ratio.log2().clamp(-3.5, 3.5) * DOUBLING) as i32;
+            let (colour, align, gap) = if ratio <= 1.0 {
+                (RGBColor(31, 119, 180), HPos::Right, -5)
+            } else {
+                (RGBColor(255, 127, 14), HPos::Left, 5)
+            };
+            root.draw(&Rectangle::new([(x, y - 8), (end, y + 8)], colour.filled()))?;
+            text(&format!("{ratio:.2}"), align, (end + gap, y))?;
+        }
+    }
+    Ok(root.present()?)
 }
 
 fn label(value: f64) -> String {

@@ -129,7 +129,12 @@ fn compare_runs_every_contender_and_writes_report() {
     assert_eq!(table.lines().filter(row).count(), 1, "{table}");
     let markdown = fs::read_to_string(dir.path().join("compare.md")).unwrap();
     assert!(markdown.contains("### read_cold_1000x256"), "{markdown}");
-    for plot in ["latency.svg", "throughput.svg", "log_length.svg"] {
+    for plot in [
+        "summary.svg",
+        "latency.svg",
+        "throughput.svg",
+        "log_length.svg",
+    ] {
         let svg = fs::read_to_string(dir.path().join(plot)).unwrap();
         assert!(svg.contains("raft-rocks"), "{plot}");
         assert!(markdown.contains(plot));
