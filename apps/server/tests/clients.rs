@@ -185,12 +185,13 @@ async fn redis_py_works_with_both_protocol_versions() {
     let venv = concat!(env!("CARGO_TARGET_TMPDIR"), "/../clients/bin/python3");
     let is_installed = std::path::Path::new(venv).exists();
     let python = if is_installed { venv } else { "python3" };
-    let find = "import importlib.util; print(bool(importlib.util.find_spec('redis')))";
+    let find = "import importlib.util; \
+        print(importlib.util.find_spec('redis') and int(__import__('redis').VERSION[0]) >= 5)";
     if run(python, &["-c", find])
         .await
         .is_none_or(|found| found.trim() != "True")
     {
-        return skip("it needs redis-py", "not installed");
+        return skip("it needs redis-py 5 or later", "run scripts/setup clients");
     }
     let (cluster, addresses) = cluster().await;
     let guide = include_str!("../../../docs/redis.md");
