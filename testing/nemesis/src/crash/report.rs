@@ -9,26 +9,26 @@ use serde_json::{Map, Value, json};
 use super::parts::Part;
 use super::run::PartResult;
 
-/// The counts of every report, in order.
-const COUNTS: [&str; 18] = [
-    "power_cuts",
-    "cut_refused",
-    "acknowledged",
-    "lost",
-    "hard_state_regressed",
-    "holes",
-    "control_rounds",
-    "control_rounds_with_loss",
-    "io_points",
-    "io_point_runs",
-    "io_point_violations",
-    "damage_cases",
-    "damage_silent",
-    "torn_cases",
-    "torn_refused",
-    "disk_full_runs",
-    "disk_full_violations",
-    "failed_parts",
+/// The names and labels of the counts of every report, in order.
+const COUNTS: [(&str, &str); 18] = [
+    ("power_cuts", "power cuts, also during recovery"),
+    ("cut_refused", "  stores refused"),
+    ("acknowledged", "  writes acknowledged"),
+    ("lost", "  acknowledged writes lost"),
+    ("hard_state_regressed", "  terms or votes lost"),
+    ("holes", "  logs with gaps"),
+    ("control_rounds", "control: power cuts without syncs"),
+    ("control_rounds_with_loss", "  with the expected loss"),
+    ("io_points", "I/O calls made to fail"),
+    ("io_point_runs", "  runs"),
+    ("io_point_violations", "  violations"),
+    ("damage_cases", "damaged files"),
+    ("damage_silent", "  undetected"),
+    ("torn_cases", "torn writes"),
+    ("torn_refused", "  stores refused"),
+    ("disk_full_runs", "full disks"),
+    ("disk_full_violations", "  violations"),
+    ("failed_parts", "failed parts"),
 ];
 
 /// The counts that must be zero.
@@ -87,7 +87,7 @@ impl Report {
     /// Formats the report as JSON; missing counts are `null`.
     pub fn to_json(&self) -> Result<String> {
         let mut fields = Map::new();
-        for name in COUNTS {
+        for (name, _) in COUNTS {
             fields.insert(name.to_owned(), json!(self.get(name)));
         }
         for (name, value) in &self.counts {
@@ -100,13 +100,13 @@ impl Report {
     /// Formats the report as text.
     pub fn table(&self) -> String {
         let mut text = String::new();
-        for name in COUNTS {
+        for (name, label) in COUNTS {
             let Some(value) = self.get(name) else {
                 continue;
             };
             let is_violation = value > 0 && VIOLATIONS.contains(&name);
             let mark = if is_violation { "  VIOLATION" } else { "" };
-            let _ = writeln!(text, "{name:26} {value:>10}{mark}");
+            let _ = writeln!(text, "{label:34} {value:>10}{mark}");
         }
         if !self.control_loses_writes() {
             let _ = writeln!(

@@ -103,6 +103,8 @@ pub fn run(part: &Part, program: &Path, seed: u64, out: &Path) -> Result<PartRes
     bar.finish();
     if !status.success() {
         print_tail(part, &log_path)?;
+    } else if bar.is_hidden() {
+        eprintln!("  ok, {} s", bar.elapsed().as_secs());
     }
     Ok(PartResult {
         passed: status.success(),
