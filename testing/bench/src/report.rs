@@ -127,7 +127,7 @@ fn summary(results: &[Outcome]) -> Vec<Ratios> {
         ("append_cpu_64x256", "append in RAM, 64 x 256 B"),
         ("read_cold_1000x256", "read of 1,000 cold entries"),
         ("open_1m_256", "open with a million entries"),
-        ("compact_1m", "compaction of a million entries"),
+        ("compact_1m", "call to compact a million entries"),
         ("write_amp_keep100k", "bytes written, 100,000 entries kept"),
     ];
     let row = |(scenario, label)| {
