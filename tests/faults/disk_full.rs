@@ -414,6 +414,23 @@ fn full_disk_is_left_without_a_restart() {
     });
 }
 
+/// The reserve was created only at the end of the rewrite, when the space may not be free yet.
+#[test]
+fn reserve_returns_when_deleted_tables_are_closed_later() {
+    on_long_log(200, |disk, store| {
+        let files = std::fs::read_dir(database_dir(&disk.store())).unwrap();
+        let open = files.map(|file| std::fs::File::open(file.unwrap().path()).unwrap());
+        let open: Vec<_> = open.collect();
+        compact_keeping(&store.group(0).unwrap(), 0);
+        until_blocking("space returns", || has_space_returned(disk).then_some(()));
+        // On a full disk, a write waits for the end of the rewrite.
+        append_mib(&store.group(0).unwrap(), 1);
+        assert_eq!(reserved(disk), 0);
+        drop(open);
+        until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
+    });
+}
+
 /// The copy of the remaining entries would fill the disk.
 #[test]
 fn tables_are_not_compacted_until_the_disk_has_room() {
