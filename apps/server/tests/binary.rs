@@ -227,7 +227,7 @@ fn flag_overrides_variable_and_variable_overrides_file() {
             .env("RAFT_ROCKS_TICK_MS", "2"),
     );
     assert!(text.contains("'3' for '--tick-ms"), "{text}");
-    // The flags of start override the invalid tick.
+    // The flags of `start` override the invalid tick.
     let server = start(&node, &["--config", file]);
     ask(&server, "SET a 1", "+OK\r\n");
     ask(&server, "CLUSTER MYID", &format!("$40\r\n{:040x}\r\n", 5));
@@ -267,7 +267,7 @@ fn token_file_is_read_again() {
         let log = server.wait_for_line("the previous tokens stay valid", count);
         assert!(log.contains("ERROR"), "{log}");
         assert!(log.contains("line 2: give NAME RIGHTS TOKEN"), "{log}");
-        assert!(!log.contains("secret"), "{log}");
+        assert!(!server.log().contains("secret"), "{}", server.log());
     }
     ask(&server, "AUTH old", "+OK\r\n");
     replace("ops admin new\nshop write secret\n");

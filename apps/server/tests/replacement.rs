@@ -339,7 +339,7 @@ fn two_damaged_nodes_of_three_keep_serving() {
     cluster.restart(0);
     for node in &cluster.nodes[1..] {
         node.wait_for_line("intact voters [1] are no majority", 1);
-        assert!(!node.log().contains("the node has stopped"));
+        assert!(!node.log_of_all_starts().contains("the node has stopped"));
     }
     cluster.assert_serving();
     // A restart repairs one log, and then the other node can leave.
@@ -422,7 +422,7 @@ fn node_with_a_wrong_value_is_replaced() {
     let found = cluster.nodes[2].ask("GET colour");
     assert_eq!(found.as_deref(), Some("$5\r\ngreen\r\n"));
     for other in &cluster.nodes[..2] {
-        assert!(!other.log().contains("the node has stopped"));
+        assert!(!other.log_of_all_starts().contains("the node has stopped"));
     }
 }
 

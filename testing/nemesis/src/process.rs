@@ -13,6 +13,7 @@ use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use raft_rocks_server::cli::{Stop, run_until};
@@ -20,7 +21,9 @@ use raft_rocks_server::config::Settings;
 use raft_rocks_testkit::Signal;
 use tokio::sync::{oneshot, watch};
 
-use crate::until;
+use crate::{TIMEOUT, until};
+
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The exit status of a node that has failed.
 const FAILURE: i32 = 1 << 8;
@@ -153,14 +156,21 @@ impl Process {
     /// # Errors
     /// The process did not exit in time.
     pub async fn terminate(self) -> Result<ExitStatus> {
-        self.end(Signal::SIGTERM, Stop::Shutdown).await
+        let exit = self.end(Signal::SIGTERM, Stop::Shutdown);
+        let exit = tokio::time::timeout(SHUTDOWN_TIMEOUT, exit).await;
+        exit.with_context(|| format!("no exit {SHUTDOWN_TIMEOUT:?} after SIGTERM"))?
     }
 
     /// Waits until the process exits by itself.
     ///
     /// # Errors
-    /// The process did not exit within [`TIMEOUT`](crate::TIMEOUT).
+    /// The process did not exit within [`TIMEOUT`].
     pub async fn wait(mut self) -> Result<ExitStatus> {
+        if let Kind::Task { ended, .. } = &mut self.0 {
+            let status = tokio::time::timeout(TIMEOUT, ended.wait_for(Option::is_some)).await?;
+            let status = status.ok().and_then(|status| *status);
+            return status.context("a node has panicked");
+        }
         let exited = || std::future::ready(self.exit_status());
         Ok(until("the node exits", exited).await?)
     }

@@ -25,8 +25,9 @@ fn process_ends_when_its_disk_hangs() {
     shim.preload(&mut command, &data, &control);
     command.args(["server", "--", "--disk-stall-exit-ms", "500"]);
     let mut server = Server::start(&mut command, &data);
-    server.until_reply("SET a 1", "+OK");
+    server.until_reply("SET a 1", "+OK\r\n");
     control.delay_syncs(Duration::from_secs(86_400)).unwrap();
+    // The client notices at once: `ask` panics after a timeout.
     assert_eq!(server.ask("SET a 2"), None);
     // SIGKILL
     assert_eq!(server.wait().signal(), Some(9));
@@ -38,7 +39,7 @@ async fn clients_leave_file_descriptors_for_the_store() {
     let (dir, mut command) = (scratch(), command(PROGRAM, Some(256)));
     command.args(["server", "--", "--durability", "low"]);
     let server = Server::start(&mut command, &dir.path().join("data"));
-    server.until_reply("SET a 1", "+OK");
+    server.until_reply("SET a 1", "+OK\r\n");
     let connecting = admin::connect(server.clients.parse().unwrap(), DEADLINE);
     let mut connection = connecting.await.unwrap();
     let connect = |_| TcpStream::connect(&server.clients);

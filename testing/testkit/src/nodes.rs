@@ -59,7 +59,7 @@ impl<N: Member> Nodes<N> {
             let newest = with_leader.max_by_key(|known| known.term)?;
             let mut members = self.iter();
             let (number, _) = members.find(|(_, member)| member.node().id() == newest.leader)?;
-            (known().filter(|known| *known == newest).count() * 2 >= self.len()).then_some(*number)
+            (known().filter(|known| *known == newest).count() * 2 > self.len()).then_some(*number)
         })
         .await
     }
@@ -82,7 +82,8 @@ impl<N: Member> Nodes<N> {
         until("equal state on all nodes", || async {
             let mut all = Vec::new();
             for member in self.values() {
-                all.push(member.node().query(Consistency::Stale, read).await.ok()?);
+                let found = member.node().query(Consistency::Stale, read).await;
+                all.push(found.unwrap_or_else(|e| panic!("a stale read failed: {e}")));
             }
             let first = all.pop()?;
             (first.len() >= at_least && all.iter().all(|other| *other == first)).then_some(first)

@@ -98,6 +98,11 @@ impl Process {
         String::from_utf8_lossy(bytes.get(self.log_start..).unwrap_or_default()).into_owned()
     }
 
+    /// Returns the output so far, after that of earlier processes with the same log.
+    pub fn log_of_all_starts(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+
     /// Waits for the `count`-th complete line of the output that contains `text`, and returns it.
     ///
     /// # Panics
@@ -117,7 +122,7 @@ impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
         if std::thread::panicking() {
-            eprintln!("--- {}\n{}", self.log.display(), self.log());
+            eprintln!("--- {}\n{}", self.log.display(), self.log_of_all_starts());
         }
     }
 }

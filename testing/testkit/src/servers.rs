@@ -1,11 +1,12 @@
 //! Clusters of `raft-rocks-server` in separate processes. Every method panics if the server fails.
 #![expect(clippy::expect_used, reason = "for tests, which may panic")]
 
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use tempfile::TempDir;
 
@@ -50,7 +51,8 @@ impl Server {
         }
     }
 
-    /// Sends a command, whose words are separated by spaces, and returns the reply if there is one.
+    /// Sends a command, whose words are separated by spaces, and returns the reply; `None` if the node
+    /// is down or closes the connection. Panics if the node does neither within [`DEADLINE`].
     pub fn ask(&self, line: &str) -> Option<String> {
         let mut request = format!("*{}\r\n", line.split(' ').count());
         for word in line.split(' ') {
@@ -61,14 +63,16 @@ impl Server {
         stream.set_read_timeout(Some(DEADLINE)).ok()?;
         stream.write_all(request.as_bytes()).ok()?;
         let mut reply = String::new();
-        stream.read_to_string(&mut reply).ok()?;
-        reply.strip_suffix("+OK\r\n").map(str::to_owned)
+        let error = stream.read_to_string(&mut reply).err().map(|e| e.kind());
+        assert_ne!(error, Some(ErrorKind::WouldBlock), "no reply in time");
+        let reply = reply.strip_suffix("+OK\r\n").filter(|_| error.is_none());
+        reply.map(str::to_owned)
     }
 
-    /// Repeats a command until its reply contains `expected`.
+    /// Repeats a command until its reply is `expected`.
     pub fn until_reply(&self, line: &str, expected: &str) {
         until_blocking(&format!("the reply {expected:?}"), || {
-            self.ask(line)?.contains(expected).then_some(())
+            (self.ask(line)? == expected).then_some(())
         });
     }
 }
@@ -139,7 +143,10 @@ impl Servers {
     /// Adds a node that has joined, and waits for its promotion.
     pub fn add_voter(&mut self, node: Server) {
         let voters = self.nodes.len() + 1;
-        node.until_reply("RAFTSTATS", &format!("$6\r\nvoters\r\n$1\r\n{voters}\r\n"));
+        let voters = format!("$6\r\nvoters\r\n$1\r\n{voters}\r\n");
+        until_blocking("a promotion", || {
+            node.ask("RAFTSTATS")?.contains(&voters).then_some(())
+        });
         self.nodes.push(node);
     }
 
@@ -157,10 +164,11 @@ impl Servers {
 
     /// Waits until every node has accepted a write and returned it.
     pub fn assert_serving(&self) {
+        static WRITES: AtomicU64 = AtomicU64::new(0);
         for node in &self.nodes {
-            let value = fastrand::u64(..).to_string();
+            let value = WRITES.fetch_add(1, Ordering::Relaxed).to_string();
             node.until_reply(&format!("SET serving {value}"), "+OK\r\n");
-            node.until_reply("GET serving", &value);
+            node.until_reply("GET serving", &format!("${}\r\n{value}\r\n", value.len()));
         }
     }
 }

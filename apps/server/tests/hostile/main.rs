@@ -229,7 +229,7 @@ fn interrupted_snapshot_is_sent_again() {
     let value = "v".repeat(512 << 10);
     for n in 0..40 {
         let set = format!("SET large-{n} {value}");
-        cluster.first().until_reply(&set, "+OK");
+        cluster.first().until_reply(&set, "+OK\r\n");
     }
     let before: Vec<u64> = cluster.nodes.iter().map(reset_peak).collect();
     // A proxy drops the snapshot for node 4 after 6 of 20 MB.
