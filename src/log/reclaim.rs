@@ -45,10 +45,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The number of flushes after which deferred compactions start even without room.
 const DEFERRED_FLUSHES_MAX: u64 = 4;
 
-/// The ticks after a rewrite in which a missing reserve is created again: the space of a deleted table is
-/// free only when all readers have closed it.
-const REFILL_TICKS: u32 = 30;
-
 /// The handle of the thread. Drop it after the last write.
 pub(crate) struct Reclaimer {
     db: Arc<Db>,
@@ -73,7 +69,7 @@ impl Reclaimer {
             merges: Backoff::default(),
             reclaims: Backoff::default(),
             live_at_attempt: 0,
-            refill_ticks: 0,
+            refills: Backoff::default(),
         };
         let thread = Some(spawn("raft-rocks-reclaim", move || worker.run())?);
         Ok(Reclaimer {
@@ -195,7 +191,7 @@ struct Worker {
     merges: Backoff,
     reclaims: Backoff,
     live_at_attempt: u64,
-    refill_ticks: u32,
+    refills: Backoff,
 }
 
 impl Worker {
@@ -217,6 +213,10 @@ impl Worker {
                 self.reclaim(load, &mut events);
             }
             self.is_reclaiming.store(false, Ordering::SeqCst);
+            // The space of a deleted table is free only after its last close, and others free space too.
+            if self.refills.is_over() && !events.closed {
+                self.refills.record(Ok(self.db.restore_reserves()));
+            }
             if self.db.defers_compactions() && !events.closed {
                 let tables_max = self.tables_at_open + DEFERRED_FLUSHES_MAX;
                 self.db
@@ -253,10 +253,6 @@ impl Worker {
         }
         let stats = self.db.table_stats();
         self.last_tick = (now, stats);
-        if self.refill_ticks > 0 {
-            self.refill_ticks -= 1;
-            self.db.refill_reserves();
-        }
         let written = stats.memtable_bytes.abs_diff(before.memtable_bytes);
         if stats.version == before.version && written <= QUIET_BYTES_MAX {
             Some(Load::Quiet)
@@ -288,7 +284,7 @@ impl Worker {
             self.next_costly_rewrite = start + start.elapsed() * PAUSE_PER_REWRITE;
             let has_shrunk = self.db.table_stats().bytes < before.live + before.dead / 2;
             if has_shrunk {
-                self.refill_ticks = REFILL_TICKS;
+                self.refills = Backoff::default();
             }
             self.reclaims.record(rewritten.map(|()| has_shrunk));
         }

@@ -259,7 +259,7 @@ impl Disk {
         file.sync_all().unwrap();
     }
 
-    fn filling(&self) -> PathBuf {
+    pub fn filling(&self) -> PathBuf {
         let limited = if self.has_quota {
             self.store()
         } else {

@@ -431,6 +431,16 @@ fn reserve_returns_when_deleted_tables_are_closed_later() {
     });
 }
 
+#[test]
+fn reserve_returns_when_other_files_are_deleted() {
+    on_long_log(200, |disk, store| {
+        let _store = reopen_full(disk, store);
+        assert_eq!(reserved(disk), 0);
+        std::fs::remove_file(disk.filling()).unwrap();
+        until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
+    });
+}
+
 /// The copy of the remaining entries would fill the disk.
 #[test]
 fn tables_are_not_compacted_until_the_disk_has_room() {

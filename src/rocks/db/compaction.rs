@@ -209,6 +209,22 @@ impl Db {
         self.reserves.first().is_some_and(Reserve::is_missing)
     }
 
+    /// Creates missing reserves if there is room, and returns whether none is missing. Writes wait
+    /// meanwhile, because the attempt can take all free space for a moment. No rewrite may be running.
+    pub(crate) fn restore_reserves(&self) -> bool {
+        let are_present = || !self.reserves.iter().any(Reserve::is_missing);
+        if !are_present()
+            && let Some(_no_checkpoint) = self.compactions.checkpoint.try_lock()
+        {
+            let _paused = self.compactions.start(Some(u64::MAX));
+            let stats = self.table_stats();
+            if !stats.is_flushing && !stats.is_compacting {
+                self.reserves.iter().for_each(Reserve::refill_if_missing);
+            }
+        }
+        are_present()
+    }
+
     pub(crate) fn is_nearly_full(&self) -> bool {
         let ample = ample_bytes(self.all_table_bytes(), self.memtable_bytes_max());
         self.lacks_reserve() || self.free_bytes() < ample
