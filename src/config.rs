@@ -94,8 +94,8 @@ pub struct StoreOptions {
     /// Which records an open reads. Default: [`VerifyOnOpen::Full`], at the speed of the disk.
     pub verify: VerifyOnOpen,
 
-    /// Memory for the latest entries, in bytes, shared equally by all open groups. Entries that are
-    /// not acknowledged yet need additional memory, up to
+    /// Memory for the latest entries of all groups together, in bytes. The oldest writes are evicted first,
+    /// so busy groups get the memory of idle ones. Entries that are not acknowledged yet stay in any case, up to
     /// [`write_queue_bytes`](Self::write_queue_bytes). Default: 32 MiB. 0 disables the cache.
     pub entry_cache_bytes: usize,
 

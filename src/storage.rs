@@ -27,6 +27,7 @@ use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::format::record;
 use crate::log::async_fetch::{Fetcher, Fetches};
 use crate::log::batch::{self, IncomingSnapshot, Write};
+use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::group_commit::GroupCommit;
 use crate::log::group_commit::queue::{Backlog, CommitStats};
 use crate::log::raft_log::{self, RaftLog, metadata_of};
@@ -52,6 +53,7 @@ struct StoreInner {
     fetcher: Mutex<Option<Fetcher>>,
     db: Arc<Db>,
     commits: Arc<GroupCommit>,
+    cache_budget: Arc<CacheBudget>,
     options: StoreOptions,
     snapshots: Arc<SnapshotDir>,
     groups: Groups<Group>,
@@ -123,9 +125,8 @@ impl RaftStore {
             db,
             commits: Arc::new(commits),
             snapshots: Arc::new(snapshots),
-            groups: Groups::new(options.entry_cache_bytes, |group, bytes| {
-                group.log.set_cache_bytes_max(bytes);
-            }),
+            cache_budget: Arc::new(CacheBudget::new(options.entry_cache_bytes)),
+            groups: Groups::new(),
             options,
         };
         Ok(RaftStore {
@@ -145,7 +146,8 @@ impl RaftStore {
         let group = self.inner.groups.get(id, || {
             let (db, commits) = (Arc::clone(&self.inner.db), Arc::clone(&self.inner.commits));
             let snapshots = Arc::clone(&self.inner.snapshots);
-            let log = RaftLog::open(db, commits, id, snapshots, &self.inner.options)?;
+            let budget = Arc::clone(&self.inner.cache_budget);
+            let log = RaftLog::open(db, commits, budget, id, snapshots, &self.inner.options)?;
             Ok(Group {
                 log: Arc::new(log),
                 fetches: RwLock::new(None),

@@ -12,9 +12,9 @@
 
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
+use std::sync::{Arc, Weak};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use raft::eraftpb::{self, Entry, SnapshotMetadata};
@@ -29,6 +29,7 @@ use crate::format::messages::RaftMessage;
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::log::batch::{self, IncomingSnapshot, Staged, Sync, Write};
 use crate::log::entry_cache::EntryCache;
+use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::group_commit::{Committed, GroupCommit};
 use crate::log::group_state::GroupState;
 use crate::log::recovery;
@@ -42,6 +43,7 @@ const FETCH_CAPACITY_MAX: u64 = 1024;
 pub(crate) struct RaftLog {
     db: Arc<Db>,
     commits: Arc<GroupCommit>,
+    cache_budget: Arc<CacheBudget>,
     group: u64,
     snapshot_inline_bytes_max: usize,
     writer: Mutex<()>,
@@ -53,6 +55,12 @@ pub(crate) struct RaftLog {
 struct SharedLog {
     memory: RwLock<Memory>,
     snapshots: Arc<SnapshotDir>,
+}
+
+impl CacheOwner for SharedLog {
+    fn shrink_cache(&self) {
+        self.memory.write().cache.shrink();
+    }
 }
 
 struct Memory {
@@ -115,7 +123,6 @@ fn acknowledge(shared: &SharedLog) {
     let replaced = memory.pending.pop();
     let pinned = memory.pending.pinned_from();
     memory.cache.pin(pinned);
-    memory.cache.evict();
     drop(memory);
     if let Some(file) = replaced {
         shared.snapshots.discard(&file);
@@ -181,28 +188,30 @@ impl RaftLog {
     pub(crate) fn open(
         db: Arc<Db>,
         commits: Arc<GroupCommit>,
+        cache_budget: Arc<CacheBudget>,
         group: u64,
         snapshots: Arc<SnapshotDir>,
         options: &StoreOptions,
     ) -> Result<Self> {
         let state = recovery::load(&db, &snapshots, group, options.verify)?;
         snapshots.remove_of_group(group, file_of(&state));
-        let memory = Memory {
-            state,
-            cache: EntryCache::new(0),
-            persisted: Persisted::default(),
-            pending: Pending::default(),
-        };
+        let shared = Arc::new_cyclic(|owner: &Weak<SharedLog>| SharedLog {
+            memory: RwLock::new(Memory {
+                state,
+                cache: EntryCache::new(Arc::clone(&cache_budget), owner.clone()),
+                persisted: Persisted::default(),
+                pending: Pending::default(),
+            }),
+            snapshots,
+        });
         Ok(RaftLog {
             db,
             commits,
+            cache_budget,
             group,
             snapshot_inline_bytes_max: options.snapshot_inline_bytes_max,
             writer: Mutex::new(()),
-            shared: Arc::new(SharedLog {
-                memory: RwLock::new(memory),
-                snapshots,
-            }),
+            shared,
             destroyed: AtomicBool::new(false),
         })
     }
@@ -214,10 +223,6 @@ impl RaftLog {
     /// Passes the current state to `read` and returns the result.
     pub(crate) fn state<R>(&self, read: impl FnOnce(&GroupState) -> R) -> R {
         read(&self.shared.memory.read().state)
-    }
-
-    pub(crate) fn set_cache_bytes_max(&self, bytes_max: usize) {
-        self.shared.memory.write().cache.set_bytes_max(bytes_max);
     }
 
     /// Returns an index up to which the log is certainly durable.
@@ -250,6 +255,7 @@ impl RaftLog {
         let mut memory = self.shared.memory.write();
         let replaced = self.publish(&mut memory, staged, committed);
         drop(memory);
+        self.cache_budget.trim();
         // A reader that does not find the old file must find the new record in memory.
         if let Some(file) = replaced {
             self.shared.snapshots.discard(&file);
@@ -348,6 +354,8 @@ impl RaftLog {
         if let Some(newest) = memory.pending.replaced.back_mut() {
             *newest = replaced;
         }
+        drop(memory);
+        self.cache_budget.trim();
         Ok(ticket)
     }
 

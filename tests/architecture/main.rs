@@ -38,12 +38,13 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 ];
 
 /// Codecs and indexes, without I/O and clock.
-const PURE: [&str; 9] = [
+const PURE: [&str; 10] = [
     "format/write_batch.rs",
     "format/keys.rs",
     "format/record.rs",
     "files/sync_marker/slot.rs",
     "log/entry_cache.rs",
+    "log/entry_cache/budget.rs",
     "log/group_state.rs",
     "log/term_index.rs",
     "rocks/version_edit.rs",

@@ -49,6 +49,28 @@ fn cold_read_is_served_after_its_fetch() {
     );
 }
 
+/// Equal shares left 3 KiB to each of 10,000 groups.
+#[test]
+fn busy_group_gets_the_cache_of_idle_groups() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = unsynced().with_entry_cache_bytes(256 << 10);
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    let log: Vec<_> = (1..=300)
+        .map(|index| common::entry(index, 1, vec![7; 1000]))
+        .collect();
+    let groups: Vec<_> = (0..500).map(|id| store.group(id).unwrap()).collect();
+    for group in &groups {
+        group.set_async_fetch(Some(Arc::new(drop))).unwrap();
+        group.append(&log[..1]).unwrap();
+    }
+    let (busy, idle) = (&groups[0], &groups[499]);
+    assert!(read_async(idle, 1, 2).is_some());
+    log[1..].chunks(1).for_each(|run| busy.append(run).unwrap());
+    assert_eq!(read_async(busy, 151, 301).unwrap(), log[150..]);
+    assert_eq!(read_async(busy, 2, 301), None, "beyond the budget");
+    assert_eq!(read_async(idle, 1, 2), None);
+}
+
 #[test]
 fn cached_or_blocking_read_returns_at_once() {
     let dir = tempfile::tempdir().unwrap();

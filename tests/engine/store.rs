@@ -442,10 +442,11 @@ fn readers_see_the_whole_log_while_the_cache_shrinks() {
     let log: Vec<_> = (1..5001)
         .map(|index| common::entry(index, 1, vec![1; 100]))
         .collect();
-    group.append(&log).unwrap();
+    log.chunks(20).for_each(|run| group.append(run).unwrap());
+    let displace = |id| store.group(id).unwrap().append(&log[..20]).unwrap();
     std::thread::scope(|scope| {
-        let opener = scope.spawn(|| (1..300).for_each(|id| drop(store.group(id).unwrap())));
-        while !opener.is_finished() {
+        let writer = scope.spawn(|| (1..300).for_each(displace));
+        while !writer.is_finished() {
             assert_eq!(group.read_entries(1..5001, None).unwrap().len(), 5000);
         }
     });
