@@ -360,7 +360,7 @@ pub enum Error {
     /// [`Batch::write_unsynced`](crate::Batch::write_unsynced) was called for something that raft
     /// acknowledges.
     #[error(
-        "an unsynced write cannot contain a snapshot, a truncation, entries, a hard state or must_sync; use Batch::write or Batch::submit"
+        "an unsynced write cannot contain an initial configuration, a snapshot, a truncation, entries, a hard state or must_sync; use Batch::write or Batch::submit"
     )]
     SyncRequired,
 
@@ -415,6 +415,16 @@ pub enum Error {
     GroupDestroyed {
         /// The group.
         group: u64,
+    },
+
+    /// A part of a [`StoreBatch`](crate::StoreBatch) is invalid, so no part was written. The error has the class
+    /// of its source.
+    #[error("no group of the batch was written, because of group {group}: {source}")]
+    BatchRefused {
+        /// The group of the part.
+        group: u64,
+        /// The error of the part.
+        source: Box<Error>,
     },
 }
 
@@ -580,6 +590,7 @@ impl Error {
             | Error::CompactUnsafe { .. }
             | Error::AlreadyInitialized { .. }
             | Error::GroupDestroyed { .. } => Class::Refused,
+            Error::BatchRefused { source, .. } => source.class(),
         }
     }
 
@@ -591,6 +602,11 @@ impl Error {
             Error::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::IOError,
             _ => false,
         }
+    }
+
+    pub(crate) fn in_batch(self, group: u64) -> Self {
+        let source = Box::new(self);
+        Error::BatchRefused { group, source }
     }
 
     pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {

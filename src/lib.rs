@@ -3,7 +3,7 @@
 //! raft-rs leaves it to the application to store the log, votes and snapshots. Raft is safe only if
 //! no node loses an acknowledged entry or vote. [`RaftMachineStorage`] implements
 //! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with at most one sync.
-//! [`RaftStore`] keeps the logs of many groups in one database.
+//! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
 //! If you use `MemStorage` today, start with `docs/memstorage.md`.
 //!
@@ -156,6 +156,7 @@ pub use error::{CorruptionKind, Error, Result, RocksOp};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;
 pub use rocksdb;
+pub use storage::store_batch::StoreBatch;
 pub use storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
 

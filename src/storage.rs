@@ -5,6 +5,7 @@ mod builder;
 mod groups;
 mod metadata;
 mod reads;
+pub(crate) mod store_batch;
 pub(crate) mod supply;
 
 use std::fmt;
@@ -24,13 +25,12 @@ use crate::files::fs::{default_snapshot_dir, snapshot_dir_of_family};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
-use crate::format::record;
 use crate::log::async_fetch::{Fetcher, Fetches};
 use crate::log::batch::{self, IncomingSnapshot, Write};
 use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::group_commit::GroupCommit;
 use crate::log::group_commit::queue::{Backlog, CommitStats};
-use crate::log::raft_log::{self, RaftLog, metadata_of};
+use crate::log::raft_log::{RaftLog, metadata_of};
 use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
 use crate::rocks::build_warnings;
@@ -166,25 +166,6 @@ impl RaftStore {
     /// [`Error::Rocks`]: reading failed.
     pub fn groups(&self) -> Result<Vec<u64>> {
         recovery::list_groups(&self.inner.db)
-    }
-
-    /// Deletes all records and files of a group, durably under every fsync policy. Works for a
-    /// damaged group that cannot be opened, and does nothing for a missing one. Open handles of
-    /// the group refuse every later write.
-    ///
-    /// One atomic write deletes log, states, [metadata](RaftMachineStorage::metadata) and
-    /// [creation id](RaftMachineStorage::creation_id). Keys in the application's column families
-    /// remain. The node forgets its vote, so it must not return to its group under the same id.
-    ///
-    /// # Errors
-    /// [`Error::Rocks`], [`Error::Poisoned`]: the outcome is unknown until the store is reopened.
-    pub fn destroy_group(&self, id: u64) -> Result<()> {
-        let inner = &self.inner;
-        inner.commits.check_thread()?;
-        inner.groups.remove(id, |open| match open {
-            Some(group) => group.log.destroy(),
-            None => raft_log::destroy(&inner.db, &inner.commits, id, &inner.snapshots),
-        })
     }
 
     /// Makes all earlier writes durable, under every fsync policy.
@@ -459,11 +440,7 @@ impl RaftMachineStorage {
     /// # Errors
     /// [`Error::AlreadyInitialized`]: the group has a configuration or a log. Nothing was written.
     pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
-        let initialize = Some(record::ConfState::from(&conf_state.into()));
-        self.group.log.write(Write {
-            initialize,
-            ..Write::default()
-        })
+        self.batch().initialize(conf_state).write()
     }
 
     /// Removes the entries before `to`, which becomes the first index; does nothing when they are

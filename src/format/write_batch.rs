@@ -13,6 +13,7 @@
 //! can also be joined, which that interface does not support. Deletions and the application's
 //! changes are copied from batches that RocksDB encoded.
 
+use std::borrow::Borrow;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -154,13 +155,14 @@ impl EncodedBatch {
 }
 
 /// Returns one batch with the records of all `batches`, in order.
-pub(crate) fn join<'a>(batches: impl Iterator<Item = &'a EncodedBatch> + Clone) -> EncodedBatch {
-    let bytes = batches
-        .clone()
-        .map(|batch| batch.bytes.len())
-        .sum::<usize>();
-    let mut joined = BatchEncoder::with_capacity(bytes);
-    batches.for_each(|batch| joined.append(&batch.bytes));
+pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
+    let batches = batches.iter().map(Borrow::borrow);
+    let bytes = batches.clone().map(|batch| batch.bytes.len());
+    let mut joined = BatchEncoder::with_capacity(bytes.sum());
+    for batch in batches {
+        joined.append(&batch.bytes);
+        joined.has_deletions |= batch.has_deletions;
+    }
     joined.finish()
 }
 
@@ -210,7 +212,7 @@ mod tests {
             changes.finish()
         };
         let all = [batch(b"a"), BatchEncoder::default().finish(), batch(b"bc")];
-        let joined = join(all.iter());
+        let joined = join(&all);
         let mut expected = BatchEncoder::default();
         put(&mut expected, b"a", b"v");
         put(&mut expected, b"bc", b"v");

@@ -1,12 +1,13 @@
 //! The atomic writes of a group: snapshots, entries, states and compaction.
 //!
-//! [`stage`] validates and encodes a write against a copy of the group's state, without I/O. It
+//! [`stage`] validates and encodes a write against a copy of the group's state, and writes nothing. It
 //! returns the changes to commit and the state after them, or refuses the whole write.
 //!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
 //! truncation, entries, hard state, commit index, configuration and applied index, created
 //! snapshot, compaction.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -47,8 +48,8 @@ const STATES_BYTES: usize = 160;
 /// The highest index in a log, so that the next one does not overflow.
 const INDEX_MAX: u64 = u64::MAX - 1;
 
-/// Whether a write is synced before it is acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whether a write is synced before it is acknowledged, in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sync {
     /// Under no policy, because raft acknowledges nothing of the write.
     No,
@@ -100,7 +101,7 @@ pub(crate) struct Write<'a> {
     pub install: Option<IncomingSnapshot>,
     /// The first index to delete, with all later ones.
     pub truncate: Option<u64>,
-    pub entries: Vec<&'a [Entry]>,
+    pub entries: Runs<'a>,
     pub hard_state: Option<HardState>,
     pub commit: Option<u64>,
     pub conf_state: Option<(ConfState, u64)>,
@@ -114,6 +115,59 @@ pub(crate) struct Write<'a> {
     pub application: Vec<ApplicationPut>,
     /// Whether to sync by policy even if raft acknowledges nothing of the write.
     pub must_sync: bool,
+}
+
+impl Write<'_> {
+    /// Clones the borrowed entries.
+    pub(crate) fn into_owned(self) -> Write<'static> {
+        let owned = |run: Cow<'_, [Entry]>| Cow::Owned(run.into_owned());
+        Write {
+            entries: Runs {
+                first: owned(self.entries.first),
+                later: self.entries.later.into_iter().map(owned).collect(),
+            },
+            is_ready: self.is_ready,
+            install: self.install,
+            truncate: self.truncate,
+            hard_state: self.hard_state,
+            commit: self.commit,
+            conf_state: self.conf_state,
+            applied: self.applied,
+            create: self.create,
+            compact: self.compact,
+            initialize: self.initialize,
+            metadata: self.metadata,
+            application: self.application,
+            must_sync: self.must_sync,
+        }
+    }
+}
+
+/// The entries of a write, in runs as the caller has added them. The usual single run needs no allocation.
+#[derive(Default)]
+pub(crate) struct Runs<'a> {
+    first: Cow<'a, [Entry]>,
+    later: Vec<Cow<'a, [Entry]>>,
+}
+
+impl<'a> Runs<'a> {
+    pub(crate) fn push(&mut self, entries: &'a [Entry]) {
+        if self.is_empty() {
+            self.first = entries.into();
+        } else {
+            self.later.push(entries.into());
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.first.is_empty()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &[Entry]> {
+        std::iter::once(&self.first)
+            .chain(&self.later)
+            .map(|run| &**run)
+    }
 }
 
 /// A requested compaction.
@@ -138,9 +192,17 @@ pub(crate) struct Staged {
     /// The index up to which the write leaves the old log unchanged.
     pub kept_last: u64,
     /// The files of the write's snapshots.
-    pub new_files: Vec<StagedSnapshot>,
+    new_files: Vec<StagedSnapshot>,
     /// Whether there is nothing to commit.
     pub is_empty: bool,
+}
+
+impl Staged {
+    /// Makes the snapshot files permanent before the commit: even after a failed write, the record on disk may
+    /// name them.
+    pub(crate) fn keep_files(&mut self) {
+        self.new_files.drain(..).for_each(StagedSnapshot::keep);
+    }
 }
 
 /// Validates `write` against `state` and encodes it.
@@ -149,7 +211,7 @@ pub(crate) struct Staged {
 /// The errors with which [`RaftMachineStorage`](crate::RaftMachineStorage) refuses operations.
 /// Nothing was written, and the staged snapshot files of the write are deleted.
 pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -> Result<Staged> {
-    let entries = write.entries.iter().flat_map(|entries| entries.iter());
+    let entries = write.entries.iter().flatten();
     let bytes = entries.map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES);
     let changes_states = write.hard_state.is_some() || write.commit.is_some();
     let metas = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
@@ -183,6 +245,9 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
     draft.next.check().map_err(inconsistent)?;
     if !is_deliberate {
         check_keeps_acknowledged(state, &draft.next, installed)?;
+    }
+    for file in &draft.new_files {
+        file.check_present()?;
     }
     draft.delete_tail()?;
     let is_empty = draft.next == *state && draft.kept_last == state.last_index();
@@ -285,7 +350,7 @@ impl Draft<'_> {
         if let Some(from) = write.truncate {
             self.truncate(from)?;
         }
-        for entries in write.entries {
+        for entries in write.entries.iter() {
             self.append(entries)?;
         }
         if let Some(hard_state) = write.hard_state {

@@ -10,6 +10,8 @@
 //!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
 //!    the disk before it reaches `memory`.
 
+pub(crate) mod multi_group;
+
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +24,7 @@ use raft::eraftpb::{self, Entry, SnapshotMetadata};
 use crate::config::StoreOptions;
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::snapshot::reader::{SnapshotReader, read_all};
-use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
+use crate::files::snapshot::writer::SnapshotWriter;
 use crate::files::snapshot::{SnapshotDir, SnapshotId};
 use crate::format::keys;
 use crate::format::messages::RaftMessage;
@@ -220,6 +222,11 @@ impl RaftLog {
         self.group
     }
 
+    /// Returns whether the log belongs to the store with this group commit.
+    pub(crate) fn is_in(&self, commits: &Arc<GroupCommit>) -> bool {
+        Arc::ptr_eq(&self.commits, commits)
+    }
+
     /// Passes the current state to `read` and returns the result.
     pub(crate) fn state<R>(&self, read: impl FnOnce(&GroupState) -> R) -> R {
         read(&self.shared.memory.read().state)
@@ -252,6 +259,11 @@ impl RaftLog {
         }
         let changes = Arc::clone(&staged.changes);
         let committed = self.commits.commit(changes, staged.sync)?;
+        self.publish_committed(staged, committed);
+        Ok(())
+    }
+
+    fn publish_committed(&self, staged: Staged, committed: Committed) {
         let mut memory = self.shared.memory.write();
         let replaced = self.publish(&mut memory, staged, committed);
         drop(memory);
@@ -260,7 +272,6 @@ impl RaftLog {
         if let Some(file) = replaced {
             self.shared.snapshots.discard(&file);
         }
-        Ok(())
     }
 
     /// Publishes one write in memory and queues it for the group commit. `on_durable` gets the
@@ -343,6 +354,14 @@ impl RaftLog {
             memory.pending.push(u64::MAX);
             return Ok(ticket);
         }
+        self.publish_submitted(&mut memory, staged, ticket);
+        drop(memory);
+        self.cache_budget.trim();
+        Ok(ticket)
+    }
+
+    /// Publishes a write whose callback will [`acknowledge`] it.
+    fn publish_submitted(&self, memory: &mut Memory, staged: Staged, ticket: u64) {
         memory.pending.push(staged.kept_last.saturating_add(1));
         let pinned = memory.pending.pinned_from();
         memory.cache.pin(pinned);
@@ -350,13 +369,10 @@ impl RaftLog {
             ticket,
             durable: false,
         };
-        let replaced = self.publish(&mut memory, staged, committed);
+        let replaced = self.publish(memory, staged, committed);
         if let Some(newest) = memory.pending.replaced.back_mut() {
             *newest = replaced;
         }
-        drop(memory);
-        self.cache_budget.trim();
-        Ok(ticket)
     }
 
     /// Validates and encodes a write, and makes its snapshot files permanent.
@@ -365,11 +381,7 @@ impl RaftLog {
         self.db.check_poison()?;
         let old = self.shared.memory.read().state.clone();
         let mut staged = batch::stage(&self.db, self.group, &old, write)?;
-        for file in &staged.new_files {
-            file.check_present()?;
-        }
-        // Even after a failed write, the record on disk may name the files.
-        staged.new_files.drain(..).for_each(StagedSnapshot::keep);
+        staged.keep_files();
         Ok(staged)
     }
 
@@ -418,18 +430,6 @@ impl RaftLog {
         if self.destroyed.load(Ordering::Acquire) {
             return Err(Error::GroupDestroyed { group: self.group });
         }
-        Ok(())
-    }
-
-    /// Deletes all data of the group. Later writes and entry reads return
-    /// [`Error::GroupDestroyed`].
-    pub(crate) fn destroy(&self) -> Result<()> {
-        self.commits.check_thread()?;
-        let _writer = self.writer.lock();
-        self.check_alive()?;
-        destroy(&self.db, &self.commits, self.group, &self.shared.snapshots)?;
-        self.destroyed.store(true, Ordering::Release);
-        self.shared.memory.write().cache.clear();
         Ok(())
     }
 
@@ -633,20 +633,6 @@ impl RaftLog {
             }
         }
     }
-}
-
-/// Deletes all records of `group` durably, then its snapshot files. Reads none of them, so that a
-/// damaged group can be destroyed.
-pub(crate) fn destroy(
-    db: &Db,
-    commits: &GroupCommit,
-    group: u64,
-    snapshots: &SnapshotDir,
-) -> Result<()> {
-    commits.commit(batch::stage_destroy(db, group)?, Sync::Force)?;
-    // The group is destroyed. Remaining files are deleted at the next open.
-    snapshots.remove_of_group(group, None);
-    Ok(())
 }
 
 fn file_of(state: &GroupState) -> Option<&SnapshotFile> {

@@ -382,7 +382,7 @@ impl Db {
         self.poison.check()?;
         let batch = match batches {
             [only] => WriteBatch::from_data(only.bytes()),
-            all => WriteBatch::from_data(write_batch::join(all.iter().copied()).bytes()),
+            all => WriteBatch::from_data(write_batch::join(all).bytes()),
         };
         if let Some(switch) = &self.wal_switch {
             if switch.is_due() {

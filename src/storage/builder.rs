@@ -1,5 +1,6 @@
 //! The builder of one atomic write of a group.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft::Ready;
@@ -14,8 +15,8 @@ use crate::log::raft_log::RaftLog;
 
 /// One atomic write of several parts. Nothing is checked or written before
 /// [`write`](Batch::write). The parts take effect in this order, independent of the order of the
-/// calls: snapshot, truncation, entries, hard state, commit, configuration, applied index,
-/// compaction.
+/// calls: initial configuration, snapshot, truncation, entries, hard state, commit, configuration, applied
+/// index, compaction. [`StoreBatch`](crate::StoreBatch) writes the batches of several groups at once.
 ///
 /// A snapshot or entries delete the log after them. If they do not conflict with that log, the write fails
 /// with [`Error::AlreadyInLog`], unless it has a [`ready`](Batch::ready), a
@@ -23,7 +24,7 @@ use crate::log::raft_log::RaftLog;
 /// [`truncate`](Batch::truncate).
 #[must_use = "nothing is written before `write` is called"]
 pub struct Batch<'a> {
-    log: &'a RaftLog,
+    log: &'a Arc<RaftLog>,
     payload: SnapshotPayload,
     has_producer: &'a AtomicBool,
     write: Write<'a>,
@@ -33,7 +34,7 @@ pub struct Batch<'a> {
 
 impl<'a> Batch<'a> {
     pub(super) fn new(
-        log: &'a RaftLog,
+        log: &'a Arc<RaftLog>,
         payload: SnapshotPayload,
         has_producer: &'a AtomicBool,
     ) -> Self {
@@ -57,6 +58,13 @@ impl<'a> Batch<'a> {
             self = self.hard_state(hard_state);
         }
         self.entries(ready.entries()).must_sync(ready.must_sync())
+    }
+
+    /// Gives an empty group its first configuration, as
+    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
+    pub fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
+        self.write.initialize = Some((&conf_state.into()).into());
+        self
     }
 
     /// Installs a received snapshot.
@@ -84,9 +92,7 @@ impl<'a> Batch<'a> {
 
     /// Appends entries, after those of earlier calls.
     pub fn entries(mut self, entries: &'a [Entry]) -> Self {
-        if !entries.is_empty() {
-            self.write.entries.push(entries);
-        }
+        self.write.entries.push(entries);
         self
     }
 
@@ -195,12 +201,13 @@ impl<'a> Batch<'a> {
     /// memtable, for the switch to a new write-ahead log.
     ///
     /// # Errors
-    /// [`Error::SyncRequired`]: the batch has a snapshot, a truncation, entries, a hard state or
-    /// [`must_sync`](Batch::must_sync). Otherwise as [`write`](Batch::write).
+    /// [`Error::SyncRequired`]: the batch has an initial configuration, a snapshot, a truncation, entries, a hard
+    /// state or [`must_sync`](Batch::must_sync). Otherwise as [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
         let write = &self.write;
         let promised = self.snapshot.is_some()
             || self.staged.is_some()
+            || write.initialize.is_some()
             || write.truncate.is_some()
             || !write.entries.is_empty()
             || write.hard_state.is_some()
@@ -232,6 +239,15 @@ impl<'a> Batch<'a> {
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
         self.log.submit(self.write, on_durable)
+    }
+
+    pub(super) fn log(&self) -> &'a Arc<RaftLog> {
+        self.log
+    }
+
+    pub(super) fn into_write(mut self) -> Result<Write<'a>> {
+        self.prepare()?;
+        Ok(self.write)
     }
 
     fn prepare(&mut self) -> Result<()> {

@@ -9,77 +9,86 @@ use crate::error::Result;
 
 /// The open groups.
 ///
-/// Invariant: one thread at a time opens or destroys a group. It holds no lock meanwhile, so other groups do
-/// not wait for its reads and syncs.
+/// Invariant: a group is opened or destroyed under its [`Claim`], which lasts until a destruction is durable.
+/// Its holder has no lock meanwhile, so other groups do not wait for its reads and syncs.
 pub(super) struct Groups<G> {
-    state: Mutex<State<G>>,
+    open: Mutex<BTreeMap<u64, Arc<G>>>,
+    claims: Arc<Claims>,
+}
+
+#[derive(Default)]
+struct Claims {
+    ids: Mutex<BTreeSet<u64>>,
     released: Condvar,
 }
 
-struct State<G> {
-    open: BTreeMap<u64, Arc<G>>,
-    claimed: BTreeSet<u64>,
+/// The exclusive right to open or destroy some groups. It does not keep the store open.
+pub(super) struct Claim {
+    claims: Arc<Claims>,
+    ids: BTreeSet<u64>,
 }
 
-/// The exclusive right to open or destroy a group.
-struct Claim<'a, G> {
-    groups: &'a Groups<G>,
-    id: u64,
-}
-
-impl<G> Drop for Claim<'_, G> {
+impl Drop for Claim {
     fn drop(&mut self) {
-        self.groups.state.lock().claimed.remove(&self.id);
-        self.groups.released.notify_all();
+        let mut claimed = self.claims.ids.lock();
+        for id in &self.ids {
+            claimed.remove(id);
+        }
+        self.claims.released.notify_all();
     }
 }
 
 impl<G> Groups<G> {
     pub(super) fn new() -> Self {
         Groups {
-            state: Mutex::new(State {
-                open: BTreeMap::new(),
-                claimed: BTreeSet::new(),
-            }),
-            released: Condvar::new(),
+            open: Mutex::default(),
+            claims: Arc::default(),
         }
     }
 
     /// Returns a group, and calls `open` unless it is open already.
     pub(super) fn get(&self, id: u64, open: impl FnOnce() -> Result<G>) -> Result<Arc<G>> {
-        let (_claim, found) = self.claim(id);
-        if let Some(group) = found {
+        let claim = self.claim([id].into());
+        if let Some(group) = self.claimed(&claim).remove(&id) {
             return Ok(group);
         }
         let group = Arc::new(open()?);
-        self.state.lock().open.insert(id, Arc::clone(&group));
+        self.open.lock().insert(id, Arc::clone(&group));
         Ok(group)
     }
 
-    /// Removes a group if `destroy` succeeds, which gets the group if it is open.
-    pub(super) fn remove(
-        &self,
-        id: u64,
-        destroy: impl FnOnce(Option<&G>) -> Result<()>,
-    ) -> Result<()> {
-        let (_claim, found) = self.claim(id);
-        destroy(found.as_deref())?;
-        self.state.lock().open.remove(&id);
-        Ok(())
+    /// Waits for the claims of these groups. Their ascending order prevents deadlocks.
+    pub(super) fn claim(&self, ids: BTreeSet<u64>) -> Claim {
+        let mut claimed = self.claims.ids.lock();
+        for id in &ids {
+            while !claimed.insert(*id) {
+                self.claims.released.wait(&mut claimed);
+            }
+        }
+        let claims = Arc::clone(&self.claims);
+        Claim { claims, ids }
+    }
+
+    /// Returns those groups of a claim that are open.
+    pub(super) fn claimed(&self, claim: &Claim) -> BTreeMap<u64, Arc<G>> {
+        let open = self.open.lock();
+        let found = |id: &u64| Some((*id, Arc::clone(open.get(id)?)));
+        claim.ids.iter().filter_map(found).collect()
+    }
+
+    /// Forgets the groups of a claim. The caller still has those of [`claimed`](Self::claimed), so that
+    /// no destructor runs under the lock.
+    pub(super) fn remove(&self, claim: &Claim) {
+        let mut open = self.open.lock();
+        for id in &claim.ids {
+            open.remove(id);
+        }
     }
 
     /// Returns the number of handles of all open groups.
     pub(super) fn handles(&self) -> usize {
         let in_use = |group: &Arc<G>| Arc::strong_count(group) - 1;
-        self.state.lock().open.values().map(in_use).sum()
-    }
-
-    fn claim(&self, id: u64) -> (Claim<'_, G>, Option<Arc<G>>) {
-        let mut state = self.state.lock();
-        while !state.claimed.insert(id) {
-            self.released.wait(&mut state);
-        }
-        (Claim { groups: self, id }, state.open.get(&id).cloned())
+        self.open.lock().values().map(in_use).sum()
     }
 }
 
@@ -92,6 +101,7 @@ mod tests {
         let groups = Groups::<()>::new();
         let use_other = || groups.get(2, || Ok(())).map(drop);
         groups.get(1, use_other).unwrap();
-        groups.remove(1, |_| use_other()).unwrap();
+        let _claim = groups.claim([1, 3].into());
+        use_other().unwrap();
     }
 }

@@ -81,6 +81,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }, NOTHING),
         (Error::AlreadyInitialized { group: 1 }, NOTHING),
         (Error::GroupDestroyed { group: 1 }, NOTHING),
+        (Error::BatchRefused { group: 7, source: Error::Gap { last: 4, first: 9 }.into() }, "nothing; the class is that of the source"),
     ]
 }
 

@@ -19,7 +19,7 @@ fn counted() -> StoreOptions {
 }
 
 /// Returns a callback and the receiver of its result.
-fn report() -> (
+pub fn report() -> (
     impl FnOnce(Result<()>) + Send + 'static,
     Receiver<Result<()>>,
 ) {
@@ -29,7 +29,7 @@ fn report() -> (
 }
 
 /// Blocks acknowledgements until the returned sender is dropped.
-fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
+pub fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
     let (release, released) = mpsc::channel::<()>();
     let (reached, at_it) = mpsc::channel();
     let held = move |_: Result<()>| {

@@ -32,6 +32,7 @@ mod scenarios;
 mod scrub;
 mod snapshots;
 mod store;
+mod store_batch;
 mod sync_marker;
 mod wal_damage;
 mod wal_dir;

@@ -2,7 +2,8 @@
 //! acknowledged writes outside of it. Some dirty pages are written back; then the file system is
 //! shut down without the rest, and mounted again. Every group must hold its acknowledged writes, and
 //! at most some pending ones. The child then continues there. The write-ahead logs may have a second image,
-//! which loses power with the first one, before it, or alone.
+//! which loses power with the first one, before it, or alone. One more thread writes batches of several groups,
+//! which must be whole.
 //!
 //! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (20), and `RAFT_ROCKS_SEED` repeats the random
 //! choices. `RAFT_ROCKS_CUT_FS` selects `ext4` (the default), `xfs` or `btrfs`.
@@ -34,6 +35,11 @@ const DISK_BYTES: u64 = 320 << 20;
 const CUTS_PER_DISK: u64 = 20;
 /// Pending writes per group, which may exceed the reported ones.
 const UNDER_WAY_MAX: u64 = 8;
+
+/// The groups that every batch of several groups appends to.
+const TWINS: [u64; 2] = [1_000, 1_001];
+/// The first of the groups that these batches create and destroy.
+const TOKEN: u64 = 2_000;
 
 /// When a write is synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,6 +79,8 @@ struct Setup {
     application: bool,
     /// Whether another group keeps the store rewriting its tables, which switches logs.
     rewrites: bool,
+    /// Whether a thread writes batches of several groups; their number follows those of the groups.
+    batches: bool,
     /// The child asks for the cut after so many acknowledgements; 0: before it opens the store.
     cut_after: u64,
 }
@@ -91,6 +99,7 @@ impl Setup {
             u8::from(self.strict).to_string(),
             u8::from(self.application).to_string(),
             u8::from(self.rewrites).to_string(),
+            u8::from(self.batches).to_string(),
             self.cut_after.to_string(),
         ]
         .join("\n")
@@ -113,6 +122,7 @@ impl Setup {
             strict: number() == 1,
             application: number() == 1,
             rewrites: number() == 1,
+            batches: number() == 1,
             cut_after: number(),
         }
     }
@@ -202,7 +212,10 @@ fn child(setup: &Setup) {
         if setup.rewrites {
             threads.spawn(|| while delete_a_long_log(&store, setup.groups).is_ok() {});
         }
-        for (group, done) in (0..).zip(setup.read_acknowledged()) {
+        if setup.batches {
+            threads.spawn(|| while write_batch(setup, &store, &reports).is_ok() {});
+        }
+        for (group, done) in (0..setup.groups).zip(setup.read_acknowledged()) {
             let (store, reports) = (&store, Arc::clone(&reports));
             threads.spawn(move || write_group(setup, store, group, done, &reports));
         }
@@ -224,6 +237,38 @@ fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
     store.destroy_group(id)
 }
 
+/// Appends entry `n` to both [`TWINS`], and replaces the group `TOKEN + n - 1` by `TOKEN + n`.
+fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
+    let (number, mut batch) = (store.group(TWINS[0])?.log_range().end, store.batch());
+    let entries = [common::entry(number, 1, random_bytes(100))];
+    batch.push(store.group(TWINS[0])?.batch().entries(&entries));
+    batch.destroy_group(TOKEN + number - 1);
+    let len = if number.is_multiple_of(8) { 70_000 } else { 1 };
+    let snapshot = common::snapshot(number, 1, &[1], random_bytes(len));
+    batch.push(store.group(TOKEN + number)?.batch().snapshot(&snapshot));
+    batch.push(store.group(TWINS[1])?.batch().entries(&entries));
+    if setup.syncs == Syncs::Submitted {
+        let (ended, end) = mpsc::channel();
+        batch.submit(move |result| drop(ended.send(result)))?;
+        end.recv().unwrap()?;
+    } else {
+        batch.write()?;
+    }
+    to.record(setup.groups, number);
+    Ok(())
+}
+
+/// Returns the number of batches in a store, or `None` if it has a part of one.
+fn whole_batches(store: &RaftStore) -> Result<Option<u64>> {
+    let last = |id| Ok::<_, raft_rocks::Error>(store.group(id)?.log_range().end - 1);
+    let (number, mut tokens) = (last(TWINS[0])?, store.groups()?);
+    tokens.retain(|id| *id >= TOKEN);
+    let is_whole = last(TWINS[1])? == number
+        && last(TOKEN + number)? == number
+        && tokens == Vec::from_iter((number > 0).then_some(TOKEN + number));
+    Ok(is_whole.then_some(number))
+}
+
 fn random_bytes(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     fastrand::Rng::with_seed(0).fill(&mut bytes);
@@ -238,10 +283,13 @@ struct Reports {
 }
 
 impl Reports {
+    fn record(&self, slot: u64, done: u64) {
+        let bytes = done.to_le_bytes();
+        self.file.write_all_at(&bytes, slot * 8).unwrap();
+    }
+
     fn acknowledged(&self, group: u64, done: u64) {
-        self.file
-            .write_all_at(&done.to_le_bytes(), group * 8)
-            .unwrap();
+        self.record(group, done);
         if self.total.fetch_add(1, Ordering::Relaxed) + 1 == self.cut_after {
             println!("cut me");
         }
@@ -345,6 +393,8 @@ struct Seen {
     acknowledged: u64,
     /// Groups with unacknowledged writes.
     under_way: u64,
+    /// Stores with batches of several groups.
+    batches: u64,
     /// Refused stores.
     refused: u64,
     /// Cuts that lost an acknowledged write.
@@ -494,6 +544,8 @@ impl Run {
             strict: self.random.u8(..4) == 0,
             application: self.random.bool(),
             rewrites: !self.syncs.may_lose() && self.random.u8(..4) == 0,
+            // A destruction is synced under every policy.
+            batches: !self.syncs.may_lose() && self.random.bool(),
             cut_after: 0,
         };
         let mut groups: Vec<Group> = (0..setup.groups)
@@ -588,6 +640,16 @@ impl Run {
                 if !self.syncs.may_lose() {
                     eprintln!("group {}: found {done} of {needed} synced writes", group.id);
                 }
+            }
+        }
+        match whole_batches(store)? {
+            Some(found) => {
+                self.seen.batches += u64::from(found > 0);
+                lost |= acknowledged.get(groups.len()).is_some_and(|n| found < *n);
+            }
+            None => {
+                eprintln!("a batch of several groups is not whole");
+                self.seen.wrong += 1;
             }
         }
         self.seen.lost += u64::from(lost);

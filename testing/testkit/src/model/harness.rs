@@ -86,7 +86,7 @@ pub fn check(script: &Script, dir: &Path) -> Result<Run, Divergence> {
     }
     for step in &script.steps {
         play.step(step)?;
-        play.learn_creation_id(step.group)?;
+        (0..GROUPS).try_for_each(|id| play.learn_creation_id(id))?;
         play.compare()?;
     }
     play.reopen(script.settings.end, None)?;
@@ -301,6 +301,7 @@ impl Play {
                 },
             )?,
             Op::Batch(parts) => self.batch(id, &group, parts)?,
+            Op::StoreBatch { parts, submit } => self.store_batch(id, parts, *submit)?,
             Op::Metadata { name, value } => {
                 let parts = Parts {
                     metadata: Some((*name, *value)),
@@ -388,13 +389,84 @@ impl Play {
         self.must("finish", writer.finish())
     }
 
-    /// Writes several parts at once. Each position refers to the state after the parts before it.
+    /// Writes several parts at once.
     fn batch(&mut self, id: u64, group: &Group, parts: &Parts) -> Checked {
-        let (write, shown) = resolve(parts, group, self.number());
-        let mut refused = None;
-        // The data that raft would send: the snapshot's own, or a reference to the staged file.
-        let mut carried = write.snapshot.clone();
-        let mut staged = None;
+        let (write, staged) = self.resolve_write(id, group, parts)?;
+        let on_store = |storage: &RaftMachineStorage| {
+            let batch = write.to_batch(storage, staged);
+            if parts.submit {
+                wait(|callback| batch.submit(callback))
+            } else {
+                batch.write()
+            }
+        };
+        let what = format!("batch{}", write.shown);
+        if self.change(id, &what, on_store, |group| write.apply(group))? {
+            self.put(parts.put);
+        }
+        Ok(())
+    }
+
+    /// Changes several groups at once. Each part refers to the state after the parts before it.
+    fn store_batch(&mut self, first: u64, parts: &[(u8, Option<Parts>)], submit: bool) -> Checked {
+        let (mut batch, mut groups) = (self.store()?.batch(), self.groups.clone());
+        let (mut destroyed, mut shown) = (BTreeSet::new(), String::new());
+        // The store finds a wrong snapshot payload when it gets the part, and all else at the write.
+        let (mut at_push, mut at_write) = (None, None);
+        for (offset, parts) in parts {
+            let id = (first + u64::from(*offset)) % GROUPS;
+            let (group, mut single) = (groups.entry(id).or_default(), self.store()?.batch());
+            if let Some(parts) = parts {
+                let (write, staged) = self.resolve_write(id, group, parts)?;
+                single.push(write.to_batch(&self.storage(id)?, staged));
+                let outcome = if destroyed.contains(&id) {
+                    Err(Refusal::GroupDestroyed)
+                } else {
+                    group.change(|group| write.apply(group))
+                };
+                at_push = at_push.or(write.mismatch.map(|refusal| (id, refusal)));
+                at_write = at_write.or(outcome.err().map(|refusal| (id, refusal)));
+                shown += &format!("; group {id}{}", write.shown);
+            } else {
+                single.destroy_group(id);
+                *group = Group::default();
+                destroyed.insert(id);
+                shown += &format!("; destroy group {id}");
+            }
+            batch.merge(single);
+        }
+        let expected = at_push.or(at_write);
+        self.log(format!("store batch{shown} -> refusal {expected:?}"));
+        let found = if submit {
+            wait(|callback| batch.submit(callback))
+        } else {
+            batch.write()
+        };
+        match (expected, found) {
+            (None, Ok(())) => {
+                self.groups = groups;
+                let puts = parts.iter().filter_map(|(_, parts)| parts.as_ref());
+                puts.for_each(|parts| self.put(parts.put));
+                Ok(())
+            }
+            (Some((id, refusal)), Err(Error::BatchRefused { group, source }))
+                if (group, Refusal::of(&source)) == (id, Some(refusal)) =>
+            {
+                Ok(())
+            }
+            (_, found) => self.differ("its answer", format!("{expected:?}"), format!("{found:?}")),
+        }
+    }
+
+    /// Resolves the parts of a write, and stages the file of its snapshot if it has one.
+    fn resolve_write(
+        &self,
+        id: u64,
+        group: &Group,
+        parts: &Parts,
+    ) -> Checked<(Resolved, Option<StagedSnapshot>)> {
+        let (write, mut shown) = resolve(parts, group, self.number());
+        let (mut carried, mut staged, mut mismatch) = (write.snapshot.clone(), None, None);
         if let (Some(image), Some(snapshot)) = (&parts.snapshot, &mut carried) {
             if image.staged {
                 let file = self.stage(id, snapshot)?;
@@ -402,6 +474,7 @@ impl Play {
                     snapshot.data = file.reference().to_bytes().into();
                 }
                 staged = Some(file);
+                shown += " (staged)";
             }
             // With references, only an empty snapshot needs no file.
             let fits = if self.has_references() {
@@ -409,64 +482,26 @@ impl Play {
             } else {
                 !image.staged
             };
-            refused = (!fits).then_some(Refusal::SnapshotPayloadMismatch);
+            mismatch = (!fits).then_some(Refusal::SnapshotPayloadMismatch);
         }
-        let staged_too = if staged.is_some() { " (staged)" } else { "" };
-        let what = format!("batch{shown}{staged_too}");
-        let on_store = |storage: &RaftMachineStorage| {
-            let mut batch = storage.batch().must_sync(parts.must_sync);
-            // Another order than that of their effect.
-            if let Some(applied) = write.applied {
-                batch = batch.applied_index(applied);
-            }
-            if let Some(hard_state) = &write.hard_state {
-                batch = batch.hard_state(hard_state);
-            }
-            batch = batch.entries(&write.entries);
-            if let Some(from) = write.truncate {
-                batch = batch.truncate(from);
-            }
-            if let Some(snapshot) = &carried {
-                batch = batch.snapshot(snapshot);
-            }
-            if let Some(staged) = staged {
-                batch = batch.staged_snapshot(staged);
-            }
-            if let Some((conf_state, applied)) = &write.conf_state {
-                batch = batch.conf_state(conf_state, *applied);
-            }
-            if let Some(commit) = write.commit {
-                batch = batch.commit_index(commit);
-            }
-            batch = match write.metadata.clone() {
-                Some((name, Some(value))) => batch.put_metadata(name, value),
-                Some((name, None)) => batch.delete_metadata(name),
-                None => batch,
-            };
-            batch = match parts.put {
-                Some((key, value)) if removes(value) => batch.delete(FAMILY, [key]),
-                Some((key, value)) => batch.put(FAMILY, [key], [value]),
-                None => batch,
-            };
-            if parts.submit {
-                submit(batch)
-            } else {
-                batch.write()
-            }
+        let resolved = Resolved {
+            write,
+            carried,
+            mismatch,
+            put: parts.put,
+            must_sync: parts.must_sync,
+            shown,
         };
-        let on_model = |group: &mut Group| match refused {
-            Some(refusal) => Err(refusal),
-            None => group.write(&write),
+        Ok((resolved, staged))
+    }
+
+    /// Changes a key of the application in the model.
+    fn put(&mut self, put: Option<(u8, u8)>) {
+        match put {
+            Some((key, value)) if removes(value) => self.application.remove(&key),
+            Some((key, value)) => self.application.insert(key, value),
+            None => None,
         };
-        let accepted = self.change(id, &what, on_store, on_model)?;
-        if let (true, Some((key, value))) = (accepted, parts.put) {
-            if removes(value) {
-                self.application.remove(&key);
-            } else {
-                self.application.insert(key, value);
-            }
-        }
-        Ok(())
     }
 
     fn destroy(&mut self, id: u64, is_closed: bool) -> Checked {
@@ -486,10 +521,71 @@ impl Play {
     }
 }
 
+/// The write of one group, for the store and for the model.
+struct Resolved {
+    write: Write,
+    /// The snapshot that raft would send: with its own data, or with a reference to the staged file.
+    carried: Option<Snapshot>,
+    /// The refusal of a snapshot that does not fit the options.
+    mismatch: Option<Refusal>,
+    put: Option<(u8, u8)>,
+    must_sync: bool,
+    shown: String,
+}
+
+impl Resolved {
+    fn apply(&self, group: &mut Group) -> Outcome {
+        self.mismatch.map_or_else(|| group.write(&self.write), Err)
+    }
+
+    fn to_batch<'a>(
+        &'a self,
+        storage: &'a RaftMachineStorage,
+        staged: Option<StagedSnapshot>,
+    ) -> Batch<'a> {
+        let (write, mut batch) = (&self.write, storage.batch().must_sync(self.must_sync));
+        // Another order than that of their effect.
+        if let Some(applied) = write.applied {
+            batch = batch.applied_index(applied);
+        }
+        if let Some(hard_state) = &write.hard_state {
+            batch = batch.hard_state(hard_state);
+        }
+        batch = batch.entries(&write.entries);
+        if let Some(from) = write.truncate {
+            batch = batch.truncate(from);
+        }
+        if let Some(snapshot) = &self.carried {
+            batch = batch.snapshot(snapshot);
+        }
+        if let Some(staged) = staged {
+            batch = batch.staged_snapshot(staged);
+        }
+        if let Some((conf_state, applied)) = &write.conf_state {
+            batch = batch.conf_state(conf_state, *applied);
+        }
+        if let Some(commit) = write.commit {
+            batch = batch.commit_index(commit);
+        }
+        batch = match write.metadata.clone() {
+            Some((name, Some(value))) => batch.put_metadata(name, value),
+            Some((name, None)) => batch.delete_metadata(name),
+            None => batch,
+        };
+        match self.put {
+            Some((key, value)) if removes(value) => batch.delete(FAMILY, [key]),
+            Some((key, value)) => batch.put(FAMILY, [key], [value]),
+            None => batch,
+        }
+    }
+}
+
+type Callback = Box<dyn FnOnce(raft_rocks::Result<()>) + Send>;
+
 /// Submits a write, and waits for its result.
-fn submit(batch: Batch<'_>) -> raft_rocks::Result<()> {
+fn wait(submit: impl FnOnce(Callback) -> raft_rocks::Result<()>) -> raft_rocks::Result<()> {
     let (sender, result) = mpsc::channel();
-    batch.submit(move |result| drop(sender.send(result)))?;
+    submit(Box::new(move |result| drop(sender.send(result))))?;
     let cause = "the store has dropped the callback".into();
     result.recv().unwrap_or(Err(Error::Poisoned { cause }))
 }

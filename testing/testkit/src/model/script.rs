@@ -13,6 +13,9 @@ pub const STEP_BYTES: usize = 12;
 /// Further steps are ignored: a long script finds no more than two short ones, but is slower.
 const STEPS_MAX: usize = 100;
 
+/// The lowest first byte of an [`Op::Batch`].
+const BATCH_KIND: u8 = 208;
+
 /// A sequence of operations on a new store.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Script {
@@ -71,6 +74,13 @@ pub enum Op {
     ApplySnapshot(Image),
     /// Writes several parts at once.
     Batch(Parts),
+    /// Changes several groups at once.
+    StoreBatch {
+        /// The groups, relative to that of the step, with their parts; `None` destroys the group.
+        parts: Vec<(u8, Option<Parts>)>,
+        /// Whether to submit the write and wait for its callback.
+        submit: bool,
+    },
     /// Changes a metadata record alone.
     Metadata {
         /// The number of its name.
@@ -228,6 +238,7 @@ impl Op {
             Op::Reopen { .. } => 12,
             Op::Destroy { .. } => 13,
             Op::Metadata { .. } => 14,
+            Op::StoreBatch { .. } => 15,
         }
     }
 }
@@ -284,7 +295,13 @@ impl Step {
             staged: flags % 4 == 3,
         };
         let op = match kind {
-            0..=65 => Op::Append(tail),
+            0..=49 => Op::Append(tail),
+            50..=65 => Op::StoreBatch {
+                parts: (0..=kind % 4)
+                    .map(|number| part_of(*bytes, number))
+                    .collect(),
+                submit: flags & 128 != 0,
+            },
             66..=75 => Op::Metadata {
                 name: at,
                 value: size,
@@ -299,7 +316,7 @@ impl Step {
             158..=179 => Op::Compact { to: at },
             180..=197 => Op::CreateSnapshot(image),
             198..=207 => Op::ApplySnapshot(image),
-            208..=231 => Op::Batch(Parts {
+            BATCH_KIND..=231 => Op::Batch(Parts {
                 snapshot: (flags % 4 == 3).then_some(Image {
                     staged: flags & 4 != 0,
                     ..image
@@ -337,6 +354,26 @@ impl Step {
             op,
         }
     }
+}
+
+/// Derives a part of a batch of several groups. Three in four are plain appends, or most batches would be refused.
+fn part_of(mut bytes: [u8; STEP_BYTES], number: u8) -> (u8, Option<Parts>) {
+    bytes.rotate_left(usize::from(number) * 2 + 1);
+    let [choice, group, ..] = bytes;
+    bytes[0] = BATCH_KIND;
+    let Op::Batch(parts) = Step::from_bytes(&bytes).op else {
+        return (group, None);
+    };
+    let parts = match choice % 16 {
+        15 => None,
+        12.. => Some(parts),
+        _ => Some(Parts {
+            entries: parts.entries,
+            put: parts.put,
+            ..Parts::default()
+        }),
+    };
+    (group, parts)
 }
 
 /// Mostly at the end of the log, often before it. Rarely after it, or so early that the store
@@ -431,6 +468,6 @@ mod tests {
             bytes[0] = kind;
             drawn.insert(std::mem::discriminant(&Step::from_bytes(&bytes).op));
         }
-        assert_eq!(drawn.len(), 16);
+        assert_eq!(drawn.len(), 17);
     }
 }

@@ -1,0 +1,194 @@
+//! One atomic write of several groups, and the destruction of groups.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use super::RaftStore;
+use super::builder::Batch;
+use super::groups::Claim;
+use crate::error::{Error, Result};
+use crate::log::batch::Write;
+use crate::log::raft_log::RaftLog;
+use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
+
+/// One atomic write of several groups of a store, with at most one sync and one completion.
+///
+/// The batch owns its contents and is `Send`, so threads can fill batches and a writer can
+/// [merge](Self::merge) them. Its parts take effect in the order in which they were added, and each is checked
+/// against the state after those before it. A group can have several parts. Nothing is checked or locked before
+/// [`write`](Self::write) or [`submit`](Self::submit). Like a handle, the batch keeps its store open.
+///
+/// A group is created by its first write. This moves the data of group 1 to two new groups:
+///
+/// ```
+/// # use raft_rocks::{RaftStore, StoreOptions};
+/// # let dir = tempfile::tempdir()?;
+/// let store = RaftStore::open(dir.path(), StoreOptions::default())?;
+/// # store.group(1)?.initialize_with_conf_state((vec![1], vec![]))?;
+/// let mut split = store.batch();
+/// for (id, keys) in [(2, "a..m"), (3, "m..z")] {
+///     let group = store.group(id)?;
+///     split.push(group.batch().initialize(([1], [])).put_metadata("keys", keys));
+/// }
+/// split.destroy_group(1);
+/// split.write()?;
+/// assert_eq!(store.groups()?, [2, 3]);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[must_use = "nothing is written before `write` or `submit` is called"]
+pub struct StoreBatch {
+    parts: Vec<OwnedPart>,
+    /// The first part that could not be added.
+    refusal: Option<Error>,
+    /// Dropped after the logs of `parts`.
+    store: RaftStore,
+}
+
+#[expect(clippy::large_enum_variant, reason = "most parts are writes")]
+enum OwnedPart {
+    Write(Arc<RaftLog>, Write<'static>),
+    Destroy(u64),
+}
+
+impl RaftStore {
+    /// Starts one atomic write of several groups.
+    pub fn batch(&self) -> StoreBatch {
+        StoreBatch {
+            parts: Vec::new(),
+            refusal: None,
+            store: self.clone(),
+        }
+    }
+
+    /// Deletes all records and files of a group, durably under every fsync policy. Works for a
+    /// damaged group that cannot be opened, and does nothing for a missing one. Open handles of
+    /// the group refuse every later write.
+    ///
+    /// One atomic write deletes log, states, [metadata](crate::RaftMachineStorage::metadata) and
+    /// [creation id](crate::RaftMachineStorage::creation_id). Keys in the application's column families
+    /// remain. The node forgets its vote, so it must not return to its group under the same id.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`], [`Error::Poisoned`]: the outcome is unknown until the store is reopened.
+    pub fn destroy_group(&self, id: u64) -> Result<()> {
+        let mut batch = self.batch();
+        batch.destroy_group(id);
+        batch.write()
+    }
+}
+
+impl StoreBatch {
+    /// Adds the write of one group, and clones its entries. The data of a large snapshot is written to its
+    /// file now. If that fails, or the group belongs to another store, the whole batch will be refused.
+    pub fn push(&mut self, part: Batch<'_>) {
+        let log = Arc::clone(part.log());
+        let write = if log.is_in(&self.store.inner.commits) {
+            part.into_write()
+        } else {
+            Err(foreign())
+        };
+        match write {
+            Ok(write) => self.parts.push(OwnedPart::Write(log, write.into_owned())),
+            Err(error) => self.refuse(error.in_batch(log.group())),
+        }
+    }
+
+    /// Adds the destruction of a group, as in [`RaftStore::destroy_group`]. The batch is then synced under
+    /// every policy. A later part for this group refuses the batch.
+    pub fn destroy_group(&mut self, id: u64) {
+        self.parts.push(OwnedPart::Destroy(id));
+    }
+
+    /// Adds the parts of `other` after those of this batch. A batch of another store refuses this one.
+    pub fn merge(&mut self, mut other: StoreBatch) {
+        if !Arc::ptr_eq(&self.store.inner, &other.store.inner) {
+            return self.refuse(foreign());
+        }
+        self.parts.append(&mut other.parts);
+        self.refusal = self.refusal.take().or(other.refusal);
+    }
+
+    /// Returns the number of parts.
+    pub fn len(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// Returns whether there is neither a part to write nor a refused one to report.
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.refusal.is_none()
+    }
+
+    /// Writes all parts, or none. Syncs if any part needs it.
+    ///
+    /// # Errors
+    /// [`Error::BatchRefused`] names a group whose part is invalid, and has the error of [`Batch::write`] for
+    /// that part. [`Error::InvalidOptions`]: a batch of another store was merged. After these and
+    /// [`Error::Poisoned`], nothing was written. [`Error::Rocks`]: the write or its sync failed; the outcome is
+    /// unknown until the store is reopened, so acknowledge nothing.
+    pub fn write(self) -> Result<()> {
+        self.commit(|write, _| write.write())
+    }
+
+    /// Submits all parts as one write and returns without waiting for the disk, under the rules of
+    /// [`Batch::submit`]. `on_durable` runs once for all parts.
+    ///
+    /// A destroyed group refuses writes at once. [`RaftStore::group`] waits until its destruction is durable.
+    ///
+    /// # Errors
+    /// As [`write`](Self::write), but for [`Error::Rocks`], which `on_durable` gets. After an error nothing is
+    /// written, and `on_durable` is not called.
+    pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
+        self.commit(|write, claim| {
+            write.submit(move |result| {
+                drop(claim);
+                on_durable(result);
+            })
+        })
+    }
+
+    fn refuse(&mut self, error: Error) {
+        self.refusal.get_or_insert(error);
+    }
+
+    /// Stages the parts and passes them to `commit`, with the claim of the destroyed groups.
+    fn commit(
+        mut self,
+        commit: impl FnOnce(MultiGroupWrite<'_>, Arc<Claim>) -> Result<()>,
+    ) -> Result<()> {
+        let inner = &*self.store.inner;
+        inner.commits.check_thread()?;
+        self.refusal.take().map_or(Ok(()), Err)?;
+        let destroyed = self.parts.iter().filter_map(|part| match part {
+            OwnedPart::Write(..) => None,
+            OwnedPart::Destroy(id) => Some(*id),
+        });
+        let claim = Arc::new(inner.groups.claim(BTreeSet::from_iter(destroyed)));
+        let open = inner.groups.claimed(&claim);
+        let parts = self.parts.iter_mut().map(|part| match part {
+            OwnedPart::Write(log, write) => Part::Write(log, write),
+            OwnedPart::Destroy(id) => Part::Destroy(*id, open.get(id).map(|group| &*group.log)),
+        });
+        let (commits, snapshots) = (&inner.commits, &inner.snapshots);
+        let write = MultiGroupWrite::stage(&inner.db, commits, snapshots, parts.collect())?;
+        commit(write, Arc::clone(&claim))?;
+        inner.groups.remove(&claim);
+        Ok(())
+    }
+}
+
+fn foreign() -> Error {
+    Error::InvalidOptions {
+        field: "batch",
+        reason: "a part belongs to another store; use one batch per store".to_owned(),
+    }
+}
+
+impl fmt::Debug for StoreBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreBatch")
+            .field("parts", &self.parts.len())
+            .field("refusal", &self.refusal)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,232 @@
+//! Atomic writes of several groups. The model (`tests/conformance/model.rs`) checks their effects.
+
+use std::thread;
+
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, RocksOp, StoreBatch};
+use raft_rocks_testkit::small_files;
+
+use crate::common::{conf_state, entries, snapshot, snapshot_files, unsynced, unwritable};
+use crate::group_commit::{hold_up, report};
+
+fn groups<const N: usize>(store: &RaftStore) -> [RaftMachineStorage; N] {
+    std::array::from_fn(|id| store.group(id as u64).unwrap())
+}
+
+/// Adds the next entry of a group.
+fn push_next(batch: &mut StoreBatch, group: &RaftMachineStorage) {
+    let next = group.log_range().end;
+    batch.push(group.batch().entries(&entries(next..next + 1, 1)));
+}
+
+#[test]
+fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let fill = |group: RaftMachineStorage| {
+        let mut batch = group.store().batch();
+        batch.push(group.batch().entries(&entries(1..4, 1)));
+        batch.push(group.batch().entries(&entries(3..6, 2)).applied_index(4));
+        batch
+    };
+    let filling = groups::<8>(&store).map(|group| thread::spawn(move || fill(group)));
+    let mut merged = store.batch();
+    for thread in filling {
+        merged.merge(thread.join().unwrap());
+    }
+    assert_eq!((merged.len(), store.groups().unwrap()), (16, vec![]));
+    merged.write().unwrap();
+    let stats = store.commit_stats();
+    assert_eq!((stats.writes, stats.batches, stats.syncs), (1, 1, 1));
+    store.close().unwrap();
+
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    for group in groups::<8>(&store) {
+        let expected = [entries(1..3, 1), entries(3..6, 2)].concat();
+        assert_eq!(group.read_entries(1..6, None).unwrap(), expected);
+        assert_eq!(group.applied_index(), 4);
+    }
+}
+
+#[test]
+fn batch_is_synced_if_any_part_needs_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let [a, b] = groups(&store);
+    a.append(&entries(1..9, 1)).unwrap();
+    for (applied, syncs) in [(1, 1), (2, 2), (3, 3)] {
+        let mut batch = store.batch();
+        if applied == 2 {
+            push_next(&mut batch, &b);
+        }
+        batch.push(a.batch().applied_index(applied));
+        if applied == 3 {
+            push_next(&mut batch, &b);
+        }
+        batch.write().unwrap();
+        assert_eq!(store.commit_stats().syncs, syncs);
+    }
+}
+
+#[test]
+fn invalid_part_refuses_the_batch_and_names_its_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let [a, b, c] = groups(&store);
+    c.append(&entries(1..3, 1)).unwrap();
+    let mut batch = store.batch();
+    batch.push(a.batch().snapshot(&snapshot(5, 1, &[1], vec![7; 100_000])));
+    batch.destroy_group(2);
+    batch.push(b.batch().entries(&entries(2..3, 1)));
+    assert_eq!(snapshot_files(dir.path()).len(), 1);
+    let error = batch.submit(|_| panic!("called")).unwrap_err();
+    let Error::BatchRefused { group: 1, source } = &error else {
+        panic!("{error}");
+    };
+    assert!(matches!(**source, Error::Gap { last: 0, first: 2 }) && !error.is_fatal());
+    assert_eq!((a.log_range(), store.groups().unwrap()), (1..1, vec![2]));
+    assert!(snapshot_files(dir.path()).is_empty());
+    c.append(&entries(3..4, 1)).unwrap();
+    assert_eq!(store.group(2).unwrap().log_range(), 1..4);
+}
+
+#[test]
+fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let mut batch = store.batch();
+    let old = store.group(3).unwrap();
+    store.destroy_group(3).unwrap();
+    push_next(&mut batch, &store.group(3).unwrap());
+    push_next(&mut batch, &old);
+    let Err(Error::BatchRefused { group: 3, source }) = batch.write() else {
+        panic!("not refused");
+    };
+    assert!(matches!(*source, Error::GroupDestroyed { group: 3 }));
+    assert!(store.groups().unwrap().is_empty());
+}
+
+#[test]
+fn parts_of_another_store_refuse_the_batch() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [own, other] = [0, 1].map(|at| RaftStore::open(&dirs[at], unsynced()).unwrap());
+    let (mut pushed, mut merged, mut theirs) = (own.batch(), own.batch(), other.batch());
+    push_next(&mut pushed, &other.group(4).unwrap());
+    theirs.destroy_group(4);
+    merged.merge(theirs);
+    assert!(!pushed.is_empty() && !merged.is_empty());
+    let mut outer = own.batch();
+    push_next(&mut outer, &own.group(1).unwrap());
+    outer.merge(pushed);
+    let error = outer.write().unwrap_err();
+    assert!(matches!(error, Error::BatchRefused { group: 4, .. }));
+    assert!(matches!(merged.write(), Err(Error::InvalidOptions { .. })));
+    assert!(own.groups().unwrap().is_empty() && other.groups().unwrap().is_empty());
+}
+
+#[test]
+fn submitted_batch_is_readable_before_it_is_persisted() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = small_files().with_entry_cache_bytes(0);
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    let [a, b] = groups(&store);
+    let release = hold_up(&a);
+    let mut batch = store.batch();
+    batch.push(a.batch().entries(&entries(1..3, 1)));
+    batch.push(b.batch().entries(&entries(1..5, 1)));
+    batch.push(a.batch().entries(&entries(3..5, 1)));
+    let (callback, reports) = report();
+    batch.submit(callback).unwrap();
+    let check = |persisted| {
+        for group in [&a, &b] {
+            assert_eq!(group.read_entries(1..5, None).unwrap(), entries(1..5, 1));
+            assert_eq!(group.persisted_index(), persisted);
+        }
+    };
+    check(0);
+    drop(release);
+    reports.recv().unwrap().unwrap();
+    check(4);
+}
+
+/// An open in between would find the old records, or delete a snapshot file that they still name.
+#[test]
+fn group_is_opened_again_only_after_its_destruction_is_durable() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let [a, b] = groups(&store);
+    b.append(&entries(1..4, 1)).unwrap();
+    let data = vec![7; 100_000];
+    b.create_snapshot(2, &conf_state(&[1]), &data).unwrap();
+    let release = hold_up(&a);
+    let mut batch = store.batch();
+    batch.destroy_group(1);
+    let (callback, reports) = report();
+    batch.submit(callback).unwrap();
+    let refused = b.append(&entries(4..5, 1));
+    assert!(matches!(refused, Err(Error::GroupDestroyed { group: 1 })));
+    thread::scope(|scope| {
+        let opening = scope.spawn(|| store.group(1).unwrap());
+        // Other groups open meanwhile, which also gives that thread time.
+        (2..200).for_each(|id| drop(store.group(id).unwrap()));
+        assert_eq!(snapshot_files(dir.path()).len(), 1);
+        drop(release);
+        assert_eq!(opening.join().unwrap().log_range(), 1..1);
+    });
+    reports.recv().unwrap().unwrap();
+    assert!(snapshot_files(dir.path()).is_empty());
+}
+
+#[test]
+fn failed_batch_changes_no_group() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    storage.append(&entries(1..4, 1)).unwrap();
+    drop(storage);
+    let store = unwritable(dir.path(), unsynced());
+    let [a, b] = groups(&store);
+    let fill = || {
+        let mut batch = store.batch();
+        push_next(&mut batch, &b);
+        batch.destroy_group(0);
+        batch
+    };
+    let (error, op) = (fill().write().unwrap_err(), RocksOp::Write);
+    assert!(matches!(error, Error::Rocks { op: found, .. } if found == op));
+    assert_eq!(a.read_entries(1..4, None).unwrap(), entries(1..4, 1));
+    assert_eq!(b.log_range(), 1..1);
+    assert!(matches!(fill().submit(drop), Err(Error::Poisoned { .. })));
+}
+
+#[test]
+fn batches_with_any_order_of_groups_do_not_block_each_other() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = unsynced().with_entry_cache_bytes(2_000);
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    let seed = raft_rocks_testkit::environment::seed();
+    let run = |store: RaftStore, seed| {
+        let mut random = fastrand::Rng::with_seed(seed);
+        for round in 1..300 {
+            let mut batch = store.batch();
+            for _ in 0..4 {
+                let group = store.group(random.u64(..6)).unwrap();
+                match random.u8(..12) {
+                    0 => batch.destroy_group(group.group_id()),
+                    _ => batch.push(group.batch().truncate(1).entries(&entries(1..3, round))),
+                }
+            }
+            let result = match random.bool() {
+                true => batch.write(),
+                false => batch.submit(Result::unwrap),
+            };
+            assert!(matches!(result, Ok(()) | Err(Error::BatchRefused { .. })));
+        }
+    };
+    let threads = [1, 2, 3, 4].map(|number| {
+        let store = store.clone();
+        thread::spawn(move || run(store, seed.wrapping_add(number)))
+    });
+    let have_ended = || threads.iter().all(|thread| thread.is_finished());
+    raft_rocks_testkit::until_blocking("the writers end", || have_ended().then_some(()));
+    threads.into_iter().for_each(|end| end.join().unwrap());
+    store.close().unwrap();
+}
