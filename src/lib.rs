@@ -156,6 +156,7 @@ pub use error::{CorruptionKind, Error, Result, RocksOp};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;
 pub use rocksdb;
+pub use storage::sizes::{DiskUsage, GroupSize};
 pub use storage::store_batch::StoreBatch;
 pub use storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};

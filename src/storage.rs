@@ -5,6 +5,7 @@ mod builder;
 mod groups;
 mod metadata;
 mod reads;
+pub(crate) mod sizes;
 pub(crate) mod store_batch;
 pub(crate) mod supply;
 

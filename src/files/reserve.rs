@@ -241,8 +241,12 @@ pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
     let mut len = 0u64;
     for file in list_if_present(dir)? {
         if file.extension().is_some_and(|end| end == extension) {
-            let found = fs::metadata(&file).map_err(|e| Error::io("find", &file, e))?;
-            len = len.saturating_add(found.len());
+            match fs::metadata(&file) {
+                Ok(found) => len = len.saturating_add(found.len()),
+                // An open store deletes and renames files at any time.
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(Error::io("find", &file, e)),
+            }
         }
     }
     Ok(len)

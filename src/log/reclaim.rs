@@ -140,7 +140,7 @@ impl Usage {
     /// Reads the live records instead. Those in the memtable count too, so dead bytes up to its size can
     /// stay unnoticed until the next flush.
     fn scan(db: &Db) -> Result<Usage> {
-        let (live, all) = (db.scan_live_bytes()?, db.table_stats().bytes);
+        let (live, all) = (db.scan_live_bytes(b"", None)?, db.table_stats().bytes);
         Ok(Usage {
             live: live.min(all),
             dead: all.saturating_sub(live),

@@ -24,6 +24,7 @@ mod suspensions;
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -82,6 +83,7 @@ pub(crate) struct Db {
     // These are `None` and empty for a caller's database.
     wal_switch: Option<WalSwitch>,
     marker: Option<SyncMarker>,
+    logs_dir: Option<PathBuf>,
     /// One for each device.
     reserves: Vec<Reserve>,
     statistics: Option<rocksdb::Options>,
@@ -232,6 +234,7 @@ impl Db {
             suspensions: None,
             wal_switch: None,
             marker: None,
+            logs_dir: None,
             reserves: Vec::new(),
             statistics,
             compress_bytes_min: None,
@@ -274,6 +277,11 @@ impl Db {
     #[cfg(feature = "tools")]
     pub(in crate::rocks) fn close(mut self) -> Option<Lock> {
         self._lock.take()
+    }
+
+    /// Returns the directory of the write-ahead logs of the store's own database.
+    pub(crate) fn logs_dir(&self) -> Option<&Path> {
+        self.logs_dir.as_deref()
     }
 
     /// Returns the counters if the options enable them.

@@ -30,6 +30,7 @@ mod poison;
 mod rocksdb_version;
 mod scenarios;
 mod scrub;
+mod sizes;
 mod snapshots;
 mod store;
 mod store_batch;

@@ -178,12 +178,12 @@ impl Db {
         compatibility::range_bytes(&self.rocks, &handle, &keys.start, &keys.end)
     }
 
-    /// Reads all raft records that are not deleted, and returns an upper bound of their size in tables.
-    pub(crate) fn scan_live_bytes(&self) -> Result<u64> {
+    /// Reads the raft records of a [scan](Db::scan), and returns an upper bound of their size in tables.
+    pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
         let mut bytes = 0;
-        self.scan_counted(b"", None, u64::MAX, |key, value| {
+        self.scan_counted(low, high, u64::MAX, |key, value| {
             bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
             if self.compactions.is_cancelled.load(Ordering::Relaxed) {
                 bytes = u64::MAX;
@@ -192,6 +192,20 @@ impl Db {
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(bytes)
+    }
+
+    /// Returns the size of the raft family's table files and that of the application's, with replaced ones that
+    /// a reader still holds.
+    pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
+        let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
+        let others = self.families().iter();
+        let others = others.filter(|family| **family != self.column_family);
+        let own = size(&self.column_family).unwrap_or(0);
+        (own, others.filter_map(size).sum())
+    }
+
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.reserves.iter().map(Reserve::present_bytes).sum()
     }
 
     fn all_table_bytes(&self) -> u64 {
@@ -649,7 +663,7 @@ mod tests {
         db.rocks.put("lost", vec![7; 200_000]).unwrap();
         db.rocks.flush().unwrap();
         db.rocks.delete("lost").unwrap();
-        assert_eq!(db.scan_live_bytes().unwrap() / 1000, 100);
+        assert_eq!(db.scan_live_bytes(b"", None).unwrap() / 1000, 100);
         match db.table_bytes_in(b"lost".to_vec()..b"m".to_vec()) {
             Some(bytes) => assert_eq!(bytes / 10_000, 20),
             None => assert!(compatibility::VERSION.starts_with("10.")),

@@ -92,6 +92,7 @@ impl Db {
         let mut db = open_with_room(&reserves, &open)?;
         reserves.iter().for_each(Reserve::refill);
         db.reserves = reserves;
+        db.logs_dir = Some(logs);
         db._logs_lock = logs_lock;
         Ok(db)
     }

@@ -1,0 +1,95 @@
+//! The space that a store and its groups take on the disk.
+
+use std::cmp::Reverse;
+
+use super::RaftStore;
+use crate::error::Result;
+use crate::files::reserve::files_len;
+use crate::format::keys;
+use crate::log::recovery;
+
+/// The lengths of a store's files in bytes; see [`RaftStore::disk_usage`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskUsage {
+    /// The tables of the raft records, with deleted entries whose space has not returned yet.
+    pub log_bytes: u64,
+    /// The tables of the application's column families.
+    pub application_bytes: u64,
+    /// The write-ahead logs, with those that are kept for reuse.
+    pub wal_bytes: u64,
+    /// The complete and the unfinished snapshot files.
+    pub snapshot_bytes: u64,
+    /// The reserves for a full disk.
+    pub reserve_bytes: u64,
+}
+
+impl DiskUsage {
+    /// Returns the sum of all fields.
+    pub fn total_bytes(&self) -> u64 {
+        let tables = self.log_bytes + self.application_bytes;
+        tables + self.wal_bytes + self.snapshot_bytes + self.reserve_bytes
+    }
+}
+
+/// The size of a group's log; see [`RaftStore::largest_groups`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupSize {
+    /// The group.
+    pub group: u64,
+    /// The number of its entries.
+    pub entries: u64,
+    /// The bytes that a compaction of all of them would free in the tables, exact to about 16 KiB per table. The
+    /// latest entries are in no table yet, up to [`memtable_bytes`](crate::StoreOptions::memtable_bytes) for all
+    /// groups together; with `rocksdb` 0.23 they count too.
+    pub table_bytes: u64,
+}
+
+impl RaftStore {
+    /// Returns the space of the store on its disks. After [`with_db`](Self::with_db), the other column families
+    /// and the write-ahead logs belong to the caller and count as 0.
+    ///
+    /// # Errors
+    /// [`Error::Io`](crate::Error::Io): a directory cannot be listed.
+    pub fn disk_usage(&self) -> Result<DiskUsage> {
+        let (db, snapshots) = (&self.inner.db, self.inner.snapshots.path());
+        let (log_bytes, application_bytes) = db.table_file_bytes();
+        Ok(DiskUsage {
+            log_bytes,
+            application_bytes,
+            wal_bytes: db.logs_dir().map_or(Ok(0), |dir| files_len(dir, "log"))?,
+            snapshot_bytes: files_len(snapshots, "snap")? + files_len(snapshots, "tmp")?,
+            reserve_bytes: db.reserve_bytes(),
+        })
+    }
+
+    /// Returns up to `count` groups with the largest logs, by descending table bytes and then entries: those
+    /// to compact when the disk fills. Groups without entries, and those whose bounds are damaged, are left out.
+    ///
+    /// Reads two records of each stored group, open or not; with `rocksdb` 0.23 also all entries.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption): reading failed.
+    pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
+        let (db, mut sizes) = (&self.inner.db, Vec::new());
+        for group in recovery::list_groups(db)? {
+            let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
+                continue;
+            };
+            let keys = keys::entry(group, log.start)..keys::entry(group, log.end);
+            let table_bytes = match db.table_bytes_in(keys.clone()) {
+                Some(bytes) => bytes,
+                None => db.scan_live_bytes(&keys.start, Some(&keys.end))?,
+            };
+            sizes.push(GroupSize {
+                group,
+                entries: log.end - log.start,
+                table_bytes,
+            });
+        }
+        sizes.sort_by_key(|size| Reverse((size.table_bytes, size.entries)));
+        sizes.truncate(count);
+        Ok(sizes)
+    }
+}

@@ -1,0 +1,53 @@
+//! The space of a store and of its groups.
+
+use raft_rocks::RaftStore;
+
+use crate::common::{self, append_mib, compact_keeping, conf_state, entries, unsynced};
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn disk_usage_equals_the_lengths_of_the_files() {
+    let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let options = unsynced().with_column_families(["rows"]);
+    let options = options.with_reserve_bytes(MIB).with_wal_dir(logs.path());
+    let store = RaftStore::open(dir.path(), options.clone()).unwrap();
+    let group = store.group(1).unwrap();
+    append_mib(&group, 2);
+    let row = group.batch().put("rows", "key", vec![7; 300_000]);
+    row.write().unwrap();
+    drop((group, store));
+
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
+    group.create_snapshot(9, &voters, &[7; 100_000]).unwrap();
+    append_mib(&group, 1);
+    let usage = store.disk_usage().unwrap();
+    let tables = common::table_bytes(&common::database_dir(dir.path()));
+    assert_eq!(usage.log_bytes + usage.application_bytes, tables);
+    assert_eq!(usage.application_bytes / 10_000, 30);
+    assert_eq!(usage.snapshot_bytes / 1000, 100);
+    assert_eq!((usage.wal_bytes / MIB, usage.reserve_bytes), (1, 2 * MIB));
+    assert_eq!(usage.total_bytes() / MIB, 5);
+}
+
+#[test]
+fn largest_groups_are_those_with_the_most_live_bytes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    for (id, mib) in [(0, 1), (5, 2), (6, 3), (7, 4)] {
+        append_mib(&store.group(id).unwrap(), mib);
+    }
+    store.group(8).unwrap().append(&entries(1..999, 1)).unwrap();
+    compact_keeping(&store.group(6).unwrap(), 0);
+    store.destroy_group(7).unwrap();
+    drop(store);
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let largest = |count| {
+        let sizes = store.largest_groups(count).unwrap().into_iter();
+        let mib = |bytes: u64| (bytes + MIB / 2) / MIB;
+        Vec::from_iter(sizes.map(|size| (size.group, size.entries, mib(size.table_bytes))))
+    };
+    assert_eq!(largest(9), [(5, 128, 2), (0, 64, 1), (8, 998, 0)]);
+    assert_eq!(largest(1), [(5, 128, 2)]);
+}
