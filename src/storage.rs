@@ -179,12 +179,17 @@ impl RaftStore {
     }
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
-    /// opened again. Dropping the last handle closes the store too, but cannot return an error.
+    /// opened again. The memtables are written to tables first, so that the next open has nothing to replay; not on
+    /// a nearly full disk, during a rewrite of tables, or after [`with_db`](Self::with_db).
+    ///
+    /// Dropping the last handle syncs and closes the store too, but writes no tables and cannot return an error.
     ///
     /// # Errors
     /// [`Error::StillOpen`]: other handles or staged snapshots exist; the store is closed when
     /// the last of them is dropped. Otherwise as [`RaftStore::sync`].
     pub fn close(self) -> Result<()> {
+        // The sync counts as a write.
+        let synced_writes = self.commit_stats().writes + 1;
         self.sync()?;
         let inner = self.inner;
         let lock = inner.snapshots.lock_handle();
@@ -192,6 +197,13 @@ impl RaftStore {
         let groups = inner.groups.handles();
         let (stores, groups, snapshots) = match Arc::into_inner(inner) {
             Some(last) => {
+                // Another handle may have written between the sync and its drop.
+                if last.commits.stats().writes != synced_writes {
+                    last.commits.barrier(batch::Sync::Force)?;
+                }
+                if let Err(e) = last.db.flush_for_close() {
+                    log::warn!("the next open will replay the write-ahead log: {e}");
+                }
                 drop(last);
                 (0, 0, lock.strong_count())
             }

@@ -15,6 +15,7 @@
 //! reads below a group's first entry (rule 20 of the contract).
 
 mod backup;
+mod close;
 pub(crate) mod compaction;
 pub(crate) mod damage;
 mod open;
@@ -48,6 +49,7 @@ use crate::memory::{MemoryBudget, MemoryShare};
 use crate::metrics;
 use crate::rocks::compactions::Compactions;
 use crate::rocks::format_record;
+use crate::rocks::live_logs::StaleLogs;
 use crate::rocks::options::{FILES_MAX, database_error};
 
 /// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
@@ -91,6 +93,8 @@ pub(crate) struct Db {
     compress_bytes_min: Option<usize>,
     /// `Some` for a caller's database.
     claim: Option<FamilyClaim>,
+    /// Dropped after RocksDB has closed.
+    stale_logs: StaleLogs,
     /// Protects logs in another directory from a copy of the store that was not recognised as one.
     _logs_lock: Option<Lock>,
     /// `None` for a caller's database. The last field, so that RocksDB closes before the directory
@@ -239,6 +243,7 @@ impl Db {
             statistics,
             compress_bytes_min: None,
             claim: None,
+            stale_logs: StaleLogs::default(),
             _logs_lock: None,
             _lock: None,
         })

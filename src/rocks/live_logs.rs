@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs;
@@ -135,6 +136,45 @@ pub(super) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
         file.sync_all()
     };
     cut().map_err(|e| Error::io("cut", path, e))
+}
+
+/// Empties the write-ahead logs of a database whose records are all in tables, once it is closed. A recycled log is
+/// full of old records, which the next open would have to read to tell them from new ones.
+///
+/// Invariant: it is armed after the last write, when the MANIFEST durably says that recovery begins with the newest
+/// log. That log has no record then, and the MANIFEST has no length for it. A crash may undo any of the changes.
+#[derive(Default)]
+pub(crate) struct StaleLogs {
+    /// The directory of the logs, and the number of the newest one.
+    newest: OnceLock<(PathBuf, u64)>,
+}
+
+impl StaleLogs {
+    pub(super) fn arm(&self, dir: &Path, newest: u64) {
+        self.newest.get_or_init(|| (dir.to_owned(), newest));
+    }
+
+    fn empty(&self) -> Result<()> {
+        let Some((dir, newest)) = self.newest.get() else {
+            return Ok(());
+        };
+        for (number, path) in list(dir)? {
+            if number < *newest {
+                fs::remove_file(&path)?;
+            } else if number == *newest {
+                set_lens(&path, &[0])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for StaleLogs {
+    fn drop(&mut self) {
+        if let Err(e) = self.empty() {
+            log::warn!("the next open will read old write-ahead logs: {e}");
+        }
+    }
 }
 
 /// The batches that recovery can read from several logs.

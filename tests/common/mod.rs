@@ -179,3 +179,8 @@ pub fn compact_keeping(storage: &RaftMachineStorage, kept: u64) {
     storage.create_snapshot(end - 1, &voters, b"state").unwrap();
     storage.compact(end - kept).unwrap();
 }
+
+/// Ends a store with its latest writes in the write-ahead log, where `close` would write them to tables.
+pub fn stop_without_flush(storage: RaftMachineStorage) {
+    storage.sync().unwrap();
+}

@@ -100,7 +100,8 @@ fn write(dir: &Path, version: u32) {
         .write()
         .unwrap();
     drop((zero, seven));
-    store.close().unwrap();
+    // Unlike a close, this leaves records in the write-ahead log.
+    store.sync().unwrap();
 }
 
 fn check(dir: &Path, version: u32) {

@@ -317,7 +317,7 @@ fn closed_store() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..11, 1)).unwrap();
-    storage.close().unwrap();
+    crate::common::stop_without_flush(storage);
     dir
 }
 

@@ -22,7 +22,7 @@ fn unsynced() -> StoreOptions {
 /// Creates a synced store. Its log holds entries, several blocks of hard states, and entries again.
 fn store_with_blocks_of_hard_states(dir: &Path) -> PathBuf {
     let storage = fill(dir);
-    storage.close().unwrap();
+    common::stop_without_flush(storage);
     wal_files(dir).pop().unwrap()
 }
 

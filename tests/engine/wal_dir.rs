@@ -22,7 +22,7 @@ impl Devices {
         let storage = devices.open(Some("wal"));
         storage.append(&entries(1..6, 1)).unwrap();
         storage.set_hard_state(&hard_state(1, 1, 2)).unwrap();
-        storage.close().unwrap();
+        crate::common::stop_without_flush(storage);
         devices
     }
 
@@ -300,7 +300,7 @@ fn damaged_log_is_cut_where_it_is() {
     let devices = Devices::new();
     let storage = devices.open(Some("wal"));
     storage.append(&entries(6..9, 1)).unwrap();
-    storage.close().unwrap();
+    crate::common::stop_without_flush(storage);
     let log = log_file(&devices.log_dirs("wal")[0]);
     let mut bytes = std::fs::read(&log).unwrap();
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();

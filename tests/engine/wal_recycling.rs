@@ -318,3 +318,33 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
         "{refused}"
     );
 }
+
+/// An open read all recycled logs and replayed the newest, up to three memtables.
+#[test]
+fn close_leaves_one_empty_log() {
+    for families in [&[][..], &["rows", "unused"]] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = options().with_column_families(families.iter().copied());
+        for _ in 0..2 {
+            let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+            for _ in 0..200 {
+                let next = storage.log_range().end;
+                let entries = entries(next..next + 20, 1);
+                let mut batch = storage.batch().entries(&entries);
+                if let Some(family) = families.first() {
+                    batch = batch.put(*family, next.to_be_bytes(), "row");
+                }
+                batch.write().unwrap();
+            }
+            let wait = rocksdb::WaitForCompactOptions::default();
+            let database = storage.store().raw_database();
+            database.wait_for_compact(&wait).unwrap();
+            storage.close().unwrap();
+            let logs = wal_files(dir.path()).into_iter();
+            let lens: Vec<u64> = logs.map(|log| log.metadata().unwrap().len()).collect();
+            assert_eq!(lens, [0]);
+        }
+        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        assert_eq!(storage.log_range(), 1..8001);
+    }
+}

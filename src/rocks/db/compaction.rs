@@ -144,7 +144,7 @@ impl Db {
         own.unwrap_or(std::slice::from_ref(&self.column_family))
     }
 
-    fn property(&self, family: &str, name: &PropName) -> Option<u64> {
+    pub(super) fn property(&self, family: &str, name: &PropName) -> Option<u64> {
         let handle = self.rocks.cf_handle(family)?;
         self.rocks.property_int_value_cf(&handle, name).ok()?
     }
@@ -402,7 +402,7 @@ impl Db {
         compacted
     }
 
-    fn has_quota(&self) -> bool {
+    pub(super) fn has_quota(&self) -> bool {
         self.reserves.first().is_some_and(Reserve::has_quota)
     }
 

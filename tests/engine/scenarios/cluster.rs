@@ -187,7 +187,7 @@ impl Cluster {
     pub fn stop(&mut self, id: u64) {
         let Node { raft, storage } = self.nodes.remove(&id).unwrap();
         drop(raft);
-        storage.close().unwrap();
+        crate::common::stop_without_flush(storage);
     }
 
     /// Delivers messages until none are left, and reports unreachable nodes.

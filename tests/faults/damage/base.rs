@@ -86,7 +86,11 @@ impl Base {
             crash(groups, live.path(), dir.path(), options, &mut random)
         } else {
             let states = vec![groups.state()];
-            groups.close();
+            // Only a drop leaves records in the write-ahead log.
+            if random.u8(..4) == 0 {
+                groups.close();
+            }
+            drop(groups);
             copy_store(live.path(), dir.path());
             (states, None)
         };

@@ -158,7 +158,7 @@ pub fn make_store(dir: &Path) {
     other.append(&entries(1..6, 1)).unwrap();
     other.set_hard_state(&hard_state(1, 3, 5)).unwrap();
     drop((storage, other));
-    store.close().unwrap();
+    drop(store);
 
     let storage = open(dir).group(0).unwrap();
     for index in 31..61 {

@@ -1,0 +1,45 @@
+//! A close that leaves nothing to replay.
+
+use rocksdb::properties;
+
+use super::Db;
+use crate::error::{Result, RocksOp};
+use crate::rocks::check::min_log_number;
+use crate::rocks::live_logs;
+
+impl Db {
+    /// Writes the memtables of the store's own database to tables, unless that could wait for space or for
+    /// compactions. All writes are synced, and none may follow.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Io`](crate::Error::Io): the logs keep their records.
+    pub(crate) fn flush_for_close(&self) -> Result<()> {
+        let Some(dir) = &self.logs_dir else {
+            return Ok(());
+        };
+        // A rewrite may have promised the free space to its output.
+        let Some(_no_rewrite) = self.compactions.checkpoint.try_lock() else {
+            return Ok(());
+        };
+        if self.is_nearly_full() || self.has_quota() || self.would_any_flush_wait() {
+            return Ok(());
+        }
+        for family in self.families() {
+            if let Some(handle) = self.rocks.cf_handle(family) {
+                let flushed = self.rocks.flush_cf(&handle);
+                flushed.map_err(self.failed(RocksOp::SwitchLog))?;
+            }
+        }
+        let is_flushed = |family: &String| {
+            let records = self.property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
+            let memtables = self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE);
+            (records, memtables) == (Some(0), Some(0))
+        };
+        let first = min_log_number(&self.rocks)?;
+        let newest = live_logs::list(dir)?.pop().map(|(number, _)| number);
+        if self.families().iter().all(is_flushed) && newest == Some(first) {
+            self.stale_logs.arm(dir, first);
+        }
+        Ok(())
+    }
+}
