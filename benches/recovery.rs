@@ -22,10 +22,8 @@ use tempfile::TempDir;
 const LENGTHS: [u64; 2] = [10_000, 100_000];
 const ENTRY_BYTES: usize = 256;
 const TERM_LENGTH: u64 = 1_000;
-const DEPTHS: [(&str, VerifyOnOpen); 2] = [
-    ("full", VerifyOnOpen::Full),
-    ("bounds", VerifyOnOpen::Bounds),
-];
+const DEPTHS: [(&str, VerifyOnOpen); 2] =
+    [("full", VerifyOnOpen::Full), ("quick", VerifyOnOpen::Quick)];
 
 /// Two directories with the same log.
 struct Logs {
@@ -40,9 +38,10 @@ impl Logs {
         let written = support::new_dir();
         let storage = open(written.path(), VerifyOnOpen::Full);
         support::fill(&storage, length, TERM_LENGTH, &support::noise(ENTRY_BYTES));
+        storage.set_applied(length).unwrap();
         drop(storage);
         let flushed = copy(written.path());
-        drop(open(flushed.path(), VerifyOnOpen::Bounds));
+        drop(open(flushed.path(), VerifyOnOpen::Quick));
         Logs { written, flushed }
     }
 }

@@ -1,7 +1,10 @@
 //! The options of a store.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
@@ -48,14 +51,52 @@ pub enum SyncMarkerPolicy {
     Strict,
 }
 
-/// Which records an open reads.
+/// Which records the open of a group reads. Every later read verifies its records, too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VerifyOnOpen {
-    /// All records of the log and the snapshot file, with their checksums.
+    /// [`Quick`](Self::Quick) if the store has a [damage callback](StoreOptions::on_damage), otherwise
+    /// [`Full`](Self::Full).
+    Auto,
+    /// All records of the log and the snapshot file, at the speed of the disk.
     Full,
-    /// The first and last entry, the states, and the term boundaries, for very long logs. A damaged
-    /// entry is then detected when it is read.
-    Bounds,
+    /// What a node needs to start: the states, the metadata, the entries that are not applied, and the snapshot file
+    /// unless later entries are applied. Of the other entries it reads the first, the last, and about twenty for each
+    /// change of the term. An open is full nevertheless if damage was found before, in the group or in a table.
+    Quick,
+}
+
+/// Damage that a read of an open store has found; see [`StoreOptions::on_damage`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DamageReport {
+    /// The group whose entries or snapshot cannot be read. `None` for a table, which can hold the data of any group
+    /// or of the application; [`RaftStore::damage`](crate::RaftStore::damage) has its column family.
+    pub group: Option<u64>,
+    /// The text of the error.
+    pub cause: String,
+}
+
+/// The callback of [`StoreOptions::on_damage`].
+#[derive(Clone)]
+pub struct DamageCallback(Arc<dyn Fn(&DamageReport) + Send + Sync>);
+
+impl DamageCallback {
+    /// Wraps a function.
+    pub fn new(callback: impl Fn(&DamageReport) + Send + Sync + 'static) -> Self {
+        DamageCallback(Arc::new(callback))
+    }
+
+    pub(crate) fn call(&self, report: &DamageReport) {
+        if catch_unwind(AssertUnwindSafe(|| (self.0)(report))).is_err() {
+            log::error!("the damage callback panicked; its report is lost");
+        }
+    }
+}
+
+impl fmt::Debug for DamageCallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("DamageCallback")
+    }
 }
 
 /// The data in the snapshots that [`raft::Storage::snapshot`] returns.
@@ -91,8 +132,25 @@ pub struct StoreOptions {
     /// When the sync marker is synced. Default: [`SyncMarkerPolicy::Background`].
     pub sync_marker: SyncMarkerPolicy,
 
-    /// Which records an open reads. Default: [`VerifyOnOpen::Full`], at the speed of the disk.
+    /// Which records an open reads. Default: [`VerifyOnOpen::Auto`], which reads all unless
+    /// [`on_damage`](Self::on_damage) is set.
     pub verify: VerifyOnOpen,
+
+    /// Gets the first damage that a read finds in the entries or the snapshot of each open group, and in the tables of
+    /// each column family, before the read returns.
+    /// It runs on the reading thread, which may be raft's, and must neither block nor call or own the store.
+    ///
+    /// With it, groups [open quickly](VerifyOnOpen::Quick), the store is
+    /// [scrubbed](Self::scrub_bytes_per_second), and a leader that cannot read a follower's entries goes on without
+    /// sending them. So **the application has to act**: transfer the leadership, and repair or replace the node
+    /// (`docs/durability.md`). Default: `None`.
+    pub on_damage: Option<DamageCallback>,
+
+    /// The rate at which a thread reads all tables, and then the log and the snapshot file of each open group, again
+    /// and again. It reads without pauses after another read has found damage, and
+    /// [on request](crate::RaftStore::request_scrub); with `Some(0)` only then. Default: `None`, which is 1 MiB/s
+    /// with [`on_damage`](Self::on_damage) and no thread without it.
+    pub scrub_bytes_per_second: Option<u64>,
 
     /// Memory for the latest entries of all groups together, in bytes. The oldest writes are evicted first,
     /// so busy groups get the memory of idle ones. Entries that are not acknowledged yet stay in any case, up to
@@ -178,7 +236,9 @@ impl Default for StoreOptions {
         StoreOptions {
             fsync: FsyncPolicy::Always,
             sync_marker: SyncMarkerPolicy::Background,
-            verify: VerifyOnOpen::Full,
+            verify: VerifyOnOpen::Auto,
+            on_damage: None,
+            scrub_bytes_per_second: None,
             entry_cache_bytes: 32 << 20,
             write_queue_bytes: 64 << 20,
             memtable_bytes: 64 << 20,
@@ -202,6 +262,7 @@ impl Default for StoreOptions {
 /// The column family that holds the raft records of a store that owns its database.
 pub(crate) const RAFT_COLUMN_FAMILY: &str = "default";
 
+const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
 const MEMTABLE_BYTES_MIN: usize = 64 << 10;
 const SNAPSHOT_INLINE_BYTES_MAX: usize = 64 << 20;
@@ -223,6 +284,7 @@ impl StoreOptions {
         with_fsync, fsync: FsyncPolicy;
         with_sync_marker, sync_marker: SyncMarkerPolicy;
         with_verify, verify: VerifyOnOpen;
+        with_scrub_bytes_per_second, scrub_bytes_per_second: Option<u64>;
         with_entry_cache_bytes, entry_cache_bytes: usize;
         with_write_queue_bytes, write_queue_bytes: usize;
         with_memtable_bytes, memtable_bytes: usize;
@@ -232,6 +294,16 @@ impl StoreOptions {
         with_recycle_wal, recycle_wal: bool;
         with_reserve_bytes, reserve_bytes: u64;
         with_statistics, statistics: bool;
+    }
+
+    /// Sets [`on_damage`](Self::on_damage).
+    #[must_use]
+    pub fn with_on_damage(
+        mut self,
+        callback: impl Fn(&DamageReport) + Send + Sync + 'static,
+    ) -> Self {
+        self.on_damage = Some(DamageCallback::new(callback));
+        self
     }
 
     /// Sets [`memory`](Self::memory).
@@ -273,6 +345,20 @@ impl StoreOptions {
     ) -> Self {
         self.accepted_db_options = names.into_iter().map(Into::into).collect();
         self
+    }
+
+    pub(crate) fn opens_quickly(&self) -> bool {
+        match self.verify {
+            VerifyOnOpen::Auto => self.on_damage.is_some(),
+            VerifyOnOpen::Full => false,
+            VerifyOnOpen::Quick => true,
+        }
+    }
+
+    /// Returns the bytes per second of the background scrub, `None` without one.
+    pub(crate) fn scrub_rate(&self) -> Option<u64> {
+        let default = self.on_damage.as_ref().map(|_| SCRUB_BYTES_PER_SECOND);
+        self.scrub_bytes_per_second.or(default)
     }
 
     /// Checks the ranges of all fields.

@@ -99,6 +99,11 @@
 //! [`set_async_fetch`](RaftMachineStorage::set_async_fetch) reads entries for lagging followers
 //! without blocking raft's thread.
 //!
+//! # Long logs
+//!
+//! By default an open reads and verifies all entries. With [`StoreOptions::on_damage`] it verifies only those that
+//! are not applied; a thread reads the others in the background, and the callback reports damage.
+//!
 //! # Guarantees
 //!
 //! Under [`FsyncPolicy::Always`], the default, acknowledged entries, votes and snapshots survive
@@ -147,11 +152,15 @@ pub use crate::format::messages::RaftMessage;
 #[cfg(feature = "tools")]
 pub use crate::format::{keys, record};
 pub use crate::log::group_commit::queue::{Backlog, CommitStats};
+pub use crate::log::scrub::ScrubStatus;
 pub use crate::rocks::db::Counters;
 pub use crate::rocks::db::damage::TableDamage;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::db::scrub::ScrubPosition;
-pub use config::{FsyncPolicy, SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
+pub use config::{
+    DamageCallback, DamageReport, FsyncPolicy, SnapshotPayload, StoreOptions, SyncMarkerPolicy,
+    VerifyOnOpen,
+};
 pub use error::{CorruptionKind, Error, Result, RocksOp};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;

@@ -9,4 +9,5 @@ pub(crate) mod metadata;
 pub(crate) mod raft_log;
 pub(crate) mod reclaim;
 pub(crate) mod recovery;
+pub(crate) mod scrub;
 pub(crate) mod term_index;

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod builder;
+mod damage;
 mod groups;
 mod metadata;
 mod reads;
@@ -34,10 +35,9 @@ use crate::log::group_commit::queue::{Backlog, CommitStats};
 use crate::log::raft_log::{RaftLog, metadata_of};
 use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
+use crate::log::scrub::Scrubber;
 use crate::rocks::build_warnings;
-use crate::rocks::db::damage::TableDamage;
 use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::db::scrub::ScrubPosition;
 use crate::rocks::db::{Counters, Database, Db};
 
 pub use self::builder::Batch;
@@ -50,14 +50,15 @@ pub struct RaftStore {
 }
 
 struct StoreInner {
-    /// Dropped first: its thread reads from the rest.
+    /// These two are dropped first: their threads read from the rest.
+    scrubber: Option<Scrubber>,
     fetcher: Mutex<Option<Fetcher>>,
     db: Arc<Db>,
     commits: Arc<GroupCommit>,
     cache_budget: Arc<CacheBudget>,
     options: StoreOptions,
     snapshots: Arc<SnapshotDir>,
-    groups: Groups<Group>,
+    groups: Arc<Groups<Group>>,
     /// Dropped last, after the queued writes.
     _reclaimer: Reclaimer,
 }
@@ -115,19 +116,26 @@ impl RaftStore {
 
     fn start(db: Db, snapshots: PathBuf, options: StoreOptions) -> Result<Self> {
         let snapshots = SnapshotDir::open(options.snapshot_dir.clone().unwrap_or(snapshots))?;
-        build_warnings::log_once(DatabaseReader::new(&db).path());
+        build_warnings::log_once(db.path());
         let known = recovery::list_groups(&db)?;
         snapshots.load(|group, _| known.binary_search(&group).is_err())?;
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
+        let groups = Arc::new(Groups::<Group>::new());
+        let scrubber = options.scrub_rate().map(|rate| {
+            let groups = Arc::clone(&groups);
+            let next_log = move |id| groups.read_next(id, |group| Arc::clone(&group.log));
+            Scrubber::start(Arc::clone(&db), snapshots.path(), Box::new(next_log), rate)
+        });
         let inner = StoreInner {
+            scrubber: scrubber.transpose()?,
             fetcher: Mutex::new(None),
             _reclaimer: Reclaimer::start(Arc::clone(&db))?,
             db,
             commits: Arc::new(commits),
             snapshots: Arc::new(snapshots),
             cache_budget: Arc::new(CacheBudget::new(options.entry_cache_bytes)),
-            groups: Groups::new(),
+            groups,
             options,
         };
         Ok(RaftStore {
@@ -226,28 +234,6 @@ impl RaftStore {
     /// [`RaftMachineStorage::batch`], together with the applied index.
     pub fn database(&self) -> DatabaseReader<'_> {
         DatabaseReader::new(&self.inner.db)
-    }
-
-    /// Reads about `bytes_max` bytes of the tables of all column families from a position on, and
-    /// returns the next one, or `None` at the end. RocksDB compares each block with its checksum. Call
-    /// this at intervals, to find damaged data before it is needed.
-    ///
-    /// Blocks in the page cache are not read from the disk.
-    ///
-    /// # Errors
-    /// [`Error::Corruption`]: a table is damaged. [`Error::Rocks`]: a table could not be read.
-    pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
-        self.inner.db.scrub(from, bytes_max)
-    }
-
-    /// Returns the column families in which a read or the [scrub](Self::scrub) has found a damaged
-    /// table. The store does not compact them, because RocksDB would then refuse all writes: they
-    /// accept writes, but free no space.
-    ///
-    /// This lasts until the scrub or an open has read the whole family without damage; after
-    /// [`with_db`](Self::with_db), until the caller opens the database again.
-    pub fn damage(&self) -> Vec<TableDamage> {
-        self.inner.db.damage()
     }
 
     /// Returns the database itself, for tests that damage or flush it.
@@ -725,5 +711,46 @@ impl SnapshotRequest {
 impl Drop for SnapshotRequest {
     fn drop(&mut self) {
         self.producing.store(false, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a store whose group 1 has an entry and a snapshot file, and whose next sync fails.
+    fn failing_store(dir: &Path) -> RaftStore {
+        let options = StoreOptions::default().with_reserve_bytes(0);
+        let store = RaftStore::open(dir, options.clone()).unwrap();
+        let (group, mut entries) = (store.group(1).unwrap(), vec![Entry::default(); 2]);
+        for (index, entry) in (1..).zip(&mut entries) {
+            (entry.index, entry.term) = (index, 1);
+        }
+        group.append(&entries).unwrap();
+        let (voters, data) = (ConfState::from(([1], [])), vec![7; 100_000]);
+        group.create_snapshot(1, &voters, &data).unwrap();
+        drop((group, store));
+        let mut db = Db::open(dir, &options).unwrap();
+        db.break_sync_marker(dir);
+        RaftStore::start(db, default_snapshot_dir(dir), options).unwrap()
+    }
+
+    /// The open took the group for destroyed and deleted the file, which its records on the disk may still name.
+    #[test]
+    fn failed_destruction_keeps_the_snapshot_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = failing_store(dir.path());
+        store.destroy_group(1).unwrap_err();
+        store.group(1).unwrap();
+        assert!(store.disk_usage().unwrap().snapshot_bytes > 100_000);
+    }
+
+    #[test]
+    fn entries_that_a_failed_write_has_deleted_are_no_damage() {
+        let dir = tempfile::tempdir().unwrap();
+        let group = failing_store(dir.path()).group(1).unwrap();
+        group.batch().truncate(2).write().unwrap_err();
+        let error = group.read_entries(2..3, None).unwrap_err();
+        assert!(matches!(error, Error::Poisoned { .. }), "{error}");
     }
 }

@@ -11,7 +11,6 @@ mod healing;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
-use crate::config::VerifyOnOpen;
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_vacant, check_whole, create_whole,
@@ -23,7 +22,8 @@ use crate::files::sync_marker;
 use crate::files::wal_dir;
 use crate::format::record::SnapshotRecord;
 use crate::format::write_batch::BatchEncoder;
-use crate::log::{metadata, recovery};
+use crate::log::metadata;
+use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::tools::salvage;
@@ -185,7 +185,7 @@ impl View {
     /// # Errors
     /// As [`RaftStore::group`](crate::RaftStore::group).
     pub fn check_group(&self, group: u64) -> Result<()> {
-        recovery::load(self.db()?, &self.snapshots, group, VerifyOnOpen::Full).map(drop)
+        recovery::load(self.db()?, &self.snapshots, group, Depth::Full).map(drop)
     }
 
     /// Returns the damaged entries of a group if another node can supply them, as
@@ -524,7 +524,7 @@ pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
         let db = salvage::open(partial, lock)?;
         let snapshots = snapshots_of(partial, None);
         for group in recovery::list_groups(&db)? {
-            recovery::load(&db, &snapshots, group, VerifyOnOpen::Full)?;
+            recovery::load(&db, &snapshots, group, Depth::Full)?;
         }
         drop(db);
         salvage::renew_identity(partial)

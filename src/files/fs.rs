@@ -216,6 +216,28 @@ pub(crate) fn sync_parent(path: &Path) -> Result<()> {
     sync_dir(parent.unwrap_or(Path::new(".")))
 }
 
+/// Creates an empty file durably.
+pub(crate) fn create_empty(path: &Path) -> Result<()> {
+    File::create(path).map_err(|e| Error::io("create", path, e))?;
+    sync_parent(path)
+}
+
+/// Makes the next reads of a directory's tables and snapshot files come from the disk, as far as the system allows.
+/// Opens no other file: a close of RocksDB's `LOCK` would release its lock (fcntl(2)).
+pub(crate) fn forget_cached_pages(dir: &Path) {
+    let has_data = |end: &std::ffi::OsStr| end == "sst" || end == "blob" || end == "snap";
+    let files = list(dir).into_iter().flatten();
+    let files = files.filter(|path| path.extension().is_some_and(has_data));
+    for _file in files.filter_map(|path| File::open(path).ok()) {
+        #[cfg(target_os = "linux")]
+        {
+            use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+            // Without success, the next read gets the same pages.
+            let _ = posix_fadvise(&_file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        }
+    }
+}
+
 /// Deletes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
     removed(path, fs::remove_file(path))

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::error::{Error, Result};
-use crate::files::fs::{LOCK_FILE, Lock, list, make_dir, remove_file};
+use crate::files::fs::{LOCK_FILE, Lock, create_empty, list, make_dir, remove_file};
 use crate::format::record;
 
 const MAGIC: [u8; 8] = *b"RRSNAP\0\x01";
@@ -197,6 +197,29 @@ impl SnapshotDir {
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Returns the path of the empty file that makes an open verify the whole group. It is here because a store in
+    /// a caller's database has no other directory, and needs no free block.
+    fn damage_mark(&self, group: u64) -> PathBuf {
+        self.path.join(format!("{group:016x}.damaged"))
+    }
+
+    pub(crate) fn mark_damaged(&self, group: u64) {
+        if self.damage_mark(group).exists() {
+            return;
+        }
+        if let Err(e) = create_empty(&self.damage_mark(group)) {
+            log::warn!("the next open will not know of the damage in group {group}: {e}");
+        }
+    }
+
+    pub(crate) fn is_marked_damaged(&self, group: u64) -> bool {
+        self.damage_mark(group).try_exists().unwrap_or(true)
+    }
+
+    pub(crate) fn unmark_damaged(&self, group: u64) {
+        remove_or_warn(&self.damage_mark(group));
     }
 
     pub(crate) fn file_path(&self, file: &record::SnapshotFile) -> PathBuf {

@@ -10,6 +10,7 @@
 //!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
 //!    the disk before it reaches `memory`.
 
+pub(crate) mod damage;
 pub(crate) mod multi_group;
 
 use std::collections::VecDeque;
@@ -34,7 +35,7 @@ use crate::log::entry_cache::EntryCache;
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::group_commit::{Committed, GroupCommit};
 use crate::log::group_state::GroupState;
-use crate::log::recovery;
+use crate::log::recovery::{self, Depth};
 use crate::metrics;
 use crate::rocks::db::Db;
 
@@ -51,6 +52,15 @@ pub(crate) struct RaftLog {
     writer: Mutex<()>,
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
+    damage: Mutex<KnownDamage>,
+}
+
+/// The damage that reads have found in a group. The group is marked on the disk at least while it has a cause.
+#[derive(Default)]
+struct KnownDamage {
+    cause: Option<String>,
+    /// The number of reads that have failed for damage.
+    findings: u64,
 }
 
 /// The fields of a [`RaftLog`] that the acknowledgements of submitted writes use as well.
@@ -195,8 +205,17 @@ impl RaftLog {
         snapshots: Arc<SnapshotDir>,
         options: &StoreOptions,
     ) -> Result<Self> {
-        let state = recovery::load(&db, &snapshots, group, options.verify)?;
-        snapshots.remove_of_group(group, file_of(&state));
+        let was_damaged = snapshots.is_marked_damaged(group);
+        let is_quick = options.opens_quickly() && !was_damaged && !db.are_logs_suspended();
+        let depth = if is_quick { Depth::Quick } else { Depth::Full };
+        let state = recovery::load(&db, &snapshots, group, depth)?;
+        // After a failed write, RocksDB may show a state that is not on the disk, such as that of a destroyed group.
+        if db.check_poison().is_ok() {
+            snapshots.remove_of_group(group, file_of(&state));
+            if was_damaged {
+                snapshots.unmark_damaged(group);
+            }
+        }
         let shared = Arc::new_cyclic(|owner: &Weak<SharedLog>| SharedLog {
             memory: RwLock::new(Memory {
                 state,
@@ -215,6 +234,7 @@ impl RaftLog {
             writer: Mutex::new(()),
             shared,
             destroyed: AtomicBool::new(false),
+            damage: Mutex::default(),
         })
     }
 
@@ -329,7 +349,14 @@ impl RaftLog {
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<u64> {
         let changes = (!staged.is_empty).then(|| Arc::clone(&staged.changes));
-        let reserved = self.commits.reserve(changes, staged.sync, caller_writes)?;
+        let reserved = match self.commits.reserve(changes, staged.sync, caller_writes) {
+            Ok(reserved) => reserved,
+            Err(error) => {
+                // Before the callback, as below.
+                drop(writer);
+                return Err(error);
+            }
+        };
 
         // Locked until the state is published: the acknowledgement may run at any time after
         // `submit`, and needs the new state.
@@ -436,15 +463,24 @@ impl RaftLog {
     /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one.
     /// Sizes are those of raft-rs.
     pub(crate) fn fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
-        if let Some(entries) = self.try_fetch(low, high, max_size)? {
-            return Ok(entries);
+        let fetched = self.read(low, high, max_size);
+        let fetched = fetched.inspect_err(|e| self.note(e))?;
+        metrics::read(fetched.is_from_memory);
+        Ok(fetched.entries)
+    }
+
+    fn read(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Fetched> {
+        if let Some(fetched) = self.try_fetch(low, high, max_size)? {
+            return Ok(fetched);
         }
         // Either a concurrent write changed the log, or the disk is damaged: exclude writes.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
         match self.try_fetch(low, high, max_size)? {
-            Some(entries) => Ok(entries),
+            Some(fetched) => Ok(fetched),
             None => {
+                // A write that has failed may have deleted them.
+                self.db.check_poison()?;
                 let key = keys::display(&keys::entry(self.group, low));
                 let expected = format!("the entries {low}..{high} with the terms they had");
                 Err(Error::corruption(
@@ -499,9 +535,8 @@ impl RaftLog {
     }
 
     /// Returns `None` if the entries on disk do not match the bounds and terms in memory.
-    fn try_fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Option<Vec<Entry>>> {
+    fn try_fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Option<Fetched>> {
         let mut fetched = Fetched::new(low, high, max_size);
-        let mut from_memory = true;
         // The cache may shrink between two rounds, but each round reads further.
         loop {
             let cold = self.with_range(low, high, |memory| {
@@ -514,10 +549,9 @@ impl RaftLog {
             })?;
             let Some(cold) = cold else { return Ok(None) };
             if cold.is_empty() {
-                metrics::read(from_memory);
-                return Ok(Some(fetched.entries));
+                return Ok(Some(fetched));
             }
-            from_memory = false;
+            fetched.is_from_memory = false;
             let end = cold.end;
             self.read_cold(cold, &mut fetched)?;
             if !fetched.full && fetched.next < end {
@@ -601,10 +635,23 @@ impl RaftLog {
     }
 
     /// Opens the data of the stored snapshot.
-    pub(crate) fn open_snapshot(&self) -> Result<Option<SnapshotReader>> {
-        self.with_snapshot(|record| {
-            SnapshotReader::open(&self.shared.snapshots, self.group, record)
-        })
+    pub(crate) fn open_snapshot(self: &Arc<Self>) -> Result<Option<SnapshotReader>> {
+        let open = |record: &Arc<SnapshotRecord>| {
+            let reader = SnapshotReader::open(&self.shared.snapshots, self.group, record)?;
+            let (log, record) = (Arc::downgrade(self), Arc::clone(record));
+            let is_needed = move |log: &Arc<RaftLog>| log.stores_snapshot(&record);
+            Ok(reader.observed(move |error| {
+                log.upgrade()
+                    .filter(&is_needed)
+                    .inspect(|log| log.note(error));
+            }))
+        };
+        self.with_snapshot(open).inspect_err(|e| self.note(e))
+    }
+
+    /// Returns whether this snapshot is neither replaced nor destroyed.
+    fn stores_snapshot(&self, record: &Arc<SnapshotRecord>) -> bool {
+        self.check_alive().is_ok() && self.snapshot_record().as_ref() == Some(record)
     }
 
     /// Returns the record and all data of the stored snapshot.
@@ -613,6 +660,7 @@ impl RaftLog {
             let data = read_all(&self.shared.snapshots, self.group, record)?;
             Ok((Arc::clone(record), data))
         })
+        .inspect_err(|e| self.note(e))
     }
 
     /// Calls `read` with the stored snapshot, and again if that fails because a newer snapshot has
@@ -628,7 +676,10 @@ impl RaftLog {
             };
             match read(&record) {
                 Ok(value) => return Ok(Some(value)),
-                Err(e) if self.snapshot_record().as_ref() == Some(&record) => return Err(e),
+                Err(e) if self.snapshot_record().as_ref() == Some(&record) => {
+                    // A destruction deletes the file and leaves the record in memory.
+                    return self.check_alive().and(Err(e));
+                }
                 Err(_) => {}
             }
         }
@@ -660,6 +711,7 @@ struct Fetched {
     bytes: u64,
     bytes_max: u64,
     full: bool,
+    is_from_memory: bool,
 }
 
 impl Fetched {
@@ -672,6 +724,7 @@ impl Fetched {
             bytes: 0,
             bytes_max: max_size.unwrap_or(u64::MAX),
             full: false,
+            is_from_memory: true,
         }
     }
 

@@ -7,7 +7,6 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
-use crate::config::VerifyOnOpen;
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
@@ -21,22 +20,29 @@ use crate::log::metadata;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 
+/// How much of a group is verified; see [`VerifyOnOpen`](crate::VerifyOnOpen).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Depth {
+    Full,
+    Quick,
+}
+
 /// Loads the state of a group, which is empty if the group has no records.
 ///
 /// # Errors
 /// [`Error::Corruption`] for the first violation. Nothing was written.
-pub(crate) fn load(
-    db: &Db,
-    dir: &SnapshotDir,
-    group: u64,
-    verify: VerifyOnOpen,
-) -> Result<GroupState> {
-    let state = load_with(db, group, |first, last| match verify {
-        VerifyOnOpen::Full => scan_log(db, group, first, last, |_, found| found.map(Some)),
-        VerifyOnOpen::Bounds => bisect_terms(db, group, first, last),
+pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
+    let state = load_with(db, group, |before, last, applied| {
+        let known = match depth {
+            Depth::Full => before,
+            Depth::Quick => bisect_terms(db, group, before, applied.min(last.last_index))?,
+        };
+        scan_log(db, group, known, last, |_, found| found.map(Some))
     })?;
     if let Some(record) = &state.snapshot {
-        reader::verify(dir, group, record, verify == VerifyOnOpen::Full)?;
+        // A state machine that has applied no later entry is restored from the snapshot.
+        let is_needed = record.index == state.applied;
+        reader::verify(dir, group, record, depth == Depth::Full || is_needed)?;
     }
     Ok(state)
 }
@@ -54,8 +60,8 @@ pub(crate) fn load_despite_damage(
     group: u64,
     mut term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
 ) -> Result<GroupState> {
-    load_with(db, group, |first, last| {
-        scan_log(db, group, first, last, |index, found| {
+    load_with(db, group, |before, last, _| {
+        scan_log(db, group, before, last, |index, found| {
             let found = match found {
                 Err(e) if is_unreadable(&e) => read_term(db, group, index),
                 found => found,
@@ -65,10 +71,11 @@ pub(crate) fn load_despite_damage(
     })
 }
 
+/// `read_terms` gets the terms of the empty log before the first entry, the last index and the applied index.
 fn load_with(
     db: &Db,
     group: u64,
-    read_terms: impl FnOnce(&FirstIndex, &LastIndex) -> Result<TermIndex>,
+    read_terms: impl FnOnce(TermIndex, &LastIndex, u64) -> Result<TermIndex>,
 ) -> Result<GroupState> {
     let Some(first) = read::<FirstIndex>(db, group)? else {
         check_absent(db, group)?;
@@ -88,9 +95,10 @@ fn load_with(
         ));
     }
     hard_state.commit = hard_state.commit.max(last.commit);
+    let before = TermIndex::new(first.truncated_index, first.truncated_term);
     let state = GroupState {
         creation_id: Some(applied.creation_id.unwrap_or_default()),
-        terms: read_terms(&first, &last)?,
+        terms: read_terms(before, &last, applied.applied)?,
         hard_state,
         conf_state: Arc::new(applied.conf_state),
         applied: applied.applied,
@@ -207,19 +215,19 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
     Ok(())
 }
 
-/// Reads all entries, and checks that their indexes are contiguous, their terms never decrease, and
+/// Reads all entries after the `known` ones, and checks that their indexes are contiguous, their terms never decrease, and
 /// the last index ends the log. `term_of` is that of [`load_despite_damage`].
 fn scan_log(
     db: &Db,
     group: u64,
-    first: &FirstIndex,
+    known: TermIndex,
     last: &LastIndex,
     term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
 ) -> Result<TermIndex> {
     let mut log = LogScan {
         group,
         last,
-        terms: TermIndex::new(first.truncated_index, first.truncated_term),
+        terms: known,
         term_of,
     };
     let end = keys::entries_end(group);
@@ -357,32 +365,26 @@ fn check_last_term(group: u64, last: &LastIndex, found: u64) -> Result<()> {
     Ok(())
 }
 
-/// Finds the runs of equal terms by bisection: terms never decrease, so few entries are read.
-fn bisect_terms(db: &Db, group: u64, first: &FirstIndex, last: &LastIndex) -> Result<TermIndex> {
+/// Adds the terms up to index `last` by bisection: terms never decrease, so few entries are read.
+fn bisect_terms(db: &Db, group: u64, mut terms: TermIndex, last: u64) -> Result<TermIndex> {
     let term_at = |index| read_term(db, group, index);
-    let mut terms = TermIndex::new(first.truncated_index, first.truncated_term);
-    while terms.last() < last.last_index {
+    while terms.last() < last {
         let start = terms.last() + 1;
         let term = term_at(start)?;
         check_term(group, start, term, terms.last_term())?;
-        let (mut low, mut high) = (start, last.last_index);
+        // The end comes first, because most logs have one term.
+        let (mut low, mut high, mut probe) = (start, last, last);
         while low < high {
-            let middle = low + (high - low).div_ceil(2);
-            let found = term_at(middle)?;
-            check_term(group, middle, found, term)?;
+            let found = term_at(probe)?;
+            check_term(group, probe, found, term)?;
             if found == term {
-                low = middle;
+                low = probe;
             } else {
-                high = middle - 1;
+                high = probe - 1;
             }
+            probe = low + (high - low).div_ceil(2);
         }
         terms.push_run(term, low);
     }
-    check_last_term(group, last, terms.last_term())?;
-    let (past, end) = (
-        keys::entry(group, last.last_index + 1),
-        keys::entries_end(group),
-    );
-    db.scan(&past, Some(&end), |key, _| Err(past_the_end(key, last)))?;
     Ok(terms)
 }

@@ -36,7 +36,7 @@ use rocksdb::statistics::Ticker;
 use rocksdb::{AsColumnFamilyRef, DB, FlushOptions, ReadOptions, WriteBatch, WriteOptions};
 
 use self::suspensions::Suspensions;
-use crate::config::StoreOptions;
+use crate::config::{DamageCallback, StoreOptions};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::Lock;
 use crate::files::reserve::Reserve;
@@ -82,6 +82,9 @@ pub(crate) struct Db {
     compactions: Compactions,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
     suspensions: Option<Suspensions>,
+    on_damage: Option<DamageCallback>,
+    /// The number of reads that have failed for damage.
+    findings: AtomicU64,
     // These are `None` and empty for a caller's database.
     wal_switch: Option<WalSwitch>,
     marker: Option<SyncMarker>,
@@ -236,6 +239,8 @@ impl Db {
             poison: Poison::default(),
             compactions: Compactions::default(),
             suspensions: None,
+            on_damage: None,
+            findings: AtomicU64::new(0),
             wal_switch: None,
             marker: None,
             logs_dir: None,
@@ -282,6 +287,11 @@ impl Db {
     #[cfg(feature = "tools")]
     pub(in crate::rocks) fn close(mut self) -> Option<Lock> {
         self._lock.take()
+    }
+
+    /// Returns the directory of the database.
+    pub(crate) fn path(&self) -> &Path {
+        self.rocks.path()
     }
 
     /// Returns the directory of the write-ahead logs of the store's own database.
@@ -522,6 +532,13 @@ impl Db {
         }
         log::error!("the store refuses all further writes: {error}");
         error
+    }
+
+    /// Makes the next sync fail after RocksDB has accepted its writes.
+    #[cfg(test)]
+    pub(crate) fn break_sync_marker(&mut self, dir: &Path) {
+        let policy = crate::config::SyncMarkerPolicy::Strict;
+        self.marker = Some(SyncMarker::read_only(dir, policy).unwrap());
     }
 
     /// Poisons the handle after a panic in a write or sync.

@@ -85,6 +85,12 @@ impl<G> Groups<G> {
         }
     }
 
+    /// Passes the open group with the lowest id from `id` on to `read`.
+    pub(super) fn read_next<R>(&self, id: u64, read: impl FnOnce(&G) -> R) -> Option<R> {
+        let open = self.open.lock();
+        open.range(id..).next().map(|(_, group)| read(group))
+    }
+
     /// Returns the number of handles of all open groups.
     pub(super) fn handles(&self) -> usize {
         let in_use = |group: &Arc<G>| Arc::strong_count(group) - 1;

@@ -21,6 +21,10 @@ impl raft::Storage for RaftMachineStorage {
         Ok(RaftState::new(self.hard_state(), self.conf_state()))
     }
 
+    /// raft-rs panics at an error that it does not know. With
+    /// [`StoreOptions::on_damage`](crate::StoreOptions::on_damage), a damaged entry is therefore reported first,
+    /// and is "temporarily unavailable" if raft-rs allows that, as it does for a follower's entries.
+    ///
     /// # Panics
     /// When `high` is past the log, as the trait demands.
     /// [`read_entries`](RaftMachineStorage::read_entries) returns an error instead.
@@ -33,13 +37,19 @@ impl raft::Storage for RaftMachineStorage {
     ) -> raft::Result<Vec<Entry>> {
         let max_size = max_size.into();
         let fetches = self.group.fetches.read().clone();
-        let fetched = match fetches.filter(|_| context.can_async()) {
+        let can_async = context.can_async();
+        let fetched = match fetches.filter(|_| can_async) {
             Some(fetches) => self.entries_to_send(&fetches, (low, high), max_size, context),
             None => self.group.log.fetch(low, high, max_size).map(Some),
         };
         match fetched {
             Ok(Some(entries)) => Ok(entries),
             Ok(None) => Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)),
+            Err(e)
+                if e.is_damage() && can_async && self.store.inner.options.on_damage.is_some() =>
+            {
+                Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
+            }
             Err(Error::Unavailable { index, last }) => {
                 panic!("entries [{low}, {high}) reach {index}, past the last index {last}")
             }

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use super::RaftStore;
 use super::builder::Batch;
 use super::groups::Claim;
@@ -139,10 +141,15 @@ impl StoreBatch {
     /// As [`write`](Self::write), but for [`Error::Rocks`], which `on_durable` gets. After an error nothing is
     /// written, and `on_durable` is not called.
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
+        // After an error this handle drops the callback, whose destructor may need the locks and the claim.
+        let slot = Arc::new(Mutex::new(Some(on_durable)));
+        let on_durable = Arc::clone(&slot);
         self.commit(|write, claim| {
             write.submit(move |result| {
                 drop(claim);
-                on_durable(result);
+                if let Some(on_durable) = on_durable.lock().take() {
+                    on_durable(result);
+                }
             })
         })
     }

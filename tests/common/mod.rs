@@ -138,7 +138,9 @@ pub fn mount_logs(root: &Path) {
 pub fn tamper<R>(store: &Path, change: impl FnOnce(&raft_rocks::rocksdb::DB) -> R) -> R {
     let mut options = raft_rocks::rocksdb::Options::default();
     options.set_track_and_verify_wals_in_manifest(true);
-    change(&raft_rocks::rocksdb::DB::open(&options, database_dir(store)).unwrap())
+    let path = database_dir(store);
+    let families = DB::list_cf(&options, &path).unwrap_or_default();
+    change(&DB::open_cf(&options, path, families).unwrap())
 }
 
 /// Returns the complete and temporary snapshot files of a store.

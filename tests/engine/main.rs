@@ -27,6 +27,7 @@ mod metadata;
 mod metrics;
 mod open_checks;
 mod poison;
+mod quick_open;
 mod rocksdb_version;
 mod scenarios;
 mod scrub;

@@ -61,7 +61,7 @@ fn encoded(index: u64, term: u64) -> Vec<u8> {
 
 #[test]
 fn open_restores_an_intact_store() {
-    for verify in [VerifyOnOpen::Full, VerifyOnOpen::Bounds] {
+    for verify in [VerifyOnOpen::Full, VerifyOnOpen::Quick] {
         let storage = damaged(verify, |_| {}).unwrap();
         assert_eq!(storage.log_range(), 3..10);
         assert_eq!(
@@ -252,29 +252,11 @@ fn open_refuses_contradicting_commit_records() {
 }
 
 #[test]
-fn bounds_check_detects_damage_at_the_end_of_the_log() {
+fn quick_open_detects_damage_at_the_end_of_the_log() {
     let at_the_end = |db: &DB| db.delete(keys::entry(0, 9)).unwrap();
-    assert!(damaged(VerifyOnOpen::Bounds, at_the_end).is_err());
+    assert!(damaged(VerifyOnOpen::Quick, at_the_end).is_err());
     let past_the_end = |db: &DB| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
-    assert!(damaged(VerifyOnOpen::Bounds, past_the_end).is_err());
-}
-
-/// Damage that the open skipped is detected by the read.
-#[test]
-fn read_detects_damage_that_the_bounds_check_skips() {
-    let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
-    storage.append(&entries(1..1001, 1)).unwrap();
-    drop(storage);
-    tamper(dir.path(), |db| db.delete(keys::entry(0, 77)).unwrap());
-    let storage = open(dir.path(), VerifyOnOpen::Bounds).unwrap();
-    assert!(matches!(
-        storage.read_entries(70..80, None),
-        Err(Error::Corruption { .. })
-    ));
-    assert_eq!(storage.read_entries(78..1001, None).unwrap().len(), 923);
-    drop(storage);
-    assert!(open(dir.path(), VerifyOnOpen::Full).is_err());
+    assert!(damaged(VerifyOnOpen::Quick, past_the_end).is_err());
 }
 
 #[test]
@@ -430,7 +412,7 @@ fn open_refuses_a_damaged_snapshot_file() {
     );
     std::fs::remove_file(&path).unwrap();
     assert!(
-        open(dir.path(), VerifyOnOpen::Bounds).is_err(),
+        open(dir.path(), VerifyOnOpen::Quick).is_err(),
         "a missing file"
     );
 }

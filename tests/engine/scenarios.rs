@@ -1,7 +1,7 @@
 //! Scenarios that storage layers under raft-rs often get wrong. Those with failing I/O or a full
 //! disk are in `tests/faults/`; docs/testing.md lists all.
 
-mod cluster;
+pub mod cluster;
 mod crash_states;
 
 use std::cell::Cell;

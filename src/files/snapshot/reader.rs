@@ -1,8 +1,9 @@
 //! Reads and verifies snapshot data.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Cursor, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{
     CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, HEADER_LEN, SnapshotDir, SnapshotId, SnapshotReference,
@@ -17,12 +18,22 @@ use crate::format::record;
 pub struct SnapshotReader {
     source: Source,
     reference: SnapshotReference,
+    observer: Option<Observer>,
 }
 
 #[derive(Debug)]
 enum Source {
     Record(Cursor<Vec<u8>>),
-    File(ChunkReader),
+    File(ChunkReader, PathBuf),
+}
+
+/// Gets the errors of a reader, which its user sees only as those of `io::Read`.
+struct Observer(Box<dyn Fn(&Error) + Send + Sync>);
+
+impl fmt::Debug for Observer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Observer")
+    }
 }
 
 impl SnapshotReader {
@@ -35,7 +46,11 @@ impl SnapshotReader {
         let reference = reference_of(record);
         let Some(file) = &record.file else {
             let source = Source::Record(Cursor::new(record.data.clone()));
-            return Ok(SnapshotReader { source, reference });
+            return Ok(SnapshotReader {
+                source,
+                reference,
+                observer: None,
+            });
         };
         let path = dir.file_path(file);
         let id = SnapshotId {
@@ -50,16 +65,32 @@ impl SnapshotReader {
             _ => Error::io("open", &path, e),
         })?;
         let source = ChunkReader::new(io::BufReader::new(opened), id, file.clone())
-            .map_err(|e| read_error(&path, e))?;
+            .map_err(|e| read_error(&path, &e))?;
         Ok(SnapshotReader {
-            source: Source::File(source),
+            source: Source::File(source, path),
             reference,
+            observer: None,
         })
+    }
+
+    pub(crate) fn observed(mut self, on_error: impl Fn(&Error) + Send + Sync + 'static) -> Self {
+        self.observer = Some(Observer(Box::new(on_error)));
+        self
     }
 
     /// Returns the expected length and checksum of the data.
     pub fn reference(&self) -> &SnapshotReference {
         &self.reference
+    }
+
+    /// Verifies up to `bytes_max` more bytes of the file, and returns their number: 0 at its end, and if the
+    /// data is in the record.
+    pub(crate) fn skip(&mut self, bytes_max: u64) -> Result<u64> {
+        let Source::File(chunks, path) = &mut self.source else {
+            return Ok(0);
+        };
+        let copied = io::copy(&mut chunks.take(bytes_max), &mut io::sink());
+        copied.map_err(|e| read_error(path, &e))
     }
 }
 
@@ -67,7 +98,11 @@ impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match &mut self.source {
             Source::Record(data) => data.read(out),
-            Source::File(chunks) => chunks.read(out),
+            Source::File(chunks, path) => chunks.read(out).inspect_err(|e| {
+                if let Some(Observer(observe)) = &self.observer {
+                    observe(&read_error(path, e));
+                }
+            }),
         }
     }
 }
@@ -84,7 +119,7 @@ pub(crate) fn read_all(
     let mut data = Vec::new();
     SnapshotReader::open(dir, group, record)?
         .read_to_end(&mut data)
-        .map_err(|e| read_error(&dir.file_path(file), e))?;
+        .map_err(|e| read_error(&dir.file_path(file), &e))?;
     Ok(data)
 }
 
@@ -95,23 +130,27 @@ pub(crate) fn verify(
     record: &record::SnapshotRecord,
     all_data: bool,
 ) -> Result<()> {
-    let Some(file) = &record.file else {
+    if record.file.is_none() {
         return Ok(());
-    };
+    }
     let mut reader = SnapshotReader::open(dir, group, record)?;
     if all_data {
-        let copied = io::copy(&mut reader, &mut io::sink());
-        copied.map_err(|e| read_error(&dir.file_path(file), e))?;
+        reader.skip(u64::MAX)?;
     }
     Ok(())
 }
 
-fn read_error(path: &Path, e: io::Error) -> Error {
+fn read_error(path: &Path, e: &io::Error) -> Error {
     match e.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
             corrupt(path, "the written data", &e.to_string())
         }
-        _ => Error::io("read", path, e),
+        kind => {
+            let source = e
+                .raw_os_error()
+                .map_or(kind.into(), io::Error::from_raw_os_error);
+            Error::io("read", path, source)
+        }
     }
 }
 

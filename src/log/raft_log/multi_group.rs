@@ -172,7 +172,7 @@ impl<'a> MultiGroupWrite<'a> {
     /// Publishes the write in memory and queues it, as [`RaftLog::submit`] does.
     ///
     /// # Errors
-    /// As there.
+    /// As there. `on_durable` is then dropped while the groups are locked.
     pub(crate) fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         let reserved = self.commits.reserve(self.joined(), self.sync, false)?;
         let (members, destroyed) = (self.members, self.destroyed);
@@ -189,15 +189,7 @@ impl<'a> MultiGroupWrite<'a> {
             }
             on_durable(result);
         });
-        let ticket = match submitted {
-            Ok(ticket) => ticket,
-            Err((error, on_durable)) => {
-                // Dropping the callback may run code that needs these locks.
-                drop(memories);
-                drop((members, on_durable));
-                return Err(error);
-            }
-        };
+        let ticket = submitted.map_err(|(error, _)| error)?;
         for (number, staged) in self.staged {
             if let Some((member, memory)) = members.get(number).zip(memories.get_mut(number)) {
                 member.log.publish_submitted(memory, staged, ticket);
@@ -227,5 +219,6 @@ impl Member<'_> {
 fn remove_files(snapshots: &SnapshotDir, groups: &[u64]) {
     for group in groups {
         snapshots.remove_of_group(*group, None);
+        snapshots.unmark_damaged(*group);
     }
 }

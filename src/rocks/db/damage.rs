@@ -1,8 +1,11 @@
 //! Known damage of tables. RocksDB refuses all writes once a compaction has met a damaged block, so
 //! the store does not compact a column family in which a read has found one.
 
+use std::sync::atomic::Ordering;
+
 use super::Db;
 use super::suspensions::{Suspension, Suspensions};
+use crate::config::DamageReport;
 use crate::error::{Error, Result, RocksOp};
 
 /// A column family with a damaged table; see [`RaftStore::damage`](crate::RaftStore::damage).
@@ -38,20 +41,37 @@ impl Db {
 
     /// Converts the error of a read; damage suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
-        if error.kind() == rocksdb::ErrorKind::Corruption {
-            self.suspend(family, error.to_string());
+        let cause = error.to_string();
+        let error = self.failed(RocksOp::Read)(error);
+        if error.is_damage() {
+            self.found_damage(None, self.suspend(family, cause).then_some(&error));
         }
-        self.failed(RocksOp::Read)(error)
+        error
     }
 
-    fn suspend(&self, family: &str, cause: String) {
+    /// Counts a read that has failed for damage in a group or in a table, and reports the damage if it is new.
+    pub(crate) fn found_damage(&self, group: Option<u64>, new: Option<&Error>) {
+        self.findings.fetch_add(1, Ordering::Relaxed);
+        if let Some((callback, error)) = self.on_damage.as_ref().zip(new) {
+            let cause = error.to_string();
+            callback.call(&DamageReport { group, cause });
+        }
+    }
+
+    /// Returns the number of reads that have failed for damage.
+    pub(crate) fn findings(&self) -> u64 {
+        self.findings.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the family was not suspended before.
+    fn suspend(&self, family: &str, cause: String) -> bool {
         let Some(suspensions) = &self.suspensions else {
-            return;
+            return false;
         };
         let mut families = suspensions.families.lock();
         if let Some(known) = families.get_mut(family) {
             known.intact_below.clear();
-            return;
+            return false;
         }
         self.set_compactions(family, false);
         suspensions.create_file();
@@ -61,6 +81,7 @@ impl Db {
             intact_below: Vec::new(),
         };
         families.insert(family.to_owned(), suspension);
+        true
     }
 
     /// Records that the keys in `[low, high)`, or from `low` on, were read without damage.

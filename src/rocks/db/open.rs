@@ -151,6 +151,7 @@ impl Db {
         let statistics = options.statistics.then_some(rocks_options);
         let mut db = Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, statistics)?;
         db.compress_bytes_min = options.compress_bytes_min;
+        db.on_damage.clone_from(&options.on_damage);
         let switched = others()
             .map(|name| name.as_str())
             .chain([RAFT_COLUMN_FAMILY]);
@@ -185,6 +186,7 @@ impl Db {
         db.claim = Some(claim);
         db.suspensions = Some(Suspensions::new(None));
         db.compress_bytes_min = options.compress_bytes_min;
+        db.on_damage.clone_from(&options.on_damage);
         let found = db.format()?;
         // Only now is the family known to have no keys of the application.
         let is_writable = foreign::check_range_deletion(&db.rocks, column_family)?;

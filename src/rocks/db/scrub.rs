@@ -30,6 +30,18 @@ impl Db {
         })
     }
 
+    /// Returns the name of the column family with the raft records.
+    pub(crate) fn raft_family(&self) -> &str {
+        &self.column_family
+    }
+
+    /// Returns the highest key in the tables of a family.
+    pub(crate) fn last_table_key(&self, family: &str) -> Option<Vec<u8>> {
+        let files = self.rocks.live_files().ok()?.into_iter();
+        let files = files.filter(|file| file.column_family_name == family);
+        files.filter_map(|file| file.end_key).max()
+    }
+
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,

@@ -1,13 +1,11 @@
 //! The record of damaged column families, in memory and for the next open.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::error::Error;
-use crate::files::fs::{DAMAGE_FILE, remove_file, sync_parent};
+use crate::files::fs::{DAMAGE_FILE, create_empty, remove_file};
 
 /// The column families whose compactions are suspended.
 ///
@@ -41,8 +39,7 @@ impl Suspensions {
     /// Makes the next open look for damage.
     pub(super) fn create_file(&self) {
         let Some(path) = &self.file else { return };
-        let created = File::create(path).map_err(|e| Error::io("create", path, e));
-        if let Err(e) = created.and_then(|_| sync_parent(path)) {
+        if let Err(e) = create_empty(path) {
             log::warn!("the next open will not know of the damaged table: {e}");
         }
     }

@@ -19,7 +19,7 @@ const INCREMENT: &[u8] = b"INCR";
 const TICKS_MAX: usize = 300;
 
 pub struct Node {
-    raft: RawNode<RaftMachineStorage>,
+    pub raft: RawNode<RaftMachineStorage>,
     pub storage: RaftMachineStorage,
 }
 

@@ -27,6 +27,7 @@ impl Play {
         self.compare_application()?;
         for (id, group) in &self.groups {
             let storage = self.storage(*id)?;
+            self.same("damage()", &None, &storage.damage())?;
             self.compare_keys(*id, group)?;
             self.compare_bounds(&storage, group)?;
             self.compare_states(&storage, group)?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raft_rocks::FsyncPolicy::{Always, Interval, Never};
 use raft_rocks::SnapshotPayload::{Inline, Reference};
-use raft_rocks::{MemoryBudget, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
+use raft_rocks::{DamageCallback, MemoryBudget, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
 
 use super::database::{ACCEPTED, DOUBTFUL, FAMILY, UNSAFE};
 
@@ -40,7 +40,7 @@ macro_rules! options {
 // Files are small, because the directory may be in memory, where allocation is slow.
 options! { |dir|
     entry_cache_bytes: [32 << 20, 0, 400, 4_000],
-    verify: [VerifyOnOpen::Full, VerifyOnOpen::Bounds],
+    verify: [VerifyOnOpen::Full, VerifyOnOpen::Quick, VerifyOnOpen::Auto],
     snapshot_inline_bytes_max: [100, 0, 100, 64 << 10],
     snapshot_payload: [Inline, Inline, Inline, Reference],
     fsync: [Never, Always, Interval(Duration::from_millis(1))],
@@ -55,6 +55,8 @@ options! { |dir|
     recycle_wal: [true, false],
     reserve_bytes: [0, 64 << 10],
     statistics: [false, true],
+    on_damage: [None, Some(DamageCallback::new(|_| {}))],
+    scrub_bytes_per_second: [None, None, Some(32 << 20)],
     // The recovery options matter only after damage, and the last name must have no effect.
     accepted_db_options: [
         names(&[]),

@@ -1,0 +1,399 @@
+//! The thread that reads the store in the background, to find damage while other nodes still have the data.
+//!
+//! A pass reads all tables, whose blocks RocksDB checks, and then the log and the snapshot file of each open group,
+//! with the checks that a quick open leaves out.
+//!
+//! Invariants:
+//! 1. Damage is confirmed only by a second read, from the disk instead of the page cache: the first may have met a
+//!    fault of the memory.
+//! 2. Damage that any read has found starts a pass without pauses, which confirms it or clears it.
+//! 3. The position survives a restart, so that a node that restarts often still reads all its data.
+//! 4. A pass leaves later appends to the next one, so it ends even if they are faster than its reads.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prost::Message;
+
+use crate::error::{Error, Result};
+use crate::files::fs::forget_cached_pages;
+use crate::format::keys::{self, Key};
+use crate::log::raft_log::RaftLog;
+use crate::log::raft_log::damage::LogCheck;
+use crate::log::recovery;
+use crate::rocks::db::Db;
+use crate::rocks::db::scrub::ScrubPosition;
+use crate::thread::spawn;
+
+/// The file with the position, next to the snapshot files.
+const POSITION_FILE: &str = "scrub-position";
+
+/// The bytes to read between two pauses.
+const STEP_BYTES: u64 = 256 << 10;
+
+/// The least that a group counts for, so that many empty ones do not keep the thread busy.
+const GROUP_BYTES_MIN: u64 = 4 << 10;
+
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The time that an application may take to open its groups.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pause after a read has failed without damage.
+const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+
+/// How often the thread looks for damage that other reads have found.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The results of the background scrub since the open; see
+/// [`RaftStore::scrub_status`](crate::RaftStore::scrub_status).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// The number of passes that have reached the end of the store.
+    pub passes: u64,
+    /// The description of damage that a second read from the disk has confirmed, while any damage lasts.
+    pub damage: Option<String>,
+    /// The description of a read that has failed twice without proving damage, as one of a bad sector does. The
+    /// scrub leaves out the rest of that group, or of the tables. It lasts until a pass has no such failure.
+    pub failure: Option<String>,
+}
+
+/// Returns the open group with the lowest id from this one on.
+pub(crate) type NextLog = Box<dyn Fn(u64) -> Option<Arc<RaftLog>> + Send>;
+
+enum Command {
+    Start,
+    Stop,
+}
+
+/// The handle of the thread, which the drop ends.
+pub(crate) struct Scrubber {
+    commands: Sender<Command>,
+    status: Arc<Mutex<ScrubStatus>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Scrubber {
+    /// Reads `rate` bytes per second; 0: only on request, or after a read has found damage.
+    pub(crate) fn start(
+        db: Arc<Db>,
+        snapshots: &Path,
+        next_log: NextLog,
+        rate: u64,
+    ) -> Result<Self> {
+        // Without a valid file, the pass begins at the start.
+        let saved = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
+        let status = Arc::new(Mutex::new(ScrubStatus {
+            passes: 0,
+            failure: None,
+            damage: db.damage().pop().map(|damage| damage.cause),
+        }));
+        let worker = Worker {
+            findings: db.findings(),
+            db,
+            snapshots: snapshots.to_owned(),
+            next_log,
+            status: Arc::clone(&status),
+            position: Position::decode(&*saved).unwrap_or_default(),
+            check: None,
+            suspect: None,
+            has_failed: false,
+            horizon: None,
+            awaits_group_until: Some(Instant::now() + OPEN_TIMEOUT),
+            usual_pause: match rate {
+                0 => Duration::MAX,
+                _ => Duration::from_secs_f64(STEP_BYTES as f64 / rate as f64),
+            },
+            is_urgent: false,
+        };
+        let (commands, received) = mpsc::channel();
+        let thread = Some(spawn("raft-rocks-scrub", move || worker.run(&received))?);
+        Ok(Scrubber {
+            commands,
+            status,
+            thread,
+        })
+    }
+
+    /// Starts a pass without pauses.
+    pub(crate) fn request(&self) {
+        // The thread has ended if the store is poisoned.
+        let _ = self.commands.send(Command::Start);
+    }
+
+    pub(crate) fn status(&self) -> ScrubStatus {
+        self.status.lock().clone()
+    }
+}
+
+impl Drop for Scrubber {
+    fn drop(&mut self) {
+        let _ = self.commands.send(Command::Stop);
+        // If the damage callback has dropped the last handle, this is the thread.
+        if let Some(thread) = self.thread.take()
+            && thread.thread().id() != thread::current().id()
+            && thread.join().is_err()
+        {
+            log::error!("the thread that scrubs the store panicked");
+        }
+    }
+}
+
+/// The place where a pass continues; the default is its start.
+#[derive(Clone, PartialEq, Message)]
+struct Position {
+    #[prost(string, tag = "1")]
+    family: String,
+    #[prost(bytes = "vec", tag = "2")]
+    key: Vec<u8>,
+    /// The next group, once the tables are read.
+    #[prost(uint64, optional, tag = "3")]
+    group: Option<u64>,
+    /// Its next entry.
+    #[prost(uint64, tag = "4")]
+    index: u64,
+}
+
+impl Position {
+    fn in_tables(tables: Option<ScrubPosition>) -> Position {
+        let Some(ScrubPosition { family, key }) = tables else {
+            return Position::at_group(0);
+        };
+        Position {
+            family,
+            key,
+            ..Position::default()
+        }
+    }
+
+    fn at_group(group: u64) -> Position {
+        Position {
+            group: Some(group),
+            ..Position::default()
+        }
+    }
+}
+
+/// The end of a log or of a column family when the pass reached it (invariant 4).
+struct Horizon {
+    family: String,
+    group: Option<u64>,
+    last_key: Option<Vec<u8>>,
+}
+
+fn after_family(family: String) -> ScrubPosition {
+    ScrubPosition {
+        family: family + "\0",
+        key: Vec::new(),
+    }
+}
+
+struct Worker {
+    db: Arc<Db>,
+    snapshots: PathBuf,
+    next_log: NextLog,
+    status: Arc<Mutex<ScrubStatus>>,
+    position: Position,
+    /// The check of the group at the position, once it has begun.
+    check: Option<LogCheck>,
+    /// The position of this pass's last failed read. The second read of a snapshot file takes many steps.
+    suspect: Option<Position>,
+    /// Whether this pass has left out a part after a failure.
+    has_failed: bool,
+    horizon: Option<Horizon>,
+    /// Until then the pass waits for the open of the group at which the last run has ended.
+    awaits_group_until: Option<Instant>,
+    usual_pause: Duration,
+    /// Whether this pass makes no pauses.
+    is_urgent: bool,
+    /// [`Db::findings`] at the start of the last such pass.
+    findings: u64,
+}
+
+impl Worker {
+    fn run(mut self, commands: &Receiver<Command>) {
+        let (mut pause, mut saved_at) = (self.usual_pause, Instant::now());
+        loop {
+            let is_requested = match commands.recv_timeout(pause.min(POLL_INTERVAL)) {
+                Ok(Command::Start) => true,
+                Err(RecvTimeoutError::Timeout) => false,
+                Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+            };
+            pause = pause.saturating_sub(POLL_INTERVAL);
+            let is_unconfirmed = !self.is_confirmed() && self.db.findings() != self.findings;
+            if is_requested || (is_unconfirmed && !self.is_urgent) {
+                (self.position, self.check) = (Position::default(), None);
+                (self.is_urgent, self.findings) = (true, self.db.findings());
+            } else if !pause.is_zero() {
+                continue;
+            }
+            if self.db.check_poison().is_err() {
+                // The records may differ from the state in memory now.
+                break;
+            }
+            pause = match self.advance() {
+                Ok(()) if self.is_urgent => Duration::ZERO,
+                Ok(()) => self.usual_pause,
+                Err(e) => {
+                    log::warn!("cannot check the store for damage: {e}");
+                    FAILURE_PAUSE
+                }
+            };
+            if saved_at.elapsed() >= SAVE_INTERVAL {
+                saved_at = Instant::now();
+                self.save();
+            }
+        }
+        self.save();
+    }
+
+    fn is_confirmed(&self) -> bool {
+        self.status.lock().damage.is_some()
+    }
+
+    /// Reads the next step, and confirms or skips its damage.
+    fn advance(&mut self) -> Result<()> {
+        let has_more = match self.read() {
+            Err(e) if e.is_damage() => {
+                let suspect = self.suspect.replace(self.position.clone());
+                if !self.is_confirmed() && suspect != self.suspect {
+                    forget_cached_pages(self.db.path());
+                    forget_cached_pages(&self.snapshots);
+                    return Ok(());
+                }
+                self.status.lock().damage.get_or_insert(e.to_string());
+                self.skip()
+            }
+            Err(e) if self.suspect.replace(self.position.clone()) == self.suspect => {
+                self.has_failed = true;
+                self.status.lock().failure = Some(e.to_string());
+                self.skip()
+            }
+            read => read?,
+        };
+        if !has_more {
+            self.end_pass();
+        }
+        Ok(())
+    }
+
+    /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the position is that of the
+    /// failed read.
+    fn read(&mut self) -> Result<bool> {
+        let mut bytes = 0;
+        while let Some(group) = self.position.group {
+            if bytes >= STEP_BYTES {
+                return Ok(true);
+            }
+            let check = match &mut self.check {
+                Some(check) => check,
+                None => {
+                    let log = (self.next_log)(group);
+                    let is_open = log.as_ref().is_some_and(|log| log.group() == group);
+                    let is_awaited = |until: &Instant| !is_open && Instant::now() < *until;
+                    self.awaits_group_until = self.awaits_group_until.filter(is_awaited);
+                    let (Some(log), None) = (log, self.awaits_group_until) else {
+                        return Ok(self.awaits_group_until.is_some());
+                    };
+                    if log.group() != group {
+                        self.position = Position::at_group(log.group());
+                    }
+                    self.check.insert(LogCheck::new(log, self.position.index))
+                }
+            };
+            let read = check.advance(STEP_BYTES)?;
+            self.position.index = check.next_index();
+            bytes += read.unwrap_or(GROUP_BYTES_MIN);
+            if read.is_none() && !self.skip() {
+                return Ok(false);
+            }
+        }
+        let Position { family, key, .. } = self.position.clone();
+        let next = self.db.scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
+        self.awaits_group_until = None;
+        // A pass without pauses overtakes the writes, and clears damage only if it leaves out nothing.
+        self.position = Position::in_tables(match next {
+            Some(next) if !self.is_urgent => Some(self.skip_new_keys(next)),
+            next => next,
+        });
+        Ok(true)
+    }
+
+    /// Moves a position past the keys that were appended since the pass has reached their log or family.
+    fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
+        let group = match keys::parse(&next.key) {
+            Some(Key::Entry(group, _)) if next.family == self.db.raft_family() => Some(group),
+            _ => None,
+        };
+        let known = self.horizon.take();
+        let known = known.filter(|of| (&of.family, of.group) == (&next.family, group));
+        let horizon = known.unwrap_or_else(|| {
+            let end = |group| {
+                recovery::stored_range(&self.db, group).map(|log| keys::entry(group, log.end))
+            };
+            Horizon {
+                family: next.family.clone(),
+                group,
+                last_key: group.map_or_else(|| self.db.last_table_key(&next.family), end),
+            }
+        });
+        if horizon
+            .last_key
+            .as_ref()
+            .is_some_and(|last| next.key > *last)
+        {
+            match group {
+                Some(group) => next.key = keys::entries_end(group),
+                None => next = after_family(next.family),
+            }
+        }
+        self.horizon = Some(horizon);
+        next
+    }
+
+    /// Moves on to the next group, or to the family after the damaged one, whose damage a compaction must not find
+    /// first. Returns whether the pass goes on.
+    fn skip(&mut self) -> bool {
+        self.check = None;
+        if let Some(group) = self.position.group {
+            self.position = Position::at_group(group.saturating_add(1));
+            return group < u64::MAX;
+        }
+        let damaged = self.db.damage().into_iter().map(|damage| damage.family);
+        let family = damaged.filter(|of| *of >= self.position.family).min();
+        self.position = Position::in_tables(family.map(after_family));
+        true
+    }
+
+    fn end_pass(&mut self) {
+        (self.position, self.check, self.is_urgent) = (Position::default(), None, false);
+        (self.suspect, self.horizon) = (None, None);
+        let after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
+        let mut logs = std::iter::successors((self.next_log)(0), after);
+        let is_repaired = self.is_confirmed()
+            && self.db.damage().is_empty()
+            && logs.all(|log| log.damage().is_none());
+        if is_repaired {
+            log::warn!("the store has no damage any more");
+        }
+        let mut status = self.status.lock();
+        status.passes += 1;
+        if !std::mem::take(&mut self.has_failed) {
+            status.failure = None;
+        }
+        status.damage.take_if(|_| is_repaired);
+    }
+
+    fn save(&self) {
+        let path = self.snapshots.join(POSITION_FILE);
+        if let Err(e) = fs::write(&path, self.position.encode_to_vec()) {
+            log::warn!("{}", Error::io("write", &path, e));
+        }
+    }
+}

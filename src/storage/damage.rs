@@ -1,0 +1,56 @@
+//! The search for damage in an open store.
+
+use super::{RaftMachineStorage, RaftStore};
+use crate::error::Result;
+use crate::log::scrub::{ScrubStatus, Scrubber};
+use crate::rocks::db::damage::TableDamage;
+use crate::rocks::db::scrub::ScrubPosition;
+
+impl RaftStore {
+    /// Reads about `bytes_max` bytes of the tables of all column families from a position on, and
+    /// returns the next one, or `None` at the end. RocksDB compares each block with its checksum. The
+    /// [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at intervals.
+    ///
+    /// Blocks in the page cache are not read from the disk.
+    ///
+    /// # Errors
+    /// [`Error::Corruption`](crate::Error::Corruption): a table is damaged.
+    /// [`Error::Rocks`](crate::Error::Rocks): a table could not be read.
+    pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
+        self.inner.db.scrub(from, bytes_max)
+    }
+
+    /// Returns the column families in which a read or the [scrub](Self::scrub) has found a damaged
+    /// table. The store does not compact them, because RocksDB would then refuse all writes: they
+    /// accept writes, but free no space.
+    ///
+    /// This lasts until the scrub or an open has read the whole family without damage; after
+    /// [`with_db`](Self::with_db), until the caller opens the database again.
+    pub fn damage(&self) -> Vec<TableDamage> {
+        self.inner.db.damage()
+    }
+
+    /// Returns the results of the [background scrub](crate::StoreOptions::scrub_bytes_per_second), `None` if the
+    /// store has none.
+    pub fn scrub_status(&self) -> Option<ScrubStatus> {
+        self.inner.scrubber.as_ref().map(Scrubber::status)
+    }
+
+    /// Makes the background scrub read the whole store now, without pauses. Returns false if the store has none.
+    pub fn request_scrub(&self) -> bool {
+        let scrubber = self.inner.scrubber.as_ref();
+        scrubber.map(Scrubber::request).is_some()
+    }
+}
+
+impl RaftMachineStorage {
+    /// Returns the description of the first damaged entry or snapshot that a read or the background scrub has found
+    /// in this group. The group accepts writes, but as a leader it cannot send this data to a follower.
+    ///
+    /// The damage is recorded on the disk, so the next open [verifies](crate::VerifyOnOpen) the whole group and
+    /// refuses it. That ends once the scrub or an open has read the whole group without damage, for example after
+    /// a compaction has deleted the entry.
+    pub fn damage(&self) -> Option<String> {
+        self.group.log.damage()
+    }
+}

@@ -1,0 +1,371 @@
+//! The quick open, the background scrub, and the damage that they report.
+
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Mutex};
+
+use raft::{GetEntriesContext, Storage, StorageError};
+use raft_rocks::{
+    CorruptionKind, DamageReport, Error, RaftMachineStorage, RaftStore, ScrubStatus, StoreOptions,
+    keys,
+};
+use raft_rocks_testkit::{DEADLINE, until_blocking};
+
+use crate::common::{self, conf_state, entries, entry, snapshot_files, tamper, unsynced};
+use crate::scenarios::cluster::{self, Cluster, Node, count};
+
+const APPLIED: u64 = 900;
+const END: u64 = 1001;
+
+/// Adds a damage callback, and a scrub that runs only when asked or after damage.
+fn watched(options: StoreOptions) -> (StoreOptions, Receiver<DamageReport>) {
+    let (sender, reports) = mpsc::channel();
+    let options = options.with_on_damage(move |report| drop(sender.send(report.clone())));
+    (options.with_scrub_bytes_per_second(Some(0)), reports)
+}
+
+fn term_of(index: u64) -> u64 {
+    1 + index / 300
+}
+
+/// Creates a store whose groups have the same log of four terms.
+fn create(dir: &Path, groups: Range<u64>) {
+    let store = RaftStore::open(dir, unsynced()).unwrap();
+    let log = (1..END).map(|index| entry(index, term_of(index), vec![7; 1000]));
+    let log: Vec<_> = log.collect();
+    for id in groups {
+        let group = store.group(id).unwrap();
+        let batch = group.batch().entries(&log).applied_index(APPLIED);
+        batch.write().unwrap();
+    }
+    store.close().unwrap();
+}
+
+fn lose_entry(dir: &Path, group: u64, index: u64) {
+    tamper(dir, |db| db.delete(keys::entry(group, index)).unwrap());
+}
+
+fn damage_mark(dir: &Path, group: u64) -> PathBuf {
+    dir.join(format!("snapshots/{group:016x}.damaged"))
+}
+
+fn flip_bit(path: &Path, offset: impl Fn(usize) -> usize) {
+    let mut bytes = std::fs::read(path).unwrap();
+    let offset = offset(bytes.len());
+    bytes[offset] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+/// Waits for the end of a pass that begins after the call.
+fn scrub(store: &RaftStore) -> ScrubStatus {
+    let mut status = store.scrub_status().unwrap();
+    for _ in 0..2 {
+        assert!(store.request_scrub());
+        let later = || store.scrub_status().filter(|s| s.passes > status.passes);
+        status = until_blocking("a pass of the scrub", later);
+    }
+    status
+}
+
+fn refusal(dir: &Path, group: u64, options: StoreOptions) -> Option<CorruptionKind> {
+    match RaftStore::open(dir, options).unwrap().group(group) {
+        Ok(_) => None,
+        Err(Error::Corruption { kind, .. }) => Some(kind),
+        Err(e) => panic!("{e}"),
+    }
+}
+
+#[test]
+fn quick_open_verifies_only_unapplied_entries() {
+    let refused = Some(CorruptionKind::Entry);
+    for (lost, quick) in [(77, None), (APPLIED + 1, refused), (END - 2, refused)] {
+        let dir = tempfile::tempdir().unwrap();
+        create(dir.path(), 0..1);
+        lose_entry(dir.path(), 0, lost);
+        assert_eq!(refusal(dir.path(), 0, watched(unsynced()).0), quick);
+        assert_eq!(refusal(dir.path(), 0, unsynced()), refused, "the default");
+    }
+}
+
+#[test]
+fn quick_open_finds_all_terms() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..1);
+    let storage = RaftMachineStorage::open(dir.path(), watched(unsynced()).0).unwrap();
+    assert!((1..END).all(|index| storage.term_at(index).unwrap() == term_of(index)));
+}
+
+#[test]
+fn damage_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 1..3);
+    (1..3).for_each(|group| lose_entry(dir.path(), group, 77));
+    let (options, reports) = watched(unsynced());
+    let store = RaftStore::open(dir.path(), options.clone()).unwrap();
+    let group = store.group(1).unwrap();
+    assert_eq!(group.read_entries(78..END, None).unwrap().len(), 923);
+    assert_eq!(group.damage(), None);
+    let read = |can_async| group.entries(70, 80, None, GetEntriesContext::empty(can_async));
+    let Err(raft::Error::Store(StorageError::Other(_))) = read(false) else {
+        panic!("the damage is hidden from a read that cannot wait");
+    };
+    let report = reports.try_recv().unwrap();
+    assert_eq!(
+        (report.group, Some(report.cause)),
+        (Some(1), group.damage())
+    );
+    let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
+    assert_eq!(read(true), Err(later));
+    let confirmed = || store.scrub_status().unwrap().damage;
+    until_blocking("the scrub confirms the damage", confirmed);
+    assert!(reports.try_recv().is_err());
+    drop((group, store));
+
+    // A refused open must not end the record.
+    for _ in 0..2 {
+        assert!(refusal(dir.path(), 1, options.clone()).is_some());
+    }
+    assert_eq!(refusal(dir.path(), 2, options.clone()), None);
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    store.destroy_group(1).unwrap();
+    assert!(!damage_mark(dir.path(), 1).exists());
+}
+
+/// The follower would wait forever, and no callback could tell the application.
+#[test]
+fn damage_is_an_error_without_a_callback() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..1);
+    lose_entry(dir.path(), 0, 77);
+    let options = unsynced().with_verify(raft_rocks::VerifyOnOpen::Quick);
+    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let read = storage.entries(70, 80, None, GetEntriesContext::empty(true));
+    assert!(matches!(
+        read,
+        Err(raft::Error::Store(StorageError::Other(_)))
+    ));
+    assert_eq!(storage.store().scrub_status(), None);
+}
+
+#[test]
+fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..3);
+    lose_entry(dir.path(), 0, 77);
+    let moved = |db: &raft_rocks::rocksdb::DB| {
+        let other = db.get(keys::entry(1, 851)).unwrap().unwrap();
+        db.put(keys::entry(2, 851), other).unwrap();
+    };
+    tamper(dir.path(), moved);
+    let (options, reports) = watched(unsynced());
+    let options = options.with_scrub_bytes_per_second(Some(64 << 20));
+    let store = RaftStore::open(dir.path(), options.clone()).unwrap();
+    let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
+    let mut found = [(); 2].map(|()| reports.recv_timeout(DEADLINE).unwrap().group);
+    found.sort_unstable();
+    assert_eq!(found, [Some(0), Some(2)]);
+    for group in [&groups[0], &groups[2]] {
+        assert!(scrub(&store).damage.is_some());
+        common::compact_keeping(group, 10);
+    }
+    assert_eq!(scrub(&store).damage, None);
+    assert!(groups.iter().all(|group| group.damage().is_none()));
+    drop(groups);
+    store.close().unwrap();
+    lose_entry(dir.path(), 0, END - 5);
+    assert_eq!(refusal(dir.path(), 0, options), None, "quick again");
+}
+
+#[test]
+fn damaged_table_makes_the_next_open_full() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..1);
+    let (table, _) = common::tables(&common::database_dir(dir.path())).remove(0);
+    // Entry 90 or so, which the search for terms does not read.
+    flip_bit(&table, |len| len / 11);
+    let (options, reports) = watched(unsynced());
+    let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+    assert!(
+        storage
+            .store()
+            .scrub(&Default::default(), u64::MAX)
+            .is_err()
+    );
+    assert_eq!(reports.try_recv().unwrap().group, None);
+    assert!(scrub(storage.store()).damage.unwrap().contains("checksum"));
+    // Dropping the cached pages opened and closed the file, which released RocksDB's lock.
+    if let Ok(locks) = std::fs::read_to_string("/proc/locks") {
+        let inode = dir.path().join("db/LOCK").metadata().unwrap().ino();
+        let mut own = locks.lines().filter(|lock| lock.contains("POSIX"));
+        assert!(own.any(|lock| lock.contains(&format!(":{inode} "))));
+    }
+    drop(storage);
+    std::fs::remove_file(damage_mark(dir.path(), 0)).unwrap();
+    let kind = refusal(dir.path(), 0, options);
+    assert_eq!(kind, Some(CorruptionKind::Database));
+}
+
+#[test]
+fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub() {
+    for index in [APPLIED, APPLIED - 1] {
+        let dir = tempfile::tempdir().unwrap();
+        create(dir.path(), 0..1);
+        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let (voters, data) = (conf_state(&[1]), vec![7; 1 << 20]);
+        storage.create_snapshot(index, &voters, &data).unwrap();
+        drop(storage);
+        flip_bit(&snapshot_files(dir.path())[0], |len| len - 100);
+        let (options, reports) = watched(unsynced());
+        if index != APPLIED {
+            let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+            assert!(scrub(storage.store()).damage.is_some());
+            assert_eq!(reports.try_recv().unwrap().group, Some(0));
+        }
+        let kind = refusal(dir.path(), 0, options);
+        assert_eq!(kind, Some(CorruptionKind::SnapshotFile));
+    }
+}
+
+#[test]
+fn reader_of_a_snapshot_reports_damage_and_records_io_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..2);
+    let (options, reports) = watched(unsynced());
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
+    group.create_snapshot(5, &voters, &[7; 1 << 20]).unwrap();
+    let (file, aside) = (
+        snapshot_files(dir.path()).remove(0),
+        dir.path().join("aside"),
+    );
+    std::fs::rename(&file, &aside).unwrap();
+    std::fs::create_dir(&file).unwrap();
+    assert!(matches!(group.open_snapshot(), Err(Error::Io { .. })));
+    assert!(damage_mark(dir.path(), 1).exists() && reports.try_recv().is_err());
+
+    std::fs::remove_dir(&file).unwrap();
+    std::fs::rename(&aside, &file).unwrap();
+    flip_bit(&file, |len| len - 100);
+    let mut reader = group.open_snapshot().unwrap().unwrap();
+    std::io::copy(&mut reader, &mut std::io::sink()).unwrap_err();
+    assert_eq!(reports.try_recv().unwrap().group, Some(1));
+}
+
+/// The position stayed among the newest entries of the busy group.
+#[test]
+fn pass_ends_while_appends_are_faster_than_the_scrub() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    common::append_mib(&storage, 1);
+    storage.close().unwrap();
+    let options = unsynced().with_scrub_bytes_per_second(Some(4 << 20));
+    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    while storage.store().scrub_status().unwrap().passes == 0 {
+        assert!(storage.log_range().end < 100_000, "the pass does not end");
+        common::append_mib(&storage, 1);
+        common::compact_keeping(&storage, 64);
+    }
+}
+
+#[test]
+fn scrub_continues_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..1);
+    lose_entry(dir.path(), 0, 851);
+    let (options, reports) = watched(unsynced());
+    // { group: 0, index: 852 }
+    let position = dir.path().join("snapshots/scrub-position");
+    std::fs::write(&position, [0x18, 0, 0x20, 0xd4, 0x06]).unwrap();
+    // The pass waits for its group, and the close stores the position again.
+    let eager = options.clone().with_scrub_bytes_per_second(Some(1 << 30));
+    let reopened = RaftStore::open(dir.path(), eager).unwrap();
+    (1..2_000).for_each(|id| drop(reopened.group(id).unwrap()));
+    assert_eq!(reopened.scrub_status().unwrap().passes, 0);
+    std::fs::remove_file(&position).unwrap();
+    drop(reopened);
+
+    // The callback runs on the thread of the scrub, which has counted its passes by then.
+    let (slot, (sender, passes)) = (Arc::new(Mutex::new(None::<RaftStore>)), mpsc::channel());
+    let store = Arc::clone(&slot);
+    let options = options.with_scrub_bytes_per_second(Some(4 << 20));
+    let options = options.with_on_damage(move |_| {
+        let status = store.lock().unwrap().take().and_then(|s| s.scrub_status());
+        sender.send(status.unwrap().passes).unwrap();
+    });
+    let mut opening = slot.lock().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    *opening = Some(storage.store().clone());
+    drop(opening);
+    assert_ne!(passes.recv_timeout(DEADLINE).unwrap(), 0);
+    assert!(reports.try_recv().is_err());
+}
+
+#[test]
+fn scrub_reports_nothing_while_groups_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let (options, reports) = watched(unsynced().with_entry_cache_bytes(0));
+    let options = options.with_scrub_bytes_per_second(Some(u64::MAX));
+    let store = RaftStore::open(dir.path(), options.with_snapshot_inline_bytes_max(0)).unwrap();
+    let mut term = 0;
+    while term < 200 || store.scrub_status().unwrap().passes < 200 {
+        term += 1;
+        let group = store.group(term % 2).unwrap();
+        let end = group.log_range().end;
+        group.append(&entries(end..end + 90, term)).unwrap();
+        group.batch().truncate(end + 10).write().unwrap();
+        common::compact_keeping(&group, 5);
+        if term % 5 == 0 {
+            store.destroy_group(term % 2).unwrap();
+        }
+    }
+    store.close().unwrap();
+    assert_eq!(reports.try_recv().ok(), None);
+}
+
+/// Without the callback, raft-rs panics when the follower asks for the damaged entry.
+#[test]
+fn leader_with_a_damaged_entry_survives_a_lagging_follower_and_hands_over() {
+    for is_async in [false, true] {
+        let mut cluster = Cluster::new(&[1, 2, 3]);
+        cluster.stop(3);
+        cluster.increment(50);
+        cluster.until("both have applied", |c| {
+            c.nodes.values().all(|node| count(&node.storage) == 50)
+        });
+        [1, 2].into_iter().for_each(|id| cluster.stop(id));
+        let lose = |db: &raft_rocks::rocksdb::DB| db.delete(keys::entry(0, 7)).unwrap();
+        common::tamper(&cluster.dir(1), lose);
+        let (options, reports) = watched(cluster::options());
+        let node = Node::open(1, &cluster.dir(1), &[], options).unwrap();
+        let (sender, fetched) = mpsc::channel();
+        let notify = move |context| sender.send(context).unwrap();
+        let notify = is_async.then(|| Arc::new(notify) as _);
+        node.storage.set_async_fetch(notify).unwrap();
+        cluster.nodes.insert(1, node);
+        cluster.start(2, &[]).unwrap();
+        cluster.nodes.get_mut(&1).unwrap().campaign();
+        cluster.increment(1);
+        cluster.start(3, &[]).unwrap();
+        let mut replicate = || {
+            let leader = cluster.leader();
+            leader.raft.ping();
+            for context in fetched.try_iter() {
+                leader.raft.on_entries_fetched(context);
+            }
+            cluster.settle();
+            reports.try_recv().ok()
+        };
+        assert_eq!(until_blocking("the report", &mut replicate).group, Some(0));
+        assert!((0..20).all(|_| replicate().is_none()));
+        cluster.increment(5);
+        assert!(cluster.nodes[&1].is_leader());
+        assert_eq!(count(&cluster.nodes[&1].storage), 56);
+        assert!(cluster.nodes[&3].storage.log_range().end <= 7);
+        cluster.leader().raft.transfer_leader(2);
+        cluster.until("the follower has caught up", |c| {
+            count(&c.nodes[&3].storage) == 56
+        });
+    }
+}
