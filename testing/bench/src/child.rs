@@ -4,14 +4,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
+use nix::sys::resource::{UsageWho, getrusage};
 use serde::{Deserialize, Serialize};
 
-use crate::contenders::{self, Contender, Setup, System};
+use crate::contenders::{self, Contender, Done, Setup, System};
 use crate::disk;
 use crate::entries::{Noise, Source};
+use crate::machine::cpu_time;
 use crate::settings::Settings;
 
 /// Entries per append when long logs are written.
@@ -39,12 +42,17 @@ pub struct Task {
     /// Entries per append
     #[arg(long, default_value_t = BATCH)]
     batch: usize,
+    /// Groups of `--kind submitted`
+    #[arg(long, default_value_t = 1)]
+    groups: u64,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Kind {
     Resident,
     Written,
+    /// Appends of several groups, one of each in flight, for `scripts/instructions`.
+    Submitted,
 }
 
 /// The result of a child.
@@ -59,6 +67,12 @@ pub struct Measurement {
     /// Data bytes of the appended entries.
     #[serde(default)]
     pub entry_bytes: u64,
+    /// CPU time of the process for the same.
+    #[serde(default)]
+    pub cpu_seconds: f64,
+    /// Its minor page faults.
+    #[serde(default)]
+    pub page_faults: i64,
 }
 
 /// Returns the resident memory of a new process with an open store, in KiB.
@@ -104,7 +118,7 @@ fn call(
 pub fn run(task: &Task) -> Result<()> {
     let store = task.system.store().context("the system has no files")?;
     let setup = Setup {
-        groups: 1,
+        groups: task.groups,
         synced: false,
         // Preallocated files are neither part of the log nor written for it.
         prefill: false,
@@ -118,14 +132,21 @@ pub fn run(task: &Task) -> Result<()> {
         },
         Kind::Written => {
             let source = Source::new(Noise::new(task.seed), 0);
-            let before = disk::bytes_written()?;
+            let page_faults = || getrusage(UsageWho::RUSAGE_SELF).map(|of| of.minor_page_faults());
+            let before = (disk::bytes_written()?, cpu_time()?, page_faults()?);
             let entry_bytes = write(&*contender, task, source)?;
-            drop(contender);
+            contender.close()?;
             Measurement {
-                written: disk::bytes_written()? - before,
+                written: disk::bytes_written()? - before.0,
                 entry_bytes,
+                cpu_seconds: (cpu_time()? - before.1).as_secs_f64(),
+                page_faults: page_faults()? - before.2,
                 ..Measurement::default()
             }
+        }
+        Kind::Submitted => {
+            submit(&*contender, task)?;
+            Measurement::default()
         }
     };
     println!("{}", serde_json::to_string(&measurement)?);
@@ -154,6 +175,36 @@ fn write(contender: &dyn Contender, task: &Task, mut source: Source) -> Result<u
         }
     }
     Ok(source.last_index() * BYTES as u64)
+}
+
+/// Appends `task.entries` to each group in rounds. Sleeps instead of polling, which would count as work.
+fn submit(contender: &dyn Contender, task: &Task) -> Result<()> {
+    let noise = Noise::new(task.seed);
+    let sources = (0..task.groups).map(|group| Source::new(noise.clone(), group));
+    let mut sources: Vec<Source> = sources.collect();
+    let (ended, ends) = mpsc::channel();
+    for _ in 0..task.entries / task.batch as u64 {
+        let mut appends = Vec::with_capacity(sources.len());
+        for (group, source) in (0..).zip(&mut sources) {
+            let mut entries = Vec::with_capacity(task.batch);
+            source.fill(&mut entries, task.batch, BYTES);
+            appends.push((group, entries, None));
+        }
+        let ended = ended.clone();
+        let last: Done = Box::new(move |result| drop(ended.send(result)));
+        if task.system == System::RaftRocksBatch {
+            contender.submit_all(&appends, last)?;
+        } else {
+            // Completions come in order, and none succeeds after a failure.
+            let dones = std::iter::repeat_with(|| Box::new(drop) as Done);
+            let dones = dones.take(appends.len() - 1).chain([last]);
+            for ((group, entries, _), done) in appends.into_iter().zip(dones) {
+                contender.submit(group, entries, None, done)?;
+            }
+        }
+        ends.recv()??;
+    }
+    Ok(())
 }
 
 /// Returns the resident memory of this process in KiB.

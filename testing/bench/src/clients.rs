@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use parking_lot::{Condvar, Mutex};
-use raft_rocks::raft::eraftpb::{Entry, HardState};
+use raft_rocks::raft::eraftpb::Entry;
 
-use crate::contenders::{Contender, System};
+use crate::contenders::{Append, Contender, Done, System};
 use crate::entries::{Noise, Source};
 
 /// Entries that remain after a compaction; a log is compacted at twice their number or more.
@@ -23,6 +23,8 @@ pub enum Model {
     /// One thread for all groups, which submits the next append of a group when the last one is
     /// durable, as the poller of a raftstore does.
     Poller,
+    /// One thread that submits the appends of all groups as one batch, and waits for it.
+    Rounds,
 }
 
 impl Model {
@@ -30,6 +32,8 @@ impl Model {
     pub fn of(system: System, groups: usize) -> Option<Model> {
         match (system, groups) {
             (System::RaftRocksThreads | System::RaftEngineWriterThreads, 1) => None,
+            (System::RaftRocksBatch, 1) | (System::RaftRocksQuick, _) => None,
+            (System::RaftRocksBatch, _) => Some(Model::Rounds),
             (System::RawAppend | System::RawOverwrite, 2..) => None,
             (System::MemStorage, _) => None,
             (System::RaftRocks | System::RaftRocksPlain | System::RaftEngineWriter, 2..) => {
@@ -112,11 +116,11 @@ impl Client {
     }
 
     /// Returns the contents of the next append.
-    fn next(&mut self, shape: Shape) -> (Vec<Entry>, Option<HardState>) {
+    fn next(&mut self, shape: Shape) -> Append {
         let hard_state = shape.hard_state.then(|| self.source.hard_state());
         let mut entries = Vec::with_capacity(shape.batch);
         self.source.fill(&mut entries, shape.batch, shape.bytes);
-        (entries, hard_state)
+        (self.group, entries, hard_state)
     }
 
     /// Compacts the log if it is long.
@@ -144,6 +148,7 @@ pub fn burst(
         (Model::Threads, [client]) => append_until(contender, client, shape, length),
         (Model::Threads, clients) => threads(contender, clients, shape, length),
         (Model::Poller, clients) => poller(contender, clients, shape, length),
+        (Model::Rounds, clients) => rounds(contender, clients, shape, length),
     }
 }
 
@@ -286,6 +291,36 @@ fn poller(
     })
 }
 
+/// The latency of each append is that of its round.
+fn rounds(
+    contender: &dyn Contender,
+    clients: &mut [Client],
+    shape: Shape,
+    length: Duration,
+) -> Result<Burst> {
+    let (completions, mut arrived) = (Arc::new(Completions::default()), Vec::new());
+    let mut latencies = Vec::with_capacity(1 << 12);
+    let start = Instant::now();
+    while start.elapsed() < length {
+        let round = Instant::now();
+        let appends: Vec<Append> = clients
+            .iter_mut()
+            .map(|client| client.next(shape))
+            .collect();
+        contender.submit_all(&appends, completion(&completions, 0, round))?;
+        drop(appends);
+        completions.take(&mut arrived)?;
+        for done in arrived.drain(..) {
+            done.result?;
+            latencies.extend(clients.iter().map(|_| done.latency.as_nanos() as u64));
+        }
+    }
+    Ok(Burst {
+        latencies,
+        elapsed: start.elapsed(),
+    })
+}
+
 fn submit(
     contender: &dyn Contender,
     clients: &mut [Client],
@@ -294,15 +329,18 @@ fn submit(
     completions: &Arc<Completions>,
 ) -> Result<()> {
     let client = clients.get_mut(number).context("unknown client")?;
-    let (entries, hard_state) = client.next(shape);
+    let (group, entries, hard_state) = client.next(shape);
+    let done = completion(completions, number, Instant::now());
+    contender.submit(group, entries, hard_state, done)
+}
+
+fn completion(completions: &Arc<Completions>, client: usize, start: Instant) -> Done {
     let completions = Arc::clone(completions);
-    let start = Instant::now();
-    let done = move |result| {
+    Box::new(move |result| {
         completions.push(Completed {
-            client: number,
+            client,
             latency: start.elapsed(),
             result,
         });
-    };
-    contender.submit(client.group, entries, hard_state, Box::new(done))
+    })
 }

@@ -16,10 +16,11 @@ mod rocksdb_naive;
 use std::path::Path;
 use std::sync::Arc;
 
+use ::raft_rocks::StoreOptions;
 use anyhow::Result;
 use clap::ValueEnum;
 
-pub use self::contender::{Contender, Setup};
+pub use self::contender::{Append, Contender, Done, Setup};
 pub use self::memory::Memory;
 pub use self::raft_rocks::budget_bytes;
 
@@ -30,6 +31,10 @@ pub enum System {
     RaftRocks,
     /// This project with a blocking thread per group.
     RaftRocksThreads,
+    /// This project with one `StoreBatch` for all groups in each round.
+    RaftRocksBatch,
+    /// This project with a damage callback, so that it opens without reading the applied entries.
+    RaftRocksQuick,
     /// This project without `StoreOptions::recycle_wal`.
     RaftRocksPlain,
     /// The `raft-engine` crate with a thread per group.
@@ -55,6 +60,8 @@ pub enum System {
 pub enum Store {
     /// [`System::RaftRocks`] and its thread model.
     RaftRocks,
+    /// [`System::RaftRocksQuick`].
+    RaftRocksQuick,
     /// [`System::RaftRocksPlain`].
     RaftRocksPlain,
     /// [`System::RaftEngine`].
@@ -82,6 +89,8 @@ impl System {
         match self {
             System::RaftRocks => "raft-rocks",
             System::RaftRocksThreads => "raft-rocks-threads",
+            System::RaftRocksBatch => "raft-rocks-batch",
+            System::RaftRocksQuick => "raft-rocks-quick",
             System::RaftRocksPlain => "raft-rocks-plain",
             System::RaftEngine => "raft-engine",
             System::RaftEngineWriter => "raft-engine-writer",
@@ -97,7 +106,10 @@ impl System {
     /// Returns the store; `MemStorage` has none because it is only read.
     pub fn store(self) -> Option<Store> {
         match self {
-            System::RaftRocks | System::RaftRocksThreads => Some(Store::RaftRocks),
+            System::RaftRocks | System::RaftRocksThreads | System::RaftRocksBatch => {
+                Some(Store::RaftRocks)
+            }
+            System::RaftRocksQuick => Some(Store::RaftRocksQuick),
             System::RaftRocksPlain => Some(Store::RaftRocksPlain),
             System::RaftEngine => Some(Store::RaftEngine),
             System::RaftEngineWriter | System::RaftEngineWriterThreads => {
@@ -114,9 +126,11 @@ impl System {
 
 /// Opens a store in an existing directory.
 pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>> {
+    let ours = |options| raft_rocks::RaftRocks::open(dir, setup, options).map(Arc::new);
     Ok(match store {
-        Store::RaftRocks => Arc::new(raft_rocks::RaftRocks::open(dir, setup, true)?),
-        Store::RaftRocksPlain => Arc::new(raft_rocks::RaftRocks::open(dir, setup, false)?),
+        Store::RaftRocks => ours(StoreOptions::default())?,
+        Store::RaftRocksQuick => ours(StoreOptions::default().with_on_damage(|_| {}))?,
+        Store::RaftRocksPlain => ours(StoreOptions::default().with_recycle_wal(false))?,
         Store::RaftEngine => Arc::new(raft_engine::RaftEngine::open(dir, setup)?),
         Store::RaftEngineWriter => {
             Arc::new(raft_engine_writer::RaftEngineWriter::open(dir, setup)?)

@@ -177,11 +177,18 @@ pub fn touch_memory(ram_dir: &Path, bytes: u64) -> Result<()> {
 /// Returns the bytes that this process has written to disks. The kernel counts pages when they
 /// become dirty.
 pub fn bytes_written() -> Result<u64> {
+    io_counter("write_bytes:")
+}
+
+/// Returns the bytes that this process has read, also from the page cache.
+pub fn bytes_read() -> Result<u64> {
+    io_counter("rchar:")
+}
+
+fn io_counter(name: &str) -> Result<u64> {
     let io = fs::read_to_string("/proc/self/io").context("reading /proc/self/io")?;
-    let line = io
-        .lines()
-        .find_map(|line| line.strip_prefix("write_bytes:"));
-    let bytes = line.context("/proc/self/io has no write_bytes")?;
+    let line = io.lines().find_map(|line| line.strip_prefix(name));
+    let bytes = line.with_context(|| format!("/proc/self/io has no {name}"))?;
     Ok(bytes.trim().parse()?)
 }
 

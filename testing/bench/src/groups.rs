@@ -2,15 +2,14 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::Result;
-use nix::time::{ClockId, clock_gettime};
 use raft_rocks::raft::eraftpb::ConfState;
 use raft_rocks::{RaftStore, StoreOptions};
 
 use crate::args::GroupsArgs;
 use crate::entries::{Noise, Source};
+use crate::machine::cpu_time;
 
 /// Prints a table with a row for each number of groups.
 pub fn run(args: &GroupsArgs) -> Result<()> {
@@ -44,8 +43,4 @@ fn create(dir: &Path, count: u64) -> Result<()> {
         group.create_snapshot(5, &ConfState::from(([1], [])), b"state")?;
     }
     Ok(store.close()?)
-}
-
-fn cpu_time() -> Result<Duration> {
-    Ok(clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID)?.into())
 }

@@ -15,12 +15,20 @@ use crate::disk;
 use crate::entries::{Noise, Source};
 use crate::settings::Settings;
 
+/// How the writer of a log has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum End {
+    Closed,
+    /// With a drop, which leaves the files as a kill does: the last writes are in the write-ahead log.
+    Killed,
+}
+
 /// The written logs by contender and length.
 pub struct Logs {
     dir: PathBuf,
     file_bytes: u64,
     noise: Noise,
-    written: BTreeMap<(Store, u64), TempDir>,
+    written: BTreeMap<(Store, u64, End), TempDir>,
 }
 
 impl Logs {
@@ -38,14 +46,14 @@ impl Logs {
         new_dir(&self.dir)
     }
 
-    /// Copies a closed log of `entries` entries, and writes it first if necessary.
-    pub fn copy(&mut self, system: System, entries: u64) -> Result<TempDir> {
+    /// Copies an applied log of `entries` entries, and writes it first if necessary.
+    pub fn copy(&mut self, system: System, entries: u64, end: End) -> Result<TempDir> {
         let store = system.store().context("the system has no files")?;
-        if !self.written.contains_key(&(store, entries)) {
-            let dir = self.write(store, entries)?;
-            self.written.insert((store, entries), dir);
+        if !self.written.contains_key(&(store, entries, end)) {
+            let dir = self.write(store, entries, end)?;
+            self.written.insert((store, entries, end), dir);
         }
-        let written = self.written.get(&(store, entries));
+        let written = self.written.get(&(store, entries, end));
         let copied = self.empty()?;
         copy(written.context("unknown log")?.path(), copied.path())?;
         disk::sync_all(copied.path())?;
@@ -58,7 +66,7 @@ impl Logs {
         contenders::open(store, dir, self.setup(true))
     }
 
-    fn write(&self, store: Store, entries: u64) -> Result<TempDir> {
+    fn write(&self, store: Store, entries: u64, end: End) -> Result<TempDir> {
         let dir = self.empty()?;
         let contender = contenders::open(store, dir.path(), self.setup(false))?;
         let mut source = Source::new(self.noise.clone(), 0);
@@ -67,6 +75,10 @@ impl Logs {
             let count = (entries - source.last_index()).min(BATCH as u64);
             source.fill(&mut batch, count as usize, BYTES);
             contender.append(0, &mut batch, None)?;
+        }
+        contender.set_applied(0, entries)?;
+        if end == End::Closed {
+            contender.close()?;
         }
         Ok(dir)
     }

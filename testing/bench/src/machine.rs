@@ -80,3 +80,9 @@ pub fn file_system(dir: &Path) -> String {
     let longest = mounts.max_by_key(|(len, _)| *len);
     longest.map_or_else(|| "unknown".to_owned(), |(_, text)| text)
 }
+
+/// Returns the CPU time of all threads of this process.
+pub fn cpu_time() -> anyhow::Result<std::time::Duration> {
+    use nix::time::{ClockId, clock_gettime};
+    Ok(clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID)?.into())
+}

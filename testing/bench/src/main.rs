@@ -33,6 +33,7 @@ use crate::args::{ClusterArgs, CompareArgs, GroupsArgs, SoakArgs};
 
 /// As in TiKV. Contenders with a writer thread free memory that other threads have allocated, which
 /// causes lock contention in glibc's allocator.
+#[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

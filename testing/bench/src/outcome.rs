@@ -94,7 +94,13 @@ impl Outcome {
                 let _ = write!(line, " {name:>5} {cell:>10}");
             }
         }
-        line
+        line + &self.detail_text()
+    }
+
+    /// Formats the details, each after a comma.
+    pub fn detail_text(&self) -> String {
+        let text = |(name, value): (_, &f64)| format!(", {name} {}", format_number(*value));
+        self.details.iter().map(text).collect()
     }
 
     /// Formats p50, p99, rate and value; those that do not apply are empty.

@@ -104,7 +104,7 @@ impl Report {
                      |---|---:|---:|---:|---:|\n"
                 );
             }
-            let cells = outcome.cells().join(" | ");
+            let cells = outcome.cells().join(" | ") + &outcome.detail_text();
             let _ = writeln!(text, "| {} | {cells} |", outcome.system);
         }
         text.push_str("\n## Plots\n\n");

@@ -2,6 +2,7 @@
 
 mod append;
 mod bytes;
+mod kept;
 mod long_logs;
 mod read;
 mod run;
@@ -10,7 +11,7 @@ mod stall;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 
 use self::run::{Kind, Run, SCENARIOS, Scenario, progress_bar};
 use crate::args::CompareArgs;
@@ -74,7 +75,9 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
             Kind::ReadHot => read::hot(run, scenario),
             Kind::TermHot => read::terms(run, scenario),
             Kind::ReadCold => read::cold(run, scenario),
-            Kind::Open(divisor) => long_logs::open(run, scenario, divisor),
+            Kind::ReadCrowded => read::crowded(run, scenario),
+            Kind::Kept(groups, bytes) => kept::kept(run, scenario, groups, bytes),
+            Kind::Open(divisor, end) => long_logs::open(run, scenario, divisor, end),
             Kind::Compact => long_logs::compact(run, scenario),
             Kind::Resident => bytes::resident(run, scenario),
             Kind::Written(keep) => bytes::written(run, scenario, keep),
@@ -117,7 +120,10 @@ fn possible(
     let mut possible = Vec::new();
     for scenario in scenarios {
         let obstacle = match scenario.kind {
-            Kind::Written(_) => check_counted(&settings.dir).err(),
+            Kind::Kept(..) if settings.scale == "quick" && !by_name => {
+                Some(anyhow!("it takes too long for --quick"))
+            }
+            Kind::Written(_) | Kind::Kept(..) => check_counted(&settings.dir).err(),
             Kind::Stall => image::check(&settings.ram_dir).err(),
             _ => None,
         };

@@ -37,6 +37,13 @@ pub struct Settings {
     pub log_entries: u64,
     /// Entries to append in the measurement of write amplification.
     pub counted_entries: u64,
+    /// Data bytes of the long logs that are kept.
+    pub kept_bytes: u64,
+    /// The time without I/O after which background work counts as ended.
+    #[serde(serialize_with = "seconds")]
+    pub settle: Duration,
+    /// Groups of the store in which a few busy ones are read.
+    pub crowd: u64,
     /// Duration of the search for the longest append.
     #[serde(serialize_with = "seconds")]
     pub stall: Duration,
@@ -75,6 +82,9 @@ impl Settings {
             touched_bytes: 256 << 20,
             log_entries: 1_000_000,
             counted_entries: 4_000_000,
+            kept_bytes: 2 << 30,
+            settle: Duration::from_secs(4),
+            crowd: 10_000,
             stall: Duration::from_secs(60),
             file_bytes: 64 << 20,
         }
@@ -106,6 +116,9 @@ impl Settings {
             touched_bytes: 1 << 20,
             log_entries: 4_000,
             counted_entries: 30_000,
+            kept_bytes: 1 << 20,
+            settle: Duration::ZERO,
+            crowd: 20,
             stall: Duration::from_millis(50),
             file_bytes: 1 << 20,
             ..Settings::full(args)

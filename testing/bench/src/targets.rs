@@ -12,6 +12,7 @@ enum Metric {
     P50,
     PerSecond,
     Value,
+    Detail(&'static str),
 }
 
 /// A target: a limit for the ratio between raft-rocks and another system, or for the value itself.
@@ -53,8 +54,9 @@ const BATCH: Option<&str> = Some("rocksdb-batch");
 const MEMORY: Option<&str> = Some("mem-storage");
 const RECYCLED: &str = "with recycled logs";
 const UNRECYCLED: &str = "without recycled logs";
+const QUICK: &str = "with a damage callback";
 
-const TARGETS: [Target; 24] = [
+const TARGETS: [Target; 30] = [
     target(
         "append_sync_1x256_g1",
         Metric::P50,
@@ -86,6 +88,12 @@ const TARGETS: [Target; 24] = [
     target("term_hot", Metric::P50, 1.5, MEMORY),
     target("read_cold_1000x256", Metric::P50, 1.0, RAFT_ENGINE),
     target("open_1m_256", Metric::Value, 1.0, RAFT_ENGINE),
+    target("open_1m_256", Metric::Value, 0.5, RAFT_ENGINE).only(QUICK),
+    target("read_hot_8_of_10k", Metric::Value, 1.5, None),
+    target("kept_1k_g1", Metric::Value, 2.3, None).only(QUICK),
+    target("kept_1k_g64", Metric::Value, 2.6, None).only(QUICK),
+    target("kept_1k_g64", Metric::Detail("open_read_mib"), 64.0, None).only(QUICK),
+    target("kept_1k_g64", Metric::Detail("disk_per_live"), 2.0, None).only(QUICK),
     target("ram_per_million_entries", Metric::Value, 1.0, None),
     target("write_amp_keep10k", Metric::Value, 1.2, None),
     target("write_amp_keep100k", Metric::Value, 1.5, None),
@@ -94,6 +102,7 @@ const TARGETS: [Target; 24] = [
 ];
 
 const SYSTEM: &str = "raft-rocks";
+const SYSTEM_QUICK: &str = "raft-rocks-quick";
 const SYSTEM_PLAIN: &str = "raft-rocks-plain";
 
 /// A target and the measured value.
@@ -124,12 +133,13 @@ impl Target {
                 Metric::P50 => outcome.p50_us,
                 Metric::PerSecond => outcome.per_s,
                 Metric::Value => outcome.value,
+                Metric::Detail(name) => outcome.details.get(name).copied(),
             }
         };
-        let system = if self.only == UNRECYCLED {
-            SYSTEM_PLAIN
-        } else {
-            SYSTEM
+        let system = match self.only {
+            UNRECYCLED => SYSTEM_PLAIN,
+            QUICK => SYSTEM_QUICK,
+            _ => SYSTEM,
         };
         let measured = match self.against {
             None => value(system),
@@ -151,6 +161,7 @@ impl Target {
                 Metric::P50 => "p50",
                 Metric::PerSecond => "per_s",
                 Metric::Value => "value",
+                Metric::Detail(name) => name,
             },
             against: self.against,
             limit: format!(

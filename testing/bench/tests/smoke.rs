@@ -22,8 +22,9 @@ const APPENDERS: [&str; 7] = [
     "raw-append",
     "raw-overwrite",
 ];
-const MANY_GROUPS: [&str; 7] = [
+const MANY_GROUPS: [&str; 8] = [
     "raft-rocks",
+    "raft-rocks-batch",
     "raft-rocks-threads",
     "raft-engine",
     "raft-engine-writer",
@@ -33,10 +34,11 @@ const MANY_GROUPS: [&str; 7] = [
 ];
 const STORES: [&str; 3] = ["raft-rocks", "raft-engine", "rocksdb-batch"];
 const OPENERS: [&str; 2] = ["raft-rocks", "raft-engine"];
+const QUICK_OPENERS: [&str; 2] = ["raft-rocks-quick", "raft-engine"];
 const IN_MEMORY: [&str; 2] = ["raft-rocks", "mem-storage"];
 
 /// The scenarios with their systems, and whether a machine may be unable to run them.
-const SCENARIOS: [(&str, &[&str], bool); 20] = [
+const SCENARIOS: [(&str, &[&str], bool); 25] = [
     ("append_sync_1x256_g1", &APPENDERS, false),
     ("append_sync_64x256_g1", &APPENDERS, false),
     ("append_sync_1x4096_g1", &APPENDERS, false),
@@ -52,6 +54,11 @@ const SCENARIOS: [(&str, &[&str], bool); 20] = [
     ("term_hot", &IN_MEMORY, false),
     ("read_cold_1000x256", &STORES, false),
     ("open_1m_256", &OPENERS, false),
+    ("open_killed_1m_256", &QUICK_OPENERS, false),
+    ("read_hot_8_of_10k", &["raft-rocks"], false),
+    ("append_cpu_1x256_g128", &MANY_GROUPS, false),
+    ("kept_1k_g1", &QUICK_OPENERS, true),
+    ("kept_256_g64", &QUICK_OPENERS, true),
     ("compact_1m", &STORES, false),
     ("ram_per_million_entries", &OPENERS, false),
     ("write_amp_keep10k", &STORES, true),
@@ -177,9 +184,14 @@ fn compare_runs_selected_scenarios_and_systems() {
         .keys()
         .map(|(scenario, _)| scenario.as_str())
         .collect();
-    let expected = ["read_cold_1000x256", "read_hot_64x256", "term_hot"];
+    let expected = [
+        "read_cold_1000x256",
+        "read_hot_64x256",
+        "read_hot_8_of_10k",
+        "term_hot",
+    ];
     assert!(scenarios.into_iter().eq(expected));
-    assert_eq!(results.len(), 5);
+    assert_eq!(results.len(), 6);
     assert!(results.values().all(|result| result["rounds"] == 3));
 }
 

@@ -1,5 +1,7 @@
 //! The interface of all contenders.
 
+use std::sync::Arc;
+
 use anyhow::{Result, bail};
 use raft_rocks::raft::eraftpb::{Entry, HardState};
 
@@ -20,6 +22,9 @@ pub struct Setup {
 /// Called when a submitted append is durable or has failed.
 pub type Done = Box<dyn FnOnce(Result<()>) + Send>;
 
+/// A group with the contents of its append.
+pub type Append = (u64, Vec<Entry>, Option<HardState>);
+
 /// A log store.
 pub trait Contender: Send + Sync {
     /// Appends entries and returns when they are durable. May take the contents of `entries`.
@@ -39,6 +44,16 @@ pub trait Contender: Send + Sync {
         _done: Done,
     ) -> Result<()> {
         bail!("this contender has no asynchronous appends")
+    }
+
+    /// Appends to several groups in one write without waiting; calls `done` when all are durable.
+    fn submit_all(&self, _appends: &[Append], _done: Done) -> Result<()> {
+        bail!("this contender has no batches of several groups")
+    }
+
+    /// Closes the last handle, and leaves as little as possible to the next open.
+    fn close(self: Arc<Self>) -> Result<()> {
+        Ok(())
     }
 
     /// Sets the applied index, if the store has one.

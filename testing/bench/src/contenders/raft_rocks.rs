@@ -9,7 +9,7 @@ use raft_rocks::{
     FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest, StoreOptions,
 };
 
-use super::contender::{Contender, Done, Setup};
+use super::contender::{Append, Contender, Done, Setup};
 
 /// A store and its open groups.
 pub struct RaftRocks {
@@ -33,10 +33,8 @@ pub fn budget_bytes() -> u64 {
 }
 
 impl RaftRocks {
-    /// Opens the store in `dir` and verifies all groups in full.
-    pub fn open(dir: &Path, setup: Setup, recycle_wal: bool) -> Result<Self> {
-        let mut options = StoreOptions::default();
-        options.recycle_wal = recycle_wal;
+    /// Opens the store in `dir` and all its groups.
+    pub fn open(dir: &Path, setup: Setup, mut options: StoreOptions) -> Result<Self> {
         // No other contender reserves space for a full disk.
         options.reserve_bytes = 0;
         if !setup.synced {
@@ -90,6 +88,24 @@ impl Contender for RaftRocks {
             batch = batch.hard_state(hard_state);
         }
         Ok(batch.submit(move |result| done(result.map_err(Into::into)))?)
+    }
+
+    fn submit_all(&self, appends: &[Append], done: Done) -> Result<()> {
+        let mut all = self.group(0)?.store().batch();
+        for (group, entries, hard_state) in appends {
+            let mut batch = self.group(*group)?.batch().entries(entries);
+            if let Some(hard_state) = hard_state {
+                batch = batch.hard_state(hard_state);
+            }
+            all.push(batch);
+        }
+        Ok(all.submit(move |result| done(result.map_err(Into::into)))?)
+    }
+
+    fn close(self: Arc<Self>) -> Result<()> {
+        let store = self.group(0)?.store().clone();
+        drop(self);
+        Ok(store.close()?)
     }
 
     fn set_applied(&self, group: u64, index: u64) -> Result<()> {

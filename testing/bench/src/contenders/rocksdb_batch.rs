@@ -2,6 +2,7 @@
 //! options. RocksDB's group commit merges concurrent writes.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use raft_rocks::raft::eraftpb::{Entry, HardState};
@@ -52,6 +53,10 @@ const HARD_STATE: u8 = 0;
 const ENTRY: u8 = 1;
 
 impl Contender for RocksdbBatch {
+    fn close(self: Arc<Self>) -> Result<()> {
+        Ok(self.rocks.flush()?)
+    }
+
     fn append(
         &self,
         group: u64,

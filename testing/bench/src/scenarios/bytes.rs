@@ -5,6 +5,7 @@ use anyhow::Result;
 use super::run::{Run, Scenario};
 use crate::child;
 use crate::contenders::{System, budget_bytes};
+use crate::logs::End;
 use crate::outcome::Outcome;
 
 const KIB_PER_MIB: f64 = 1024.0;
@@ -17,7 +18,7 @@ pub fn resident(run: &mut Run, scenario: &Scenario) -> Result<()> {
     for system in scenario.participants(&run.systems) {
         let empty = run.logs.empty()?;
         let base = child::resident_kib(&run.settings, system, empty.path())?;
-        let full = run.logs.copy(system, entries)?;
+        let full = run.logs.copy(system, entries, End::Closed)?;
         let resident = child::resident_kib(&run.settings, system, full.path())?;
         let raw = (resident as f64 - base as f64) / KIB_PER_MIB;
         let budget = match system {
@@ -34,7 +35,8 @@ pub fn resident(run: &mut Run, scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Measures the written bytes per byte of data, with a log that is compacted as it grows.
+/// Measures the written bytes per byte of data, with a log that is compacted as it grows. The CPU time is that of
+/// the whole process, with the last flush.
 pub fn written(run: &mut Run, scenario: &Scenario, keep: u64) -> Result<()> {
     run.start(scenario);
     let entries = run.settings.counted_entries;
@@ -44,7 +46,14 @@ pub fn written(run: &mut Run, scenario: &Scenario, keep: u64) -> Result<()> {
         let dir = run.logs.empty()?;
         let measured = child::written(&run.settings, system, dir.path(), entries, keep)?;
         let value = measured.written as f64 / measured.entry_bytes as f64;
-        run.add(Outcome::value(scenario.name, system.name(), value, "x", 1));
+        let appends = (entries / child::BATCH as u64) as f64;
+        let outcome = Outcome::value(scenario.name, system.name(), value, "x", 1)
+            .with_detail("cpu_us_per_append", measured.cpu_seconds * 1e6 / appends)
+            .with_detail(
+                "page_faults_per_append",
+                measured.page_faults as f64 / appends,
+            );
+        run.add(outcome);
         run.progress.inc(1);
     }
     Ok(())

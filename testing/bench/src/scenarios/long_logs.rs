@@ -7,17 +7,17 @@ use anyhow::Result;
 use super::run::{Run, Scenario};
 use crate::contenders::System;
 use crate::harness::{median, take_turns, timed};
-use crate::logs::Logs;
+use crate::logs::{End, Logs};
 use crate::outcome::Outcome;
 
 /// Entries that remain after the compaction.
 const KEPT: u64 = 1_000;
 
-/// Measures the open of a closed log. raft-rocks reads and verifies every record.
-pub fn open(run: &mut Run, scenario: &Scenario, divisor: u64) -> Result<()> {
+/// Measures the open of an applied log. Only [`System::RaftRocks`] reads and verifies every record.
+pub fn open(run: &mut Run, scenario: &Scenario, divisor: u64, end: End) -> Result<()> {
     let length = run.settings.log_entries / divisor;
     in_turns(run, scenario, |logs, system| {
-        let dir = logs.copy(system, length)?;
+        let dir = logs.copy(system, length, end)?;
         let (_open, duration) = timed(|| logs.open(system, dir.path()))?;
         Ok(duration.as_secs_f64() * 1e3)
     })
@@ -28,9 +28,8 @@ pub fn open(run: &mut Run, scenario: &Scenario, divisor: u64) -> Result<()> {
 pub fn compact(run: &mut Run, scenario: &Scenario) -> Result<()> {
     let length = run.settings.log_entries;
     in_turns(run, scenario, |logs, system| {
-        let dir = logs.copy(system, length)?;
+        let dir = logs.copy(system, length, End::Closed)?;
         let contender = logs.open(system, dir.path())?;
-        contender.set_applied(0, length)?;
         let ((), duration) = timed(|| contender.compact(0, length - KEPT + 1))?;
         Ok(duration.as_secs_f64() * 1e3)
     })

@@ -1,22 +1,25 @@
 //! Reads from memory, compared with `MemStorage`, and from disk.
 
 use std::hint::black_box;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use raft_rocks::raft::{GetEntriesContext, Storage};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 
 use super::run::{Run, Scenario};
 use crate::child::{BATCH, BYTES};
 use crate::contenders::{Memory, System};
 use crate::entries::Source;
 use crate::harness::{Samples, take_turns};
+use crate::logs::End;
 use crate::outcome::Outcome;
 
 /// Length of the log in memory.
 const HOT_LOG: u64 = 50_000;
 const TERM_LENGTH: u64 = 5_000;
+const BUSY_GROUPS: u64 = 8;
 const COLD_ENTRIES: u64 = 1_000;
 /// Calls that are timed together: one is shorter than the resolution of the clock.
 const CALLS: usize = 1_000;
@@ -32,6 +35,55 @@ struct Reader<'a> {
 /// `raft::Storage`.
 pub fn hot(run: &mut Run, scenario: &Scenario) -> Result<()> {
     in_memory(run, scenario, &newest, &newest)
+}
+
+/// Measures reads of the newest entries of [`BUSY_GROUPS`]. The value is their time in a store with many idle groups,
+/// whose entries have filled the cache before, divided by that in a store without them.
+pub fn crowded(run: &mut Run, scenario: &Scenario) -> Result<()> {
+    run.start(scenario);
+    for system in scenario.participants(&run.systems) {
+        let (mut dirs, mut readers) = (Vec::new(), Vec::new());
+        for groups in [BUSY_GROUPS, run.settings.crowd] {
+            let dir = run.logs.empty()?;
+            let busy = fill_crowded(run, dir.path(), groups)?;
+            let mut busy = busy.into_iter().cycle();
+            let read = move || newest(&busy.next().context("no group to read")?);
+            readers.push(Reader {
+                system,
+                read: Box::new(read),
+                samples: Samples::default(),
+            });
+            dirs.push(dir);
+        }
+        run.progress.inc_length(run.settings.rounds.into());
+        measure(run, &mut readers)?;
+        let mut times = readers.into_iter().map(|reader| reader.samples.summary());
+        let (alone, crowded) = times.next().zip(times.next()).context("no reads")?;
+        let ratio = crowded.p50_us / alone.p50_us;
+        run.add(Outcome::timed(scenario.name, system.name(), crowded).with_value(ratio, "x"));
+    }
+    Ok(())
+}
+
+/// Creates a store of `groups` and returns the busy ones.
+fn fill_crowded(run: &Run, dir: &Path, groups: u64) -> Result<Vec<RaftMachineStorage>> {
+    let options = StoreOptions::default().with_fsync(FsyncPolicy::Never);
+    let store = RaftStore::open(dir, options.with_reserve_bytes(0))?;
+    let (mut entries, mut busy) = (Vec::new(), Vec::new());
+    for id in (0..groups).rev() {
+        let (group, mut source) = (store.group(id)?, Source::new(run.noise.clone(), id));
+        let (appends, count) = if id < BUSY_GROUPS {
+            (16, BATCH)
+        } else {
+            (1, 16)
+        };
+        for _ in 0..appends {
+            source.fill(&mut entries, count, BYTES);
+            group.append(&entries)?;
+        }
+        busy.extend((id < BUSY_GROUPS).then_some(group));
+    }
+    Ok(busy)
 }
 
 /// Measures `raft::Storage::term` at random indexes; raft-rs calls it for each message.
@@ -113,7 +165,7 @@ pub fn cold(run: &mut Run, scenario: &Scenario) -> Result<()> {
     let length = run.settings.log_entries;
     let mut opened = Vec::new();
     for system in scenario.participants(&run.systems) {
-        let dir = run.logs.copy(system, length)?;
+        let dir = run.logs.copy(system, length, End::Closed)?;
         let contender = run.logs.open(system, dir.path())?;
         opened.push((system, contender, dir));
     }

@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::clients::{Model, Shape};
 use crate::contenders::System;
 use crate::entries::Noise;
-use crate::logs::Logs;
+use crate::logs::{End, Logs};
 use crate::outcome::Outcome;
 use crate::report::Report;
 use crate::settings::Settings;
@@ -27,15 +27,19 @@ pub enum Kind {
     /// Appends in RAM, where only CPU time counts.
     AppendCpu(Shape),
     ReadHot,
+    /// Hot reads of a few busy groups among many idle ones.
+    ReadCrowded,
     TermHot,
     ReadCold,
-    /// The open of a log; the number divides its length.
-    Open(u64),
+    /// The open of an applied log; the number divides its length.
+    Open(u64, End),
     Compact,
     /// Resident memory.
     Resident,
     /// Write amplification with this number of entries in the log.
     Written(u64),
+    /// A long log that is kept, with its number of groups and the size of its entries.
+    Kept(u64, usize),
     Stall,
 }
 
@@ -44,7 +48,7 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 22] = [
+pub const SCENARIOS: [Scenario; 29] = [
     scenario("append_sync_1x256_g1", Kind::Append(Shape::new(1, 256, 1))),
     scenario(
         "append_sync_64x256_g1",
@@ -66,21 +70,31 @@ pub const SCENARIOS: [Scenario; 22] = [
     scenario("ready_sync_1x256_g1", Kind::Append(Shape::ready(1))),
     scenario("ready_sync_1x256_g32", Kind::Append(Shape::ready(32))),
     scenario("append_cpu_1x256", Kind::AppendCpu(Shape::new(1, 256, 1))),
+    scenario(
+        "append_cpu_1x256_g128",
+        Kind::AppendCpu(Shape::new(1, 256, 128)),
+    ),
     scenario("append_cpu_64x256", Kind::AppendCpu(Shape::new(64, 256, 1))),
     scenario(
         "append_cpu_64x4096",
         Kind::AppendCpu(Shape::new(64, 4096, 1)),
     ),
     scenario("read_hot_64x256", Kind::ReadHot),
+    scenario("read_hot_8_of_10k", Kind::ReadCrowded),
     scenario("term_hot", Kind::TermHot),
     scenario("read_cold_1000x256", Kind::ReadCold),
-    scenario("open_10k_256", Kind::Open(100)),
-    scenario("open_100k_256", Kind::Open(10)),
-    scenario("open_1m_256", Kind::Open(1)),
+    scenario("open_10k_256", Kind::Open(100, End::Closed)),
+    scenario("open_100k_256", Kind::Open(10, End::Closed)),
+    scenario("open_1m_256", Kind::Open(1, End::Closed)),
+    scenario("open_killed_1m_256", Kind::Open(1, End::Killed)),
     scenario("compact_1m", Kind::Compact),
     scenario("ram_per_million_entries", Kind::Resident),
     scenario("write_amp_keep10k", Kind::Written(10_000)),
     scenario("write_amp_keep100k", Kind::Written(100_000)),
+    scenario("kept_1k_g1", Kind::Kept(1, 1024)),
+    scenario("kept_1k_g64", Kind::Kept(64, 1024)),
+    scenario("kept_256_g1", Kind::Kept(1, 256)),
+    scenario("kept_256_g64", Kind::Kept(64, 256)),
     scenario("stall_max", Kind::Stall),
 ];
 
@@ -94,9 +108,13 @@ impl Scenario {
             Kind::ReadHot | Kind::TermHot => {
                 matches!(system, System::RaftRocks | System::MemStorage)
             }
-            Kind::Open(_) | Kind::Resident => {
-                matches!(system, System::RaftRocks | System::RaftEngine)
-            }
+            Kind::ReadCrowded => *system == System::RaftRocks,
+            Kind::Open(..) => matches!(
+                system,
+                System::RaftRocks | System::RaftRocksQuick | System::RaftEngine
+            ),
+            Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
+            Kind::Resident => matches!(system, System::RaftRocks | System::RaftEngine),
             Kind::ReadCold | Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
                 system,
                 System::RaftRocks | System::RaftEngine | System::RocksdbBatch
@@ -109,9 +127,9 @@ impl Scenario {
     pub fn rounds(&self, settings: &Settings) -> u32 {
         match self.kind {
             Kind::Append(_) | Kind::AppendCpu(_) => settings.rounds,
-            Kind::ReadHot | Kind::TermHot | Kind::ReadCold => settings.rounds,
-            Kind::Open(_) | Kind::Compact => settings.long_rounds,
-            Kind::Resident | Kind::Written(_) | Kind::Stall => 1,
+            Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
+            Kind::Open(..) | Kind::Compact => settings.long_rounds,
+            Kind::Resident | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
         }
     }
 }
