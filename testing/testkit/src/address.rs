@@ -1,8 +1,7 @@
 //! Free local addresses.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 
 use parking_lot::Mutex;
@@ -12,28 +11,58 @@ use tokio::net::TcpSocket;
 /// gets the port of a node that is down.
 const PORTS: Range<u16> = 10_000..32_000;
 
-/// The ports that this process has assigned. A port without a listener may belong to a node that is
-/// starting, or down.
-static ASSIGNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+/// A process claims this many ports at a time.
+const BLOCK_LEN: u16 = 100;
 
-/// Returns a local address without a listener. It stays reserved in this process, so a node can
+static BLOCKS: Mutex<Blocks> = Mutex::new(Blocks::new());
+
+/// The ports of this process. A port without a listener may belong to a node that is starting, or down, so no port is
+/// assigned twice, nor by two test programs that run at the same time.
+struct Blocks {
+    /// A socket on the first port of each block, which keeps other processes from claiming it.
+    claims: Vec<UdpSocket>,
+    unassigned: Range<u16>,
+}
+
+impl Blocks {
+    const fn new() -> Self {
+        Blocks {
+            claims: Vec::new(),
+            unassigned: 0..0,
+        }
+    }
+
+    fn claim(&mut self, ports: &Range<u16>) {
+        let start = fastrand::u16(ports.clone()) / BLOCK_LEN * BLOCK_LEN;
+        if let Ok(claim) = UdpSocket::bind((Ipv4Addr::LOCALHOST, start)) {
+            self.claims.push(claim);
+            self.unassigned = start..start + BLOCK_LEN;
+        }
+    }
+
+    fn assign(&mut self, ports: &Range<u16>) -> io::Result<SocketAddr> {
+        for _ in 0..1_000 {
+            let Some(port) = self.unassigned.next() else {
+                self.claim(ports);
+                continue;
+            };
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            if is_free(address)? {
+                return Ok(address);
+            }
+        }
+        let text = format!("no free port in {ports:?}; stop some of the listeners");
+        Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text))
+    }
+}
+
+/// Returns a local address without a listener. It stays reserved for this process, so a node can
 /// restart on it.
 ///
 /// # Errors
-/// `AddrNotAvailable`: a thousand random ports were in use.
+/// `AddrNotAvailable`: a thousand attempts found no free port.
 pub fn free_address() -> io::Result<SocketAddr> {
-    find(PORTS, &ASSIGNED)
-}
-
-fn find(ports: Range<u16>, assigned: &Mutex<BTreeSet<u16>>) -> io::Result<SocketAddr> {
-    for _ in 0..1_000 {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, fastrand::u16(ports.clone())));
-        if assigned.lock().insert(address.port()) && is_free(address)? {
-            return Ok(address);
-        }
-    }
-    let text = format!("no free port in {ports:?}; stop some of the listeners");
-    Err(io::Error::new(io::ErrorKind::AddrNotAvailable, text))
+    BLOCKS.lock().assign(&PORTS)
 }
 
 /// Binds without listening: a process that another thread is starting inherits the socket until it
@@ -46,6 +75,7 @@ fn is_free(address: SocketAddr) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
     use std::net::TcpListener;
     use std::process::Command;
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,16 +97,20 @@ mod tests {
     #[test]
     fn address_with_a_listener_is_not_assigned() {
         let taken = free_address().unwrap();
-        let alone = taken.port()..taken.port() + 1;
+        let assign = || {
+            let mut blocks = Blocks::new();
+            blocks.unassigned = taken.port()..taken.port() + 1;
+            // Its block is claimed, as if by another process.
+            blocks.assign(&(taken.port()..taken.port() + 1))
+        };
         let listener = TcpListener::bind(taken).unwrap();
-        let refused = find(alone.clone(), &Mutex::default()).unwrap_err();
-        assert_eq!(refused.kind(), io::ErrorKind::AddrNotAvailable);
+        assert_eq!(
+            assign().unwrap_err().kind(),
+            io::ErrorKind::AddrNotAvailable
+        );
         drop(listener);
         // A process that another test is starting can keep the listener open for a moment.
-        let free = until_blocking("a free port", || {
-            find(alone.clone(), &Mutex::default()).ok()
-        });
-        assert_eq!(free, taken);
+        assert_eq!(until_blocking("a free port", || assign().ok()), taken);
     }
 
     #[test]
