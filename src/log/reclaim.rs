@@ -273,8 +273,8 @@ impl Worker {
         events.deleted = false;
         self.db.update_events(|events| events.deleted = false);
         self.measure();
-        // The last attempt may have lacked the space for entries that are deleted now.
-        if self.usage.live < self.live_at_attempt / 4 * 3 {
+        // The last attempt may have lacked the space for entries that are deleted now. A close cannot wait.
+        if events.closed || self.usage.live < self.live_at_attempt / 4 * 3 {
             self.reclaims = Backoff::default();
         }
         if is_due(self) {

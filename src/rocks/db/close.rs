@@ -17,13 +17,14 @@ impl Db {
         let Some(dir) = &self.logs_dir else {
             return Ok(());
         };
+        // Before the lock: a rewrite that finds it taken is skipped, and a full disk needs the one at the close.
+        if self.is_nearly_full() || self.has_quota() || self.would_any_flush_wait() {
+            return Ok(());
+        }
         // A rewrite may have promised the free space to its output.
         let Some(_no_rewrite) = self.compactions.checkpoint.try_lock() else {
             return Ok(());
         };
-        if self.is_nearly_full() || self.has_quota() || self.would_any_flush_wait() {
-            return Ok(());
-        }
         for family in self.families() {
             if let Some(handle) = self.rocks.cf_handle(family) {
                 let flushed = self.rocks.flush_cf(&handle);
