@@ -1,6 +1,6 @@
-//! Starts the threads of the store.
+//! Starts and joins the threads of the store.
 
-use std::thread::{Builder, JoinHandle};
+use std::thread::{Builder, JoinHandle, current};
 
 use crate::error::{Error, Result};
 
@@ -11,4 +11,12 @@ pub(crate) fn spawn(
 ) -> Result<JoinHandle<()>> {
     let started = Builder::new().name(name.to_owned()).spawn(run);
     started.map_err(|source| Error::Thread { name, source })
+}
+
+/// Waits for the end of a thread, unless it is the calling one: a callback may drop the last handle of its store.
+pub(crate) fn join(handle: JoinHandle<()>) {
+    let thread = handle.thread().clone();
+    if thread.id() != current().id() && handle.join().is_err() {
+        log::error!("thread {} panicked", thread.name().unwrap_or_default());
+    }
 }

@@ -14,7 +14,7 @@ use raft::eraftpb::Entry;
 
 use crate::error::Result;
 use crate::log::raft_log::RaftLog;
-use crate::thread::spawn;
+use crate::thread::{join, spawn};
 
 /// Fetches of a group: as many followers can lag, each at another index.
 const FETCHES_MAX: usize = 16;
@@ -51,13 +51,7 @@ impl Drop for Fetcher {
     fn drop(&mut self) {
         // The groups hold senders too, so the channel stays open: `None` ends the thread.
         let _ = self.jobs.send(None);
-        // If a notifier held the last handle, this is the fetching thread: it cannot join itself.
-        if let Some(thread) = self.thread.take()
-            && thread.thread().id() != thread::current().id()
-            && thread.join().is_err()
-        {
-            log::error!("the fetching thread panicked");
-        }
+        self.thread.take().into_iter().for_each(join);
     }
 }
 

@@ -19,7 +19,7 @@ use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::Sync;
 use crate::metrics;
 use crate::rocks::db::Db;
-use crate::thread::spawn;
+use crate::thread::{join, spawn};
 use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
@@ -278,15 +278,8 @@ impl Drop for GroupCommit {
             ticker.stop(!is_committer);
         }
         self.queue.close();
-        for thread in [self.overlap.take(), self.committer.take()] {
-            // If a callback dropped the last handle, this is one of the two threads.
-            if let Some(handle) = thread
-                && handle.thread().id() != thread::current().id()
-                && handle.join().is_err()
-            {
-                log::error!("a thread of the group commit panicked");
-            }
-        }
+        let threads = [self.overlap.take(), self.committer.take()];
+        threads.into_iter().flatten().for_each(join);
     }
 }
 

@@ -14,7 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::thread::{self, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ use crate::log::raft_log::damage::LogCheck;
 use crate::log::recovery;
 use crate::rocks::db::Db;
 use crate::rocks::db::scrub::ScrubPosition;
-use crate::thread::spawn;
+use crate::thread::{join, spawn};
 
 /// The file with the position, next to the snapshot files.
 const POSITION_FILE: &str = "scrub-position";
@@ -135,13 +135,7 @@ impl Scrubber {
 impl Drop for Scrubber {
     fn drop(&mut self) {
         let _ = self.commands.send(Command::Stop);
-        // If the damage callback has dropped the last handle, this is the thread.
-        if let Some(thread) = self.thread.take()
-            && thread.thread().id() != thread::current().id()
-            && thread.join().is_err()
-        {
-            log::error!("the thread that scrubs the store panicked");
-        }
+        self.thread.take().into_iter().for_each(join);
     }
 }
 

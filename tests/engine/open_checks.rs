@@ -260,6 +260,24 @@ fn quick_open_detects_damage_at_the_end_of_the_log() {
 }
 
 #[test]
+fn read_detects_damage_that_the_quick_open_skips() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    storage.append(&entries(1..1001, 1)).unwrap();
+    storage.set_applied(1000).unwrap();
+    drop(storage);
+    tamper(dir.path(), |db| db.delete(keys::entry(0, 77)).unwrap());
+    let storage = open(dir.path(), VerifyOnOpen::Quick).unwrap();
+    assert!(matches!(
+        storage.read_entries(70..80, None),
+        Err(Error::Corruption { .. })
+    ));
+    assert_eq!(storage.read_entries(78..1001, None).unwrap().len(), 923);
+    drop(storage);
+    assert!(open(dir.path(), VerifyOnOpen::Full).is_err());
+}
+
+#[test]
 fn open_refuses_a_newer_format_without_changes() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());

@@ -127,7 +127,9 @@ impl LogCheck {
 
     fn clear(&self) {
         let mut damage = self.log.damage.lock();
-        if self.findings == Some(damage.findings) && damage.cause.take().is_some() {
+        // The mark of a destroyed group may be that of its successor by now.
+        let is_whole = self.findings == Some(damage.findings) && self.log.check_alive().is_ok();
+        if is_whole && damage.cause.take().is_some() {
             log::warn!("group {} has no damage any more", self.log.group);
             self.log.shared.snapshots.unmark_damaged(self.log.group);
         }
