@@ -4,14 +4,18 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use nix::sys::resource::{UsageWho, getrusage};
+use raft_rocks::{MemoryBudget, StoreOptions};
 use serde::{Deserialize, Serialize};
 
-use crate::contenders::{self, Contender, Done, Setup, System};
+use crate::clients::submit_round;
+use crate::contenders::{self, Contender, RaftRocks, Setup, System};
 use crate::disk;
 use crate::entries::{Noise, Source};
 use crate::machine::cpu_time;
@@ -45,6 +49,12 @@ pub struct Task {
     /// Groups of `--kind submitted`
     #[arg(long, default_value_t = 1)]
     groups: u64,
+    /// Stores of `--kind stores`
+    #[arg(long, default_value_t = 1)]
+    stores: u64,
+    /// Memory for their memtables with `--system raft-rocks-budget`
+    #[arg(long, default_value_t = 0)]
+    budget_bytes: u64,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -53,12 +63,14 @@ enum Kind {
     Written,
     /// Appends of several groups, one of each in flight, for `scripts/instructions`.
     Submitted,
+    /// Appends to several stores of raft-rocks, with a thread for each.
+    Stores,
 }
 
 /// The result of a child.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Measurement {
-    /// Resident memory with an open store, in KiB.
+    /// Resident memory with an open store, or the peak that several stores add, in KiB.
     #[serde(default)]
     pub resident_kib: u64,
     /// Bytes written between the open and the close of the store.
@@ -73,6 +85,9 @@ pub struct Measurement {
     /// Its minor page faults.
     #[serde(default)]
     pub page_faults: i64,
+    /// Elapsed time of the appends to several stores, and of their close.
+    #[serde(default)]
+    pub seconds: f64,
 }
 
 /// Returns the resident memory of a new process with an open store, in KiB.
@@ -91,6 +106,18 @@ pub fn written(
     let (entries, keep) = (entries.to_string(), keep.to_string());
     let more = ["--entries", &entries, "--keep", &keep];
     call(settings, system, dir, "written", &more)
+}
+
+/// Appends to several stores with short logs, and returns the time and the peak of their memory.
+pub fn stores(settings: &Settings, system: System, dir: &Path) -> Result<Measurement> {
+    let more = [
+        format!("--stores={}", settings.budget_stores),
+        format!("--budget-bytes={}", settings.budget_bytes),
+        format!("--entries={}", settings.budget_entries),
+        format!("--keep={}", settings.budget_entries / 100),
+    ];
+    let more = more.each_ref().map(String::as_str);
+    call(settings, system, dir, "stores", &more)
 }
 
 fn call(
@@ -124,13 +151,17 @@ pub fn run(task: &Task) -> Result<()> {
         prefill: false,
         file_bytes: task.file_bytes,
     };
-    let contender = contenders::open(store, &task.dir, setup)?;
+    let open = || contenders::open(store, &task.dir, setup);
     let measurement = match task.kind {
-        Kind::Resident => Measurement {
-            resident_kib: resident()?,
-            ..Measurement::default()
-        },
+        Kind::Resident => {
+            let _contender = open()?;
+            Measurement {
+                resident_kib: resident()?,
+                ..Measurement::default()
+            }
+        }
         Kind::Written => {
+            let contender = open()?;
             let source = Source::new(Noise::new(task.seed), 0);
             let page_faults = || getrusage(UsageWho::RUSAGE_SELF).map(|of| of.minor_page_faults());
             let before = (disk::bytes_written()?, cpu_time()?, page_faults()?);
@@ -145,9 +176,10 @@ pub fn run(task: &Task) -> Result<()> {
             }
         }
         Kind::Submitted => {
-            submit(&*contender, task)?;
+            submit(&*open()?, task)?;
             Measurement::default()
         }
+        Kind::Stores => fill_stores(task, setup)?,
     };
     println!("{}", serde_json::to_string(&measurement)?);
     Ok(())
@@ -177,12 +209,47 @@ fn write(contender: &dyn Contender, task: &Task, mut source: Source) -> Result<u
     Ok(source.last_index() * BYTES as u64)
 }
 
-/// Appends `task.entries` to each group in rounds. Sleeps instead of polling, which would count as work.
+/// Appends `task.entries` to each of `task.stores` stores, all at the same time.
+fn fill_stores(task: &Task, setup: Setup) -> Result<Measurement> {
+    const BLOCK_CACHE_BYTES: usize = 8 << 20;
+    let mut options = StoreOptions::default();
+    if task.system == System::RaftRocksBudget {
+        options.memory = Some(MemoryBudget::new(task.budget_bytes, BLOCK_CACHE_BYTES));
+    }
+    let noise = Noise::new(task.seed);
+    let base = resident()?;
+    let open = |id: u64| RaftRocks::open(&task.dir.join(id.to_string()), setup, options.clone());
+    let stores = (0..task.stores).map(open).collect::<Result<Vec<_>>>()?;
+    let (start, cpu) = (Instant::now(), cpu_time()?);
+    let entry_bytes = thread::scope(|scope| -> Result<u64> {
+        let mut threads = Vec::new();
+        for (id, store) in (0..).zip(&stores) {
+            let source = Source::new(noise.clone(), id);
+            threads.push(scope.spawn(move || write(store, task, source)));
+        }
+        let joined = threads.into_iter().map(|thread| {
+            let bytes = thread.join();
+            bytes.unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
+        });
+        joined.sum()
+    })?;
+    for store in stores {
+        Arc::new(store).close()?;
+    }
+    Ok(Measurement {
+        resident_kib: status_kib("VmHWM:")?.saturating_sub(base),
+        entry_bytes,
+        cpu_seconds: (cpu_time()? - cpu).as_secs_f64(),
+        seconds: start.elapsed().as_secs_f64(),
+        ..Measurement::default()
+    })
+}
+
+/// Appends `task.entries` to each group in rounds.
 fn submit(contender: &dyn Contender, task: &Task) -> Result<()> {
     let noise = Noise::new(task.seed);
     let sources = (0..task.groups).map(|group| Source::new(noise.clone(), group));
     let mut sources: Vec<Source> = sources.collect();
-    let (ended, ends) = mpsc::channel();
     for _ in 0..task.entries / task.batch as u64 {
         let mut appends = Vec::with_capacity(sources.len());
         for (group, source) in (0..).zip(&mut sources) {
@@ -190,27 +257,19 @@ fn submit(contender: &dyn Contender, task: &Task) -> Result<()> {
             source.fill(&mut entries, task.batch, BYTES);
             appends.push((group, entries, None));
         }
-        let ended = ended.clone();
-        let last: Done = Box::new(move |result| drop(ended.send(result)));
-        if task.system == System::RaftRocksBatch {
-            contender.submit_all(&appends, last)?;
-        } else {
-            // Completions come in order, and none succeeds after a failure.
-            let dones = std::iter::repeat_with(|| Box::new(drop) as Done);
-            let dones = dones.take(appends.len() - 1).chain([last]);
-            for ((group, entries, _), done) in appends.into_iter().zip(dones) {
-                contender.submit(group, entries, None, done)?;
-            }
-        }
-        ends.recv()??;
+        submit_round(contender, task.system, appends)?;
     }
     Ok(())
 }
 
 /// Returns the resident memory of this process in KiB.
 pub fn resident() -> Result<u64> {
+    status_kib("VmRSS:")
+}
+
+fn status_kib(name: &str) -> Result<u64> {
     let status = fs::read_to_string("/proc/self/status").context("reading /proc/self/status")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = line.context("/proc/self/status has no VmRSS")?;
+    let line = status.lines().find_map(|line| line.strip_prefix(name));
+    let kib = line.with_context(|| format!("/proc/self/status has no {name}"))?;
     Ok(kib.trim().trim_end_matches(" kB").trim().parse()?)
 }

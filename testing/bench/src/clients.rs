@@ -1,7 +1,7 @@
 //! Clients that append. All contenders have the same clients, whose own cost is negligible.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Barrier, OnceLock};
+use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use raft_rocks::raft::eraftpb::Entry;
 
 use crate::contenders::{Append, Contender, Done, System};
 use crate::entries::{Noise, Source};
+use crate::harness::Samples;
 
 /// Entries that remain after a compaction; a log is compacted at twice their number or more.
 const KEPT: u64 = 10_000;
@@ -35,7 +36,7 @@ impl Model {
             (System::RaftRocksBatch, 1) | (System::RaftRocksQuick, _) => None,
             (System::RaftRocksBatch, _) => Some(Model::Rounds),
             (System::RawAppend | System::RawOverwrite, 2..) => None,
-            (System::MemStorage, _) => None,
+            (System::MemStorage | System::RaftRocksBudget, _) => None,
             (System::RaftRocks | System::RaftRocksPlain | System::RaftEngineWriter, 2..) => {
                 Some(Model::Poller)
             }
@@ -86,6 +87,16 @@ pub struct Burst {
     pub elapsed: Duration,
 }
 
+impl Burst {
+    /// Adds this turn of appends of `shape` to the samples.
+    pub fn add_to(self, samples: &mut Samples, shape: Shape) {
+        let entries = (self.latencies.len() * shape.batch) as f64;
+        let per_s = entries / self.elapsed.as_secs_f64();
+        let nanos = self.latencies.into_iter().map(|nanos| nanos as f64);
+        samples.add(nanos, Some(per_s));
+    }
+}
+
 /// The client of one group.
 pub struct Client {
     group: u64,
@@ -105,6 +116,12 @@ impl Client {
         }
     }
 
+    /// Continues a log that ends at `last`.
+    pub fn after(mut self, last: u64) -> Self {
+        self.source = self.source.after(last);
+        self
+    }
+
     /// Appends once and returns the latency.
     pub fn append(&mut self, contender: &dyn Contender, shape: Shape) -> Result<Duration> {
         let hard_state = shape.hard_state.then(|| self.source.hard_state());
@@ -116,7 +133,7 @@ impl Client {
     }
 
     /// Returns the contents of the next append.
-    fn next(&mut self, shape: Shape) -> Append {
+    pub fn next(&mut self, shape: Shape) -> Append {
         let hard_state = shape.hard_state.then(|| self.source.hard_state());
         let mut entries = Vec::with_capacity(shape.batch);
         self.source.fill(&mut entries, shape.batch, shape.bytes);
@@ -125,9 +142,14 @@ impl Client {
 
     /// Compacts the log if it is long.
     pub fn compact(&mut self, contender: &dyn Contender) -> Result<()> {
+        self.compact_to(contender, KEPT)
+    }
+
+    /// Compacts the log to `kept` entries if it has more than twice as many.
+    pub fn compact_to(&mut self, contender: &dyn Contender, kept: u64) -> Result<()> {
         let last = self.source.last_index();
-        if last >= self.first_index + 2 * KEPT {
-            self.first_index = last + 1 - KEPT;
+        if last >= self.first_index + 2 * kept {
+            self.first_index = last + 1 - kept;
             contender.set_applied(self.group, last)?;
             contender.compact(self.group, self.first_index)?;
         }
@@ -202,6 +224,24 @@ fn threads(
         all.elapsed = all.elapsed.max(burst.elapsed);
     }
     Ok(all)
+}
+
+/// Submits appends of different groups, as one batch if the system has batches, and waits for all.
+/// Sleeps instead of polling, which would count as work.
+pub fn submit_round(contender: &dyn Contender, system: System, appends: Vec<Append>) -> Result<()> {
+    let (ended, end) = mpsc::sync_channel::<Result<()>>(1);
+    let last: Done = Box::new(move |result| drop(ended.send(result)));
+    if system == System::RaftRocksBatch {
+        contender.submit_all(&appends, last)?;
+    } else {
+        // Completions come in order, and none succeeds after a failure.
+        let dones = std::iter::repeat_with(|| Box::new(drop) as Done);
+        let dones = dones.take(appends.len() - 1).chain([last]);
+        for ((group, entries, hard_state), done) in appends.into_iter().zip(dones) {
+            contender.submit(group, entries, hard_state, done)?;
+        }
+    }
+    end.recv()?
 }
 
 /// A completed append.

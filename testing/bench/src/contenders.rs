@@ -22,7 +22,7 @@ use clap::ValueEnum;
 
 pub use self::contender::{Append, Contender, Done, Setup};
 pub use self::memory::Memory;
-pub use self::raft_rocks::budget_bytes;
+pub use self::raft_rocks::{RaftRocks, budget_bytes};
 
 /// A system in the comparison: a store and the way its clients use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -37,6 +37,8 @@ pub enum System {
     RaftRocksQuick,
     /// This project without `StoreOptions::recycle_wal`.
     RaftRocksPlain,
+    /// This project with one `MemoryBudget` for several stores.
+    RaftRocksBudget,
     /// The `raft-engine` crate with a thread per group.
     RaftEngine,
     /// `raft-engine` with one writer thread for all groups, as in TiKV.
@@ -92,6 +94,7 @@ impl System {
             System::RaftRocksBatch => "raft-rocks-batch",
             System::RaftRocksQuick => "raft-rocks-quick",
             System::RaftRocksPlain => "raft-rocks-plain",
+            System::RaftRocksBudget => "raft-rocks-budget",
             System::RaftEngine => "raft-engine",
             System::RaftEngineWriter => "raft-engine-writer",
             System::RaftEngineWriterThreads => "raft-engine-writer-threads",
@@ -106,9 +109,10 @@ impl System {
     /// Returns the store; `MemStorage` has none because it is only read.
     pub fn store(self) -> Option<Store> {
         match self {
-            System::RaftRocks | System::RaftRocksThreads | System::RaftRocksBatch => {
-                Some(Store::RaftRocks)
-            }
+            System::RaftRocks
+            | System::RaftRocksThreads
+            | System::RaftRocksBatch
+            | System::RaftRocksBudget => Some(Store::RaftRocks),
             System::RaftRocksQuick => Some(Store::RaftRocksQuick),
             System::RaftRocksPlain => Some(Store::RaftRocksPlain),
             System::RaftEngine => Some(Store::RaftEngine),
@@ -126,10 +130,14 @@ impl System {
 
 /// Opens a store in an existing directory.
 pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>> {
-    let ours = |options| raft_rocks::RaftRocks::open(dir, setup, options).map(Arc::new);
+    let ours = |options| RaftRocks::open(dir, setup, options).map(Arc::new);
     Ok(match store {
         Store::RaftRocks => ours(StoreOptions::default())?,
-        Store::RaftRocksQuick => ours(StoreOptions::default().with_on_damage(|_| {}))?,
+        Store::RaftRocksQuick => {
+            let options = StoreOptions::default().with_on_damage(|_| {});
+            // The scrub never ends, so a wait for the end of background I/O would not either.
+            ours(options.with_scrub_bytes_per_second(Some(0)))?
+        }
         Store::RaftRocksPlain => ours(StoreOptions::default().with_recycle_wal(false))?,
         Store::RaftEngine => Arc::new(raft_engine::RaftEngine::open(dir, setup)?),
         Store::RaftEngineWriter => {

@@ -55,6 +55,12 @@ impl Source {
         self
     }
 
+    /// Continues a log that ends at `last`.
+    pub fn after(mut self, last: u64) -> Self {
+        self.next = last + 1;
+        self
+    }
+
     /// Returns the index of the last generated entry.
     pub fn last_index(&self) -> u64 {
         self.next - 1

@@ -2,10 +2,12 @@
 
 mod append;
 mod bytes;
+mod catch_up;
 mod kept;
 mod long_logs;
 mod read;
 mod run;
+mod skewed;
 mod stall;
 
 use std::fs;
@@ -72,14 +74,17 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
     for scenario in scenarios {
         let result = match scenario.kind {
             Kind::Append(_) | Kind::AppendCpu(_) => Ok(()),
+            Kind::Skewed => skewed::skewed(run, scenario),
             Kind::ReadHot => read::hot(run, scenario),
             Kind::TermHot => read::terms(run, scenario),
             Kind::ReadCold => read::cold(run, scenario),
             Kind::ReadCrowded => read::crowded(run, scenario),
+            Kind::CatchUp => catch_up::catch_up(run, scenario),
             Kind::Kept(groups, bytes) => kept::kept(run, scenario, groups, bytes),
             Kind::Open(divisor, end) => long_logs::open(run, scenario, divisor, end),
             Kind::Compact => long_logs::compact(run, scenario),
             Kind::Resident => bytes::resident(run, scenario),
+            Kind::Budget => bytes::budget(run, scenario),
             Kind::Written(keep) => bytes::written(run, scenario, keep),
             Kind::Stall => stall::stall(run, scenario),
         };

@@ -33,7 +33,7 @@ pub struct Settings {
     pub recovery: Duration,
     /// Memory to touch before each turn in RAM; more than a turn needs.
     pub touched_bytes: u64,
-    /// Length of the logs to read, open and compact.
+    /// Length of the logs to read, open and compact, and of the lag of a follower.
     pub log_entries: u64,
     /// Entries to append in the measurement of write amplification.
     pub counted_entries: u64,
@@ -44,6 +44,16 @@ pub struct Settings {
     pub settle: Duration,
     /// Groups of the store in which a few busy ones are read.
     pub crowd: u64,
+    /// Groups of the appends with a skewed load.
+    pub skewed_groups: u64,
+    /// Rounds of these appends per turn.
+    pub skewed_rounds: usize,
+    /// Stores that run with and without a shared memory budget.
+    pub budget_stores: u64,
+    /// Entries to append to each of these stores.
+    pub budget_entries: u64,
+    /// Memory for the memtables of all these stores.
+    pub budget_bytes: u64,
     /// Duration of the search for the longest append.
     #[serde(serialize_with = "seconds")]
     pub stall: Duration,
@@ -85,6 +95,11 @@ impl Settings {
             kept_bytes: 2 << 30,
             settle: Duration::from_secs(4),
             crowd: 10_000,
+            skewed_groups: 1_024,
+            skewed_rounds: 200,
+            budget_stores: 8,
+            budget_entries: 1_000_000,
+            budget_bytes: 128 << 20,
             stall: Duration::from_secs(60),
             file_bytes: 64 << 20,
         }
@@ -100,6 +115,10 @@ impl Settings {
             recovery: Duration::from_secs(15),
             touched_bytes: 128 << 20,
             counted_entries: 1_000_000,
+            skewed_rounds: 100,
+            budget_stores: 4,
+            budget_entries: 300_000,
+            budget_bytes: 64 << 20,
             stall: Duration::from_secs(10),
             ..Settings::full(args)
         }
@@ -119,6 +138,11 @@ impl Settings {
             kept_bytes: 1 << 20,
             settle: Duration::ZERO,
             crowd: 20,
+            skewed_groups: 16,
+            skewed_rounds: 3,
+            budget_stores: 2,
+            budget_entries: 2_000,
+            budget_bytes: 512 << 10,
             stall: Duration::from_millis(50),
             file_bytes: 1 << 20,
             ..Settings::full(args)

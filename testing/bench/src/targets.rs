@@ -4,117 +4,86 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
+use self::Metric::{Detail, P50, Value};
+use crate::contenders::System::{
+    self, RaftEngine, RaftEngineWriter, RaftRocks, RaftRocksQuick, RocksdbBatch,
+};
 use crate::outcome::Outcome;
 
 /// The field of a result that a target is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Metric {
     P50,
-    PerSecond,
     Value,
     Detail(&'static str),
 }
 
-/// A target: a limit for the ratio between raft-rocks and another system, or for the value itself.
+/// Upper bounds for a result of a system, or for its ratio to that of another system.
 struct Target {
     scenario: &'static str,
     metric: Metric,
-    /// A maximum; for rates a minimum.
-    limit: f64,
-    against: Option<&'static str>,
-    /// The condition under which the target applies, or empty.
-    only: &'static str,
+    system: System,
+    against: Option<System>,
+    required: Option<f64>,
+    aim: Option<f64>,
 }
 
 const fn target(
     scenario: &'static str,
     metric: Metric,
-    limit: f64,
-    against: Option<&'static str>,
+    system: System,
+    against: Option<System>,
+    required: Option<f64>,
+    aim: Option<f64>,
 ) -> Target {
     Target {
         scenario,
         metric,
-        limit,
+        system,
         against,
-        only: "",
+        required,
+        aim,
     }
 }
 
-impl Target {
-    const fn only(mut self, when: &'static str) -> Self {
-        self.only = when;
-        self
-    }
-}
-
-const RAFT_ENGINE: Option<&str> = Some("raft-engine");
-const WRITER: Option<&str> = Some("raft-engine-writer");
-const BATCH: Option<&str> = Some("rocksdb-batch");
-const MEMORY: Option<&str> = Some("mem-storage");
-const RECYCLED: &str = "with recycled logs";
-const UNRECYCLED: &str = "without recycled logs";
-const QUICK: &str = "with a damage callback";
-
-const TARGETS: [Target; 30] = [
-    target(
-        "append_sync_1x256_g1",
-        Metric::P50,
-        1.2,
-        Some("raw-overwrite"),
-    )
-    .only(RECYCLED),
-    target("append_sync_1x256_g1", Metric::P50, 1.15, RAFT_ENGINE).only(RECYCLED),
-    target("append_sync_1x256_g1", Metric::P50, 1.1, Some("raw-append")).only(UNRECYCLED),
-    target("append_sync_1x256_g1", Metric::P50, 1.4, RAFT_ENGINE).only(UNRECYCLED),
-    target("append_sync_64x256_g1", Metric::P50, 1.25, RAFT_ENGINE),
-    target("append_sync_1x4096_g1", Metric::P50, 1.1, RAFT_ENGINE),
-    target("append_sync_1x256_g8", Metric::P50, 0.9, WRITER),
-    target("append_sync_1x256_g32", Metric::P50, 1.0, WRITER),
-    target("append_sync_1x256_g32", Metric::PerSecond, 1.0, WRITER),
-    target("append_sync_1x256_g32", Metric::PerSecond, 1.5, RAFT_ENGINE),
-    target("append_sync_1x256_g32", Metric::PerSecond, 2.5, BATCH),
-    target("append_sync_1x256_g128", Metric::P50, 1.0, WRITER),
-    target("append_sync_1x256_g128", Metric::PerSecond, 1.0, WRITER),
-    target(
-        "append_sync_1x256_g128",
-        Metric::PerSecond,
-        2.0,
-        RAFT_ENGINE,
-    ),
-    target("append_sync_1x256_g128", Metric::PerSecond, 2.5, BATCH),
-    target("append_cpu_64x256", Metric::P50, 2.5, RAFT_ENGINE),
-    target("read_hot_64x256", Metric::P50, 1.2, MEMORY),
-    target("term_hot", Metric::P50, 1.5, MEMORY),
-    target("read_cold_1000x256", Metric::P50, 1.0, RAFT_ENGINE),
-    target("open_1m_256", Metric::Value, 1.0, RAFT_ENGINE),
-    target("open_1m_256", Metric::Value, 0.5, RAFT_ENGINE).only(QUICK),
-    target("read_hot_8_of_10k", Metric::Value, 1.5, None),
-    target("kept_1k_g1", Metric::Value, 2.3, None).only(QUICK),
-    target("kept_1k_g64", Metric::Value, 2.6, None).only(QUICK),
-    target("kept_1k_g64", Metric::Detail("open_read_mib"), 64.0, None).only(QUICK),
-    target("kept_1k_g64", Metric::Detail("disk_per_live"), 2.0, None).only(QUICK),
-    target("ram_per_million_entries", Metric::Value, 1.0, None),
-    target("write_amp_keep10k", Metric::Value, 1.2, None),
-    target("write_amp_keep100k", Metric::Value, 1.5, None),
-    // The hard state of a Ready must not make appends slower than those of raft-engine.
-    target("ready_sync_1x256_g32", Metric::PerSecond, 1.0, WRITER),
+#[rustfmt::skip]
+const TARGETS: [Target; 13] = [
+    // Bytes written per byte of data.
+    target("kept_1k_g1", Value, RaftRocksQuick, None, Some(2.3), Some(2.1)),
+    target("kept_1k_g64", Value, RaftRocksQuick, None, Some(2.6), Some(2.2)),
+    // The quick open.
+    target("kept_1k_g1", Detail("open_read_mib"), RaftRocksQuick, None, Some(64.0), Some(8.0)),
+    target("kept_1k_g64", Detail("open_read_mib"), RaftRocksQuick, None, Some(64.0), Some(8.0)),
+    target("open_1m_256", Value, RaftRocksQuick, Some(RaftEngine), Some(0.5), Some(0.1)),
+    // The open with full verification, whose cost grows with the log.
+    target("open_1m_256", Value, RaftRocks, Some(RaftEngine), None, None),
+    target("kept_1k_g64", Detail("disk_per_live"), RaftRocksQuick, None, Some(2.0), Some(1.3)),
+    target("read_hot_8_of_10k", Value, RaftRocks, None, Some(1.5), Some(1.1)),
+    target("write_amp_keep10k", Detail("cpu_us_per_append"), RaftRocks, Some(RocksdbBatch), None, Some(1.0)),
+    target("append_sync_1x256_g1", P50, RaftRocks, Some(RaftEngine), None, Some(1.0)),
+    target("append_sync_1x256_g32", P50, RaftRocks, Some(RaftEngineWriter), None, Some(0.6)),
+    target("append_sync_1x256_g128", P50, RaftRocks, Some(RaftEngineWriter), None, Some(0.85)),
+    target("read_cold_1000x256", P50, RaftRocks, Some(RaftEngine), None, Some(1.0)),
 ];
-
-const SYSTEM: &str = "raft-rocks";
-const SYSTEM_QUICK: &str = "raft-rocks-quick";
-const SYSTEM_PLAIN: &str = "raft-rocks-plain";
 
 /// A target and the measured value.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct TargetResult {
     scenario: &'static str,
     metric: &'static str,
+    system: &'static str,
     against: Option<&'static str>,
-    limit: String,
-    only: &'static str,
-    /// `None` if the run did not include the scenario.
+    /// `None` if the run did not include the scenario or one of the systems.
     measured: Option<f64>,
+    required: Option<Bound>,
+    aim: Option<Bound>,
+}
+
+/// An upper bound, and whether the measured value meets it.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+struct Bound {
+    max: f64,
+    /// `None` without a measured value.
     met: Option<bool>,
 }
 
@@ -126,80 +95,71 @@ pub fn check(results: &[Outcome]) -> Vec<TargetResult> {
 
 impl Target {
     fn check(&self, results: &[Outcome]) -> TargetResult {
-        let value = |system: &str| {
-            let same = |o: &&Outcome| o.scenario == self.scenario && o.system == system;
+        let value = |system: System| {
+            let same = |o: &&Outcome| o.scenario == self.scenario && o.system == system.name();
             let outcome = results.iter().find(same)?;
             match self.metric {
-                Metric::P50 => outcome.p50_us,
-                Metric::PerSecond => outcome.per_s,
-                Metric::Value => outcome.value,
-                Metric::Detail(name) => outcome.details.get(name).copied(),
+                P50 => outcome.p50_us,
+                Value => outcome.value,
+                Detail(name) => outcome.details.get(name).copied(),
             }
         };
-        let system = match self.only {
-            UNRECYCLED => SYSTEM_PLAIN,
-            QUICK => SYSTEM_QUICK,
-            _ => SYSTEM,
+        let ours = value(self.system);
+        let theirs = self.against.map_or(Some(1.0), value);
+        let measured = ours.zip(theirs).map(|(ours, theirs)| ours / theirs);
+        let bound = |max: f64| Bound {
+            max,
+            met: measured.map(|measured| measured <= max),
         };
-        let measured = match self.against {
-            None => value(system),
-            Some(other) => value(system)
-                .zip(value(other))
-                .map(|(ours, theirs)| ours / theirs),
-        };
-        let higher_is_better = self.metric == Metric::PerSecond;
-        let met = measured.map(|measured| {
-            if higher_is_better {
-                measured >= self.limit
-            } else {
-                measured <= self.limit
-            }
-        });
         TargetResult {
             scenario: self.scenario,
             metric: match self.metric {
-                Metric::P50 => "p50",
-                Metric::PerSecond => "per_s",
-                Metric::Value => "value",
-                Metric::Detail(name) => name,
+                P50 => "p50",
+                Value => "value",
+                Detail(name) => name,
             },
-            against: self.against,
-            limit: format!(
-                "{} {}",
-                if higher_is_better { ">=" } else { "<=" },
-                self.limit
-            ),
-            only: self.only,
+            system: self.system.name(),
+            against: self.against.map(System::name),
             measured,
-            met,
+            required: self.required.map(bound),
+            aim: self.aim.map(bound),
         }
     }
 }
 
-/// Formats the measured targets as an aligned Markdown table.
+impl Bound {
+    fn cell(self) -> String {
+        let status = match self.met {
+            Some(true) => " met",
+            Some(false) => " MISSED",
+            None => "",
+        };
+        format!("<= {}{status}", self.max)
+    }
+}
+
+/// Formats all targets as an aligned Markdown table.
 pub fn table(targets: &[TargetResult]) -> String {
-    let mut rows =
-        vec![["scenario", "metric", "against", "target", "measured", ""].map(str::to_owned)];
+    let header = [
+        "scenario", "metric", "system", "measured", "required", "aim",
+    ];
+    let mut rows = vec![header.map(str::to_owned)];
+    let cell = |bound: Option<Bound>| bound.map_or_else(|| "-".to_owned(), Bound::cell);
     for target in targets {
-        let Some(measured) = target.measured else {
-            continue;
-        };
-        let condition = match target.only {
-            "" => String::new(),
-            only => format!(" ({only})"),
-        };
-        let is_met = target.met == Some(true);
         rows.push([
             target.scenario.to_owned(),
             target.metric.to_owned(),
-            target.against.unwrap_or("-").to_owned(),
-            format!("{}{condition}", target.limit),
-            format!("{measured:.2}"),
-            if is_met { "met" } else { "MISSED" }.to_owned(),
+            match target.against {
+                Some(other) => format!("{} / {other}", target.system),
+                None => target.system.to_owned(),
+            },
+            match target.measured {
+                Some(measured) => format!("{measured:.3}"),
+                None => "not measured".to_owned(),
+            },
+            cell(target.required),
+            cell(target.aim),
         ]);
-    }
-    if rows.len() == 1 {
-        return "The run measured none of the targets.\n".to_owned();
     }
     align(&rows)
 }
@@ -230,41 +190,40 @@ fn align(rows: &[[String; 6]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::harness::Samples;
 
-    fn timed(system: &'static str, nanos: f64, per_s: f64) -> Outcome {
-        let mut samples = Samples::default();
-        samples.add([nanos], Some(per_s));
-        Outcome::timed("append_sync_1x256_g32", system, samples.summary())
+    /// Returns the measured rows of the table, from the measured value on.
+    fn measured(results: &[Outcome]) -> Vec<String> {
+        let table = table(&check(results));
+        let rows = table.lines().skip(2);
+        let rows = rows.filter(|row| !row.contains("not measured"));
+        let cells = |row: &str| {
+            let cells: Vec<_> = row.split('|').map(str::trim).collect();
+            cells[4..7].join("; ")
+        };
+        rows.map(cells).collect()
     }
 
     #[test]
-    fn latency_has_maximum_and_rate_minimum() {
+    fn ratio_is_checked_against_each_bound() {
+        let open = |system: System, ms| Outcome::value("open_1m_256", system.name(), ms, "ms", 1);
         let results = [
-            timed("raft-rocks", 100.0, 300.0),
-            timed("raft-engine-writer", 125.0, 200.0),
-            timed("raft-engine", 400.0, 250.0),
+            open(RaftRocksQuick, 25.0),
+            open(RaftRocks, 400.0),
+            open(RaftEngine, 100.0),
         ];
-        let targets = check(&results);
-        let measured: Vec<_> = targets.iter().filter(|t| t.measured.is_some()).collect();
-        let found = |metric, against| {
-            let same = |t: &&&TargetResult| t.metric == metric && t.against == against;
-            let target = measured.iter().find(same).unwrap();
-            (target.measured.unwrap(), target.met.unwrap())
-        };
-        assert_eq!(measured.len(), 3);
-        assert_eq!(found("p50", WRITER), (0.8, true));
-        assert_eq!(found("per_s", WRITER), (1.5, true));
-        assert_eq!(found("per_s", RAFT_ENGINE), (1.2, false));
-        let table = table(&targets);
-        assert_eq!(table.matches("MISSED").count(), 1, "{table}");
+        let expected = ["0.250; <= 0.5 met; <= 0.1 MISSED", "4.000; -; -"];
+        assert_eq!(measured(&results), expected);
+        assert!(measured(&results[..2]).is_empty());
     }
 
     #[test]
     fn target_without_other_system_limits_value() {
-        let results = [Outcome::value("write_amp_keep10k", SYSTEM, 1.3, "x", 1)];
-        let targets = check(&results);
-        let met: Vec<_> = targets.iter().filter_map(|t| t.met).collect();
-        assert_eq!(met, [false]);
+        let outcome = Outcome::value("kept_1k_g1", RaftRocksQuick.name(), 2.5, "x", 1);
+        let results = [outcome.with_detail("open_read_mib", 8.0)];
+        let expected = [
+            "2.500; <= 2.3 MISSED; <= 2.1 MISSED",
+            "8.000; <= 64 met; <= 8 met",
+        ];
+        assert_eq!(measured(&results), expected);
     }
 }

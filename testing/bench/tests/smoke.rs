@@ -35,10 +35,11 @@ const MANY_GROUPS: [&str; 8] = [
 const STORES: [&str; 3] = ["raft-rocks", "raft-engine", "rocksdb-batch"];
 const OPENERS: [&str; 2] = ["raft-rocks", "raft-engine"];
 const QUICK_OPENERS: [&str; 2] = ["raft-rocks-quick", "raft-engine"];
+const SUBMITTERS: [&str; 3] = ["raft-rocks", "raft-rocks-batch", "raft-engine-writer"];
 const IN_MEMORY: [&str; 2] = ["raft-rocks", "mem-storage"];
 
 /// The scenarios with their systems, and whether a machine may be unable to run them.
-const SCENARIOS: [(&str, &[&str], bool); 25] = [
+const SCENARIOS: [(&str, &[&str], bool); 28] = [
     ("append_sync_1x256_g1", &APPENDERS, false),
     ("append_sync_64x256_g1", &APPENDERS, false),
     ("append_sync_1x4096_g1", &APPENDERS, false),
@@ -50,6 +51,9 @@ const SCENARIOS: [(&str, &[&str], bool); 25] = [
     ("append_cpu_1x256", &APPENDERS, false),
     ("append_cpu_64x256", &APPENDERS, false),
     ("append_cpu_64x4096", &APPENDERS, false),
+    ("append_skewed_g1024", &SUBMITTERS, false),
+    ("catch_up", &OPENERS, false),
+    ("memory_budget", &["raft-rocks", "raft-rocks-budget"], false),
     ("read_hot_64x256", &IN_MEMORY, false),
     ("term_hot", &IN_MEMORY, false),
     ("read_cold_1000x256", &STORES, false),
@@ -123,14 +127,13 @@ fn compare_runs_every_contender_and_writes_report() {
     for part in ["machine", "options"] {
         assert!(report[part].is_object(), "{part}");
     }
+    for target in report["targets"].as_array().unwrap() {
+        let is_skipped = notes.contains(target["scenario"].as_str().unwrap());
+        assert!(is_skipped || target["measured"].is_number(), "{target}");
+    }
     let table = String::from_utf8_lossy(&output.stdout);
     let row = |line: &&str| {
-        let words = [
-            "append_sync_1x256_g128",
-            "per_s",
-            "raft-engine-writer",
-            ">= 1",
-        ];
+        let words = ["append_sync_1x256_g128", "raft-engine-writer", "<= 0.85"];
         words.iter().all(|word| line.contains(word))
     };
     assert_eq!(table.lines().filter(row).count(), 1, "{table}");

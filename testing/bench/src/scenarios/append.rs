@@ -19,9 +19,9 @@ use crate::outcome::Outcome;
 const WARM_UP: Shape = Shape::new(64, 1024, 1);
 
 /// An open contender and its clients.
-struct Instance {
-    contender: Arc<dyn Contender>,
-    clients: Vec<Client>,
+pub struct Instance {
+    pub contender: Arc<dyn Contender>,
+    pub clients: Vec<Client>,
     _dir: TempDir,
 }
 
@@ -87,7 +87,8 @@ fn open_all(run: &Run, scenarios: &[(Scenario, Shape)], dir: &Path) -> Result<In
     Ok(instances)
 }
 
-fn open(run: &Run, store: Store, dir: &Path, groups: u64) -> Result<Instance> {
+/// Opens and warms up a contender in a new directory within `dir`.
+pub fn open(run: &Run, store: Store, dir: &Path, groups: u64) -> Result<Instance> {
     let settings = &run.settings;
     let setup = Setup {
         groups,
@@ -199,10 +200,7 @@ fn turn(
     let contender = &*instance.contender;
     let clients = &mut instance.clients;
     let burst = clients::burst(contender, participant.model, clients, shape, length)?;
-    let entries = (burst.latencies.len() * shape.batch) as f64;
-    let per_s = entries / burst.elapsed.as_secs_f64();
-    let nanos = burst.latencies.into_iter().map(|nanos| nanos as f64);
-    participant.samples.add(nanos, Some(per_s));
+    burst.add_to(&mut participant.samples, shape);
     // Outside of the measured time; `stall_max` measures appends during compactions.
     for client in clients {
         client.compact(contender)?;

@@ -35,6 +35,25 @@ pub fn resident(run: &mut Run, scenario: &Scenario) -> Result<()> {
     Ok(())
 }
 
+/// Measures stores that append at the same time. The value is the peak of the resident memory that
+/// they add to the process; rate and CPU time include the last flush.
+pub fn budget(run: &mut Run, scenario: &Scenario) -> Result<()> {
+    run.start(scenario);
+    for system in scenario.participants(&run.systems) {
+        let dir = run.logs.empty()?;
+        let measured = child::stores(&run.settings, system, dir.path())?;
+        let peak = measured.resident_kib as f64 / KIB_PER_MIB;
+        let entries = measured.entry_bytes as f64 / child::BYTES as f64;
+        let appends = entries / child::BATCH as f64;
+        let mut outcome = Outcome::value(scenario.name, system.name(), peak, "MiB", 1)
+            .with_detail("cpu_us_per_append", measured.cpu_seconds * 1e6 / appends);
+        outcome.per_s = Some(entries / measured.seconds);
+        run.add(outcome);
+        run.progress.inc(1);
+    }
+    Ok(())
+}
+
 /// Measures the written bytes per byte of data, with a log that is compacted as it grows. The CPU time is that of
 /// the whole process, with the last flush.
 pub fn written(run: &mut Run, scenario: &Scenario, keep: u64) -> Result<()> {

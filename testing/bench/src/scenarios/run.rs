@@ -26,16 +26,22 @@ pub enum Kind {
     Append(Shape),
     /// Appends in RAM, where only CPU time counts.
     AppendCpu(Shape),
+    /// Appends on the disk to many groups, of which a few get most entries.
+    Skewed,
     ReadHot,
     /// Hot reads of a few busy groups among many idle ones.
     ReadCrowded,
     TermHot,
     ReadCold,
+    /// Appends during cold reads for a lagging follower.
+    CatchUp,
     /// The open of an applied log; the number divides its length.
     Open(u64, End),
     Compact,
     /// Resident memory.
     Resident,
+    /// Several stores with and without a shared `MemoryBudget`.
+    Budget,
     /// Write amplification with this number of entries in the log.
     Written(u64),
     /// A long log that is kept, with its number of groups and the size of its entries.
@@ -48,7 +54,7 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 29] = [
+pub const SCENARIOS: [Scenario; 32] = [
     scenario("append_sync_1x256_g1", Kind::Append(Shape::new(1, 256, 1))),
     scenario(
         "append_sync_64x256_g1",
@@ -79,16 +85,19 @@ pub const SCENARIOS: [Scenario; 29] = [
         "append_cpu_64x4096",
         Kind::AppendCpu(Shape::new(64, 4096, 1)),
     ),
+    scenario("append_skewed_g1024", Kind::Skewed),
     scenario("read_hot_64x256", Kind::ReadHot),
     scenario("read_hot_8_of_10k", Kind::ReadCrowded),
     scenario("term_hot", Kind::TermHot),
     scenario("read_cold_1000x256", Kind::ReadCold),
+    scenario("catch_up", Kind::CatchUp),
     scenario("open_10k_256", Kind::Open(100, End::Closed)),
     scenario("open_100k_256", Kind::Open(10, End::Closed)),
     scenario("open_1m_256", Kind::Open(1, End::Closed)),
     scenario("open_killed_1m_256", Kind::Open(1, End::Killed)),
     scenario("compact_1m", Kind::Compact),
     scenario("ram_per_million_entries", Kind::Resident),
+    scenario("memory_budget", Kind::Budget),
     scenario("write_amp_keep10k", Kind::Written(10_000)),
     scenario("write_amp_keep100k", Kind::Written(100_000)),
     scenario("kept_1k_g1", Kind::Kept(1, 1024)),
@@ -105,6 +114,10 @@ impl Scenario {
             Kind::Append(shape) | Kind::AppendCpu(shape) => {
                 Model::of(*system, shape.groups).is_some()
             }
+            Kind::Skewed => matches!(
+                system,
+                System::RaftRocks | System::RaftRocksBatch | System::RaftEngineWriter
+            ),
             Kind::ReadHot | Kind::TermHot => {
                 matches!(system, System::RaftRocks | System::MemStorage)
             }
@@ -114,7 +127,10 @@ impl Scenario {
                 System::RaftRocks | System::RaftRocksQuick | System::RaftEngine
             ),
             Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
-            Kind::Resident => matches!(system, System::RaftRocks | System::RaftEngine),
+            Kind::Resident | Kind::CatchUp => {
+                matches!(system, System::RaftRocks | System::RaftEngine)
+            }
+            Kind::Budget => matches!(system, System::RaftRocks | System::RaftRocksBudget),
             Kind::ReadCold | Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
                 system,
                 System::RaftRocks | System::RaftEngine | System::RocksdbBatch
@@ -126,10 +142,10 @@ impl Scenario {
     /// Returns the number of turns per system.
     pub fn rounds(&self, settings: &Settings) -> u32 {
         match self.kind {
-            Kind::Append(_) | Kind::AppendCpu(_) => settings.rounds,
+            Kind::Append(_) | Kind::AppendCpu(_) | Kind::Skewed | Kind::CatchUp => settings.rounds,
             Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
             Kind::Open(..) | Kind::Compact => settings.long_rounds,
-            Kind::Resident | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
+            Kind::Resident | Kind::Budget | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
         }
     }
 }

@@ -1,0 +1,109 @@
+//! Synced appends while another thread reads the old entries of the log for a lagging follower.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use tempfile::TempDir;
+
+use super::run::{Run, Scenario};
+use crate::clients::{self, Client, Model, Shape};
+use crate::contenders::{Contender, System};
+use crate::disk::Pace;
+use crate::harness::{Samples, median, take_turns};
+use crate::logs::End;
+use crate::outcome::Outcome;
+use crate::settings::Settings;
+
+const SHAPE: Shape = Shape::new(1, 256, 1);
+/// Entries per read, which the leader sends in one message.
+const PIECE: u64 = 1_000;
+
+/// A system with its reopened log, and its samples.
+struct Participant {
+    system: System,
+    contender: Arc<dyn Contender>,
+    clients: [Client; 1],
+    /// Pieces that the reader has read in all turns.
+    pieces: u64,
+    alone: Samples,
+    with_reader: Samples,
+    read_rates: Vec<f64>,
+    _dir: TempDir,
+}
+
+/// Measures appends with and without the reader, and the reader's rate. The old entries are in no
+/// entry cache; the page cache of the kernel stays warm for all contenders.
+pub fn catch_up(run: &mut Run, scenario: &Scenario) -> Result<()> {
+    run.start(scenario);
+    let settings = &run.settings;
+    let mut participants = Vec::new();
+    for system in scenario.participants(&run.systems) {
+        let dir = run.logs.copy(system, settings.log_entries, End::Closed)?;
+        participants.push(Participant {
+            system,
+            contender: run.logs.open(system, dir.path())?,
+            clients: [Client::new(0, &run.noise).after(settings.log_entries)],
+            pieces: 0,
+            alone: Samples::default(),
+            with_reader: Samples::default(),
+            read_rates: Vec::new(),
+            _dir: dir,
+        });
+    }
+    let mut pace = Pace::new(&settings.dir, settings.pause, settings.recovery)?;
+    let turn = |participant: &mut Participant| -> Result<()> {
+        let result = participant.turn(settings, &mut pace);
+        run.progress.inc(1);
+        result.context(participant.system.name())
+    };
+    take_turns(&mut participants, settings.rounds, settings.seed, turn)?;
+    run.report.add_wait(pace.waited());
+    for participant in participants {
+        let alone = participant.alone.summary();
+        let summary = participant.with_reader.summary();
+        let outcome = Outcome::timed(scenario.name, participant.system.name(), summary)
+            .with_detail("read_entries_per_s", median(participant.read_rates))
+            .with_detail("alone_p50_us", alone.p50_us)
+            .with_detail("alone_p99_us", alone.p99_us);
+        run.add(outcome);
+    }
+    Ok(())
+}
+
+impl Participant {
+    fn turn(&mut self, settings: &Settings, pace: &mut Pace) -> Result<()> {
+        let (contender, clients) = (&*self.contender, &mut self.clients);
+        let mut append = |samples: &mut Samples| -> Result<()> {
+            let burst = clients::burst(contender, Model::Threads, clients, SHAPE, settings.burst)?;
+            burst.add_to(samples, SHAPE);
+            Ok(())
+        };
+        pace.wait()?;
+        append(&mut self.alone)?;
+        pace.wait()?;
+        let (pieces, samples) = (&mut self.pieces, &mut self.with_reader);
+        let rate = thread::scope(|scope| -> Result<f64> {
+            let reader = scope.spawn(move || read(contender, pieces, settings));
+            append(samples)?;
+            let rate = reader.join();
+            rate.unwrap_or_else(|_| Err(anyhow!("the reader panicked")))
+        })?;
+        self.read_rates.push(rate);
+        Ok(())
+    }
+}
+
+/// Reads the next pieces for one turn, from the start again after the last old entry. Returns the
+/// entries per second.
+fn read(contender: &dyn Contender, pieces: &mut u64, settings: &Settings) -> Result<f64> {
+    let (before, start) = (*pieces, Instant::now());
+    while *pieces == before || start.elapsed() < settings.burst {
+        let low = 1 + (*pieces % (settings.log_entries / PIECE)) * PIECE;
+        let entries = contender.fetch(0, low, low + PIECE)?;
+        ensure!(entries.len() as u64 == PIECE, "a read lacks entries");
+        *pieces += 1;
+    }
+    Ok(((*pieces - before) * PIECE) as f64 / start.elapsed().as_secs_f64())
+}
