@@ -259,8 +259,11 @@ impl Default for StoreOptions {
     }
 }
 
-/// The column family that holds the raft records of a store that owns its database.
+/// The column family of the entries, snapshots and metadata in a store that owns its database.
 pub(crate) const RAFT_COLUMN_FAMILY: &str = "default";
+
+/// The column family of the small records that writes replace, in a store that owns its database.
+pub const STATE_COLUMN_FAMILY: &str = "raft-rocks-states";
 
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
@@ -347,6 +350,13 @@ impl StoreOptions {
         self
     }
 
+    /// Returns these options for a database that is only read or edited.
+    pub(crate) fn for_tools(&self) -> Self {
+        let mut options = self.clone();
+        options.compacts_tables = false;
+        options
+    }
+
     pub(crate) fn opens_quickly(&self) -> bool {
         match self.verify {
             VerifyOnOpen::Auto => self.on_damage.is_some(),
@@ -371,8 +381,8 @@ impl StoreOptions {
             FsyncPolicy::Always | FsyncPolicy::Never => SYNC_INTERVAL_MIN,
         };
         let families = &self.column_families;
-        let is_name =
-            |name: &String| !name.is_empty() && name != RAFT_COLUMN_FAMILY && !name.contains('\0');
+        let taken = ["", RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY];
+        let is_name = |name: &String| !taken.contains(&&**name) && !name.contains('\0');
         let (queue, memtable) = (self.write_queue_bytes, self.memtable_bytes);
         let inline = self.snapshot_inline_bytes_max;
         #[rustfmt::skip]
@@ -381,7 +391,7 @@ impl StoreOptions {
             ("write_queue_bytes", queue >= WRITE_QUEUE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
             ("memtable_bytes", memtable >= MEMTABLE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
             ("snapshot_inline_bytes_max", inline <= SNAPSHOT_INLINE_BYTES_MAX, "the maximum is 67108864 (64 MiB)"),
-            ("column_families", families.iter().all(is_name), "a name is empty, \"default\" or contains NUL"),
+            ("column_families", families.iter().all(is_name), "a name is empty, contains NUL, or is \"default\" or \"raft-rocks-states\""),
             ("column_families", BTreeSet::from_iter(families).len() == families.len(), "list each name once"),
         ];
         match checks.into_iter().find(|(_, holds, _)| !holds) {
@@ -433,9 +443,11 @@ mod tests {
             refused_field(|o| o.snapshot_inline_bytes_max = usize::MAX),
             "snapshot_inline_bytes_max"
         );
-        assert_eq!(
-            refused_field(|o| o.column_families = vec!["default".to_owned()]),
-            "column_families"
-        );
+        for name in [RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY] {
+            assert_eq!(
+                refused_field(|o| o.column_families = vec![name.to_owned()]),
+                "column_families"
+            );
+        }
     }
 }

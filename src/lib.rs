@@ -158,8 +158,8 @@ pub use crate::rocks::db::damage::TableDamage;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::db::scrub::ScrubPosition;
 pub use config::{
-    DamageCallback, DamageReport, FsyncPolicy, SnapshotPayload, StoreOptions, SyncMarkerPolicy,
-    VerifyOnOpen,
+    DamageCallback, DamageReport, FsyncPolicy, STATE_COLUMN_FAMILY, SnapshotPayload, StoreOptions,
+    SyncMarkerPolicy, VerifyOnOpen,
 };
 pub use error::{CorruptionKind, Error, Result, RocksOp};
 pub use memory::{MemoryBudget, MemoryUsage};

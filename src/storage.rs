@@ -88,13 +88,15 @@ impl RaftStore {
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         options.validate()?;
         let dir = dir.as_ref();
-        let db = Db::open(dir, &options)?;
+        let mut db = Db::open(dir, &options)?;
+        db.load_states()?;
         RaftStore::start(db, default_snapshot_dir(dir), options)
     }
 
     /// Keeps the logs in a column family of a database that the caller opened. No other code may
     /// write to this family. This store has no sync marker, and the checks before a writable open
-    /// are skipped, so the caller's recovery mode decides what damage is detected.
+    /// are skipped, so the caller's recovery mode decides what damage is detected. A database that
+    /// [`open`](Self::open) has created needs its [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY) open, too.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// (`docs/durability.md`). They are checked once: later calls of `set_options` and families that
@@ -117,8 +119,9 @@ impl RaftStore {
     fn start(db: Db, snapshots: PathBuf, options: StoreOptions) -> Result<Self> {
         let snapshots = SnapshotDir::open(options.snapshot_dir.clone().unwrap_or(snapshots))?;
         build_warnings::log_once(db.path());
-        let known = recovery::list_groups(&db)?;
-        snapshots.load(|group, _| known.binary_search(&group).is_err())?;
+        let known = db.groups()?;
+        let is_absent = |group| recovery::check_absent(&db, group).is_ok();
+        snapshots.load(|group, _| known.binary_search(&group).is_err() && is_absent(group))?;
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let groups = Arc::new(Groups::<Group>::new());
@@ -174,7 +177,7 @@ impl RaftStore {
     /// # Errors
     /// [`Error::Rocks`]: reading failed.
     pub fn groups(&self) -> Result<Vec<u64>> {
-        recovery::list_groups(&self.inner.db)
+        self.inner.db.groups()
     }
 
     /// Makes all earlier writes durable, under every fsync policy.
@@ -468,7 +471,7 @@ impl RaftMachineStorage {
         metadata.index = index;
         metadata.term = self.snapshot_term(index)?;
         metadata.set_conf_state(conf_state.clone());
-        let create = Some(self.group.log.stage_incoming(&metadata, data)?);
+        let create = Some(Box::new(self.group.log.stage_incoming(&metadata, data)?));
         self.group.log.write_beside(Write {
             create,
             ..Write::default()
@@ -510,7 +513,7 @@ impl RaftMachineStorage {
     /// another group, or with another term than the log's. A refused file is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
         staged.check_group(self.group_id())?;
-        let create = Some(IncomingSnapshot::staged(staged));
+        let create = Some(Box::new(IncomingSnapshot::staged(staged)));
         self.group.log.write_beside(Write {
             create,
             ..Write::default()
@@ -731,6 +734,7 @@ mod tests {
         group.create_snapshot(1, &voters, &data).unwrap();
         drop((group, store));
         let mut db = Db::open(dir, &options).unwrap();
+        db.load_states().unwrap();
         db.break_sync_marker(dir);
         RaftStore::start(db, default_snapshot_dir(dir), options).unwrap()
     }

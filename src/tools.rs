@@ -86,7 +86,7 @@ impl View {
         let mut view = view::View::open(dir, scratch)?;
         if let (None, Some(db)) = (&view.refusal, &view.db) {
             // The last check of an open.
-            view.refusal = recovery::list_groups(db).err();
+            view.refusal = db.groups().err();
         }
         Ok(View {
             view,
@@ -156,7 +156,7 @@ impl View {
     /// # Errors
     /// [`Error::Rocks`], [`Error::Corruption`]: RocksDB cannot read them.
     pub fn groups(&self) -> Result<Vec<u64>> {
-        recovery::list_groups(self.db()?)
+        self.db()?.groups_with_any_record()
     }
 
     /// Returns the bytes of a record.
@@ -177,7 +177,7 @@ impl View {
         high: &[u8],
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        self.db()?.scan(low, Some(high), visit)
+        self.db()?.scan_with_states(low, high, visit)
     }
 
     /// Checks a group and its snapshot file.
@@ -447,7 +447,7 @@ impl Editor {
                 Change::DeleteRange(low, high) => self.db.delete_range(&mut staged, low, high)?,
             }
         }
-        self.db.write(&[&staged.finish()])?;
+        self.db.write(&[staged.finish()])?;
         self.db.sync()
     }
 }
@@ -523,7 +523,7 @@ pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
         // Checks the backup with its own sync marker, which the new identity replaces.
         let db = salvage::open(partial, lock)?;
         let snapshots = snapshots_of(partial, None);
-        for group in recovery::list_groups(&db)? {
+        for group in db.groups_with_any_record()? {
             recovery::load(&db, &snapshots, group, Depth::Full)?;
         }
         drop(db);

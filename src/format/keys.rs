@@ -59,6 +59,16 @@ impl Meta {
         Meta::Snapshot,
     ];
 
+    /// The kinds that belong to [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY): all but the snapshot, which
+    /// can be large.
+    pub const STATES: [Meta; 5] = [
+        Meta::FirstIndex,
+        Meta::LastIndex,
+        Meta::HardState,
+        Meta::ConfState,
+        Meta::UncommitIndex,
+    ];
+
     /// Returns the key of this record in group 0.
     pub const fn key(self) -> &'static [u8] {
         match self {
@@ -158,6 +168,7 @@ pub(crate) fn entry_buf(group: u64, index: u64) -> KeyBuf {
 }
 
 /// Replaces the index in the key of an entry.
+#[inline]
 pub(crate) fn set_index(entry_key: &mut [u8], index: u64) {
     if let Some(tail) = entry_key.last_chunk_mut::<INDEX_LEN>() {
         *tail = index.to_be_bytes();
@@ -240,6 +251,31 @@ pub fn parse(key: &[u8]) -> Option<Key<'_>> {
         .into_iter()
         .find(|m| m.key() == rest)
         .map(|m| Key::Meta(group, m))
+}
+
+/// Returns group and kind if the key is that of one of [`Meta::STATES`].
+pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
+    match parse(key)? {
+        Key::Meta(group, meta) if meta != Meta::Snapshot => Some((group, meta)),
+        _ => None,
+    }
+}
+
+/// The number of consecutive entries with the same [`filter_prefix`]. The first has a multiple of it as its index.
+pub(crate) const ENTRIES_PER_PREFIX: u64 = 256;
+
+/// The name of [`filter_prefix`] in the tables. Another function needs another name.
+pub(crate) const FILTER_PREFIX_NAME: &str = "raft-rocks.1";
+
+/// Returns the part of a key that the filter of a table records: that of an entry without its last byte, that of a
+/// metadata record without the name, and all of any other key.
+pub(crate) fn filter_prefix(key: &[u8]) -> &[u8] {
+    let len = match parse(key) {
+        Some(Key::Entry(..)) => key.len() - 1,
+        Some(Key::Metadata(_, name)) => key.len() - name.len(),
+        _ => key.len(),
+    };
+    key.get(..len).unwrap_or(key)
 }
 
 /// Returns the group whose prefix a key has, even if [`parse`] does not know the key.
@@ -325,6 +361,23 @@ mod tests {
         assert_eq!(parse(b"/group/\0\0\0\0\0\0\0\0/raft/snapshot"), None);
         assert_eq!(parse(b""), None);
         assert_eq!(parse(b"/group/"), None);
+    }
+
+    /// RocksDB requires both properties (`prefix_extractor` in `options.h`).
+    #[test]
+    fn filter_prefixes_are_their_own_and_sort_like_their_keys() {
+        let mut keys = vec![FORMAT.to_vec()];
+        for group in [0, 1, 256, u64::MAX] {
+            keys.extend(Meta::ALL.map(|m| meta(group, m)));
+            keys.extend([0, 255, 256, 511].map(|index| entry(group, index)));
+            keys.extend(["", "a", "b"].map(|name| metadata(group, name.as_bytes())));
+        }
+        keys.sort();
+        let mut prefixes: Vec<&[u8]> = keys.iter().map(|key| filter_prefix(key)).collect();
+        assert!(prefixes.is_sorted());
+        assert!(prefixes.iter().all(|of| filter_prefix(of) == *of));
+        prefixes.dedup();
+        assert_eq!(prefixes.len(), 1 + 4 * (Meta::ALL.len() + 2 + 1));
     }
 
     #[test]

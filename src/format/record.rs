@@ -40,7 +40,7 @@ pub const FORMAT_VERSION: u8 = 1;
 
 /// The version of stores. An open upgrades an older store before its first write, because older
 /// versions would misread the new records (`docs/format.md`).
-pub const STORE_VERSION: u32 = 4;
+pub const STORE_VERSION: u32 = 5;
 
 /// The length of the envelope before a payload, in bytes.
 pub const ENVELOPE_LEN: usize = 8;
@@ -235,6 +235,10 @@ pub struct StoreFormat {
     /// that are older than sync markers, and in databases of the application.
     #[prost(bool, tag = "3")]
     pub witness: bool,
+    /// Whether the [states](Meta::STATES) are in [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY). False in
+    /// databases of the application, and in older stores until an open has moved them.
+    #[prost(bool, tag = "4")]
+    pub has_state_family: bool,
 }
 
 impl From<&eraftpb::HardState> for HardState {
@@ -292,13 +296,17 @@ const fn kind_of(meta: Meta) -> u8 {
     }
 }
 
+/// Bytes whose checksum is computed in whole words; `crc32c` takes unaligned ones one at a time.
+#[repr(align(8))]
+struct Aligned<const LEN: usize>([u8; LEN]);
+
 /// Returns the checksum of a record (invariant 1).
 fn checksum(prefix: [u8; CRC_OFFSET], group: u64, index: u64, payload: &[u8]) -> u32 {
-    let mut prefixed = [0; CRC_OFFSET + 16];
-    let (head, ids) = prefixed.split_at_mut(CRC_OFFSET);
+    let mut prefixed = Aligned([0; CRC_OFFSET + 16]);
+    let (head, ids) = prefixed.0.split_at_mut(CRC_OFFSET);
     head.copy_from_slice(&prefix);
     BigEndian::write_u64_into(&[group, index], ids);
-    crc32c::crc32c_append(crc32c::crc32c(&prefixed), payload)
+    crc32c::crc32c_append(crc32c::crc32c(&prefixed.0), payload)
 }
 
 fn encode_envelope(kind: u8, group: u64, payload: &impl Message) -> Vec<u8> {
@@ -458,6 +466,7 @@ pub fn encode_entry(group: u64, entry: &eraftpb::Entry, out: &mut Vec<u8>) -> Re
 }
 
 /// Returns the length of an encoded entry, in bytes. `compressed` replaces its data.
+#[inline]
 pub(crate) fn entry_len(entry: &eraftpb::Entry, compressed: Option<&[u8]>) -> usize {
     let data = compressed.map_or(entry.data.len(), <[u8]>::len);
     ENTRY_HEADER_LEN + entry.context.len() + data
@@ -467,6 +476,7 @@ pub(crate) fn entry_len(entry: &eraftpb::Entry, compressed: Option<&[u8]>) -> us
 ///
 /// # Errors
 /// [`Error::TooLong`] if the context is 4 GiB or longer; `out` is then unchanged.
+#[inline]
 pub(crate) fn append_entry(
     group: u64,
     entry: &eraftpb::Entry,
@@ -487,19 +497,27 @@ pub(crate) fn append_entry(
     let [f0, f1] = flags.to_be_bytes();
     let prefix = [FORMAT_VERSION, kind, f0, f1];
 
-    let start = out.len();
-    out.reserve(entry_len(entry, compressed));
-    out.extend_from_slice(&prefix);
-    out.extend_from_slice(&[0; 4]);
-    out.extend_from_slice(&entry.term.to_be_bytes());
-    out.extend_from_slice(&context_len.to_be_bytes());
-    out.extend_from_slice(context);
-    out.extend_from_slice(data);
-    let record = out.get_mut(start..).unwrap_or_default();
-    if let Some((head, payload)) = record.split_first_chunk_mut::<ENVELOPE_LEN>() {
-        let crc = checksum(prefix, group, entry.index, payload).to_be_bytes();
-        head[CRC_OFFSET..].copy_from_slice(&crc);
+    let mut covered = Aligned([0; 32]);
+    covered.0[..4].copy_from_slice(&prefix);
+    covered.0[4..12].copy_from_slice(&group.to_be_bytes());
+    covered.0[12..20].copy_from_slice(&entry.index.to_be_bytes());
+    covered.0[20..28].copy_from_slice(&entry.term.to_be_bytes());
+    covered.0[28..].copy_from_slice(&context_len.to_be_bytes());
+    let mut crc = crc32c::crc32c(&covered.0);
+    if !context.is_empty() {
+        crc = crc32c::crc32c_append(crc, context);
     }
+    let crc = crc32c::crc32c_append(crc, data);
+
+    let mut header = [0; ENTRY_HEADER_LEN];
+    header[..CRC_OFFSET].copy_from_slice(&prefix);
+    header[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
+    header[ENVELOPE_LEN..].copy_from_slice(&covered.0[20..]);
+    out.extend_from_slice(&header);
+    if !context.is_empty() {
+        out.extend_from_slice(context);
+    }
+    out.extend_from_slice(data);
     Ok(())
 }
 

@@ -17,8 +17,10 @@ use std::borrow::Borrow;
 use std::ops::Range;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::error::Result;
+use crate::format::keys::{self, Meta};
 
 /// The length of sequence number and count, in bytes.
 const HEADER_LEN: usize = 12;
@@ -41,7 +43,39 @@ impl PutTag {
         let one_record = header.ends_with(&1u32.to_le_bytes());
         (one_record && !tag.is_empty()).then(|| PutTag(tag.to_vec()))
     }
+
+    /// Returns the bytes of a put up to the end of its key, which is shorter than 4 GiB.
+    #[inline]
+    pub(crate) fn with_key(&self, key: &[u8]) -> PutKey {
+        let mut bytes = SmallVec::from_slice(&self.0);
+        for_varint(key.len(), |byte| bytes.push(byte));
+        bytes.extend_from_slice(key);
+        PutKey(bytes)
+    }
 }
+
+/// The tag, the key length and the key of a put. The entries of a write share one.
+pub(crate) struct PutKey(SmallVec<[u8; 64]>);
+
+impl PutKey {
+    /// Replaces the index in the key of an entry.
+    #[inline]
+    pub(crate) fn set_index(&mut self, index: u64) {
+        keys::set_index(&mut self.0, index);
+    }
+}
+
+/// A change of one of [`Meta::STATES`].
+#[derive(Clone, Debug)]
+pub(crate) struct StateChange {
+    pub group: u64,
+    pub meta: Meta,
+    /// The position of the new record in the batch; `None` for a deletion.
+    pub place: Option<Range<usize>>,
+}
+
+/// Most writes change only the last index.
+type StateChanges = SmallVec<[StateChange; 1]>;
 
 /// A builder of the encoded changes of one atomic write.
 ///
@@ -52,51 +86,54 @@ pub(crate) struct BatchEncoder {
     bytes: Vec<u8>,
     count: u32,
     has_deletions: bool,
+    states: StateChanges,
 }
 
 impl Default for BatchEncoder {
     fn default() -> Self {
-        BatchEncoder {
-            bytes: vec![0; HEADER_LEN],
-            count: 0,
-            has_deletions: false,
-        }
+        BatchEncoder::with_capacity(0)
     }
 }
 
 impl BatchEncoder {
     /// Returns an empty batch with room for `bytes` bytes of records.
+    #[inline]
     pub(crate) fn with_capacity(bytes: usize) -> Self {
-        let mut changes = BatchEncoder {
-            bytes: Vec::with_capacity(HEADER_LEN + bytes),
+        let mut bytes = Vec::with_capacity(HEADER_LEN + bytes);
+        bytes.extend_from_slice(&[0; HEADER_LEN]);
+        BatchEncoder {
+            bytes,
             count: 0,
             has_deletions: false,
-        };
-        changes.bytes.resize(HEADER_LEN, 0);
-        changes
+            states: SmallVec::new(),
+        }
     }
 
     /// Adds a put and returns the position of its value. `encode` appends the value, which has
-    /// `len` bytes. The caller ensures that key and value are shorter than 4 GiB.
+    /// `len` bytes. The caller ensures that it is shorter than 4 GiB.
     ///
     /// # Errors
     /// The error of `encode`. The batch is incomplete and must be dropped.
+    #[inline]
     pub(crate) fn put(
         &mut self,
-        tag: &PutTag,
-        key: &[u8],
+        key: &PutKey,
         len: usize,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<()>,
     ) -> Result<Range<usize>> {
-        self.bytes.extend_from_slice(&tag.0);
-        put_varint(&mut self.bytes, key.len());
-        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(&key.0);
         put_varint(&mut self.bytes, len);
         let start = self.bytes.len();
         encode(&mut self.bytes)?;
         debug_assert_eq!(self.bytes.len() - start, len, "wrong value length");
         self.count += 1;
         Ok(start..self.bytes.len())
+    }
+
+    /// Lists a put or deletion that was just added for [`EncodedBatch::states`].
+    #[inline]
+    pub(crate) fn list_state(&mut self, change: StateChange) {
+        self.states.push(change);
     }
 
     /// Adds the records of an encoded batch.
@@ -120,15 +157,15 @@ impl BatchEncoder {
 
     /// Completes the batch.
     pub(crate) fn finish(mut self) -> EncodedBatch {
-        if let Some([.., c0, c1, c2, c3]) = self.bytes.first_chunk_mut::<HEADER_LEN>() {
-            [*c0, *c1, *c2, *c3] = self.count.to_le_bytes();
-        }
-        let capacity = self.bytes.capacity();
+        set_count(&mut self.bytes, self.count);
+        let listed = usize::from(self.states.spilled()) * self.states.capacity();
+        let capacity = self.bytes.capacity() + listed * size_of::<StateChange>();
         let bytes = self.bytes.into();
         EncodedBatch {
             bytes,
             capacity,
             has_deletions: self.has_deletions,
+            states: self.states,
         }
     }
 }
@@ -140,12 +177,21 @@ pub(crate) struct EncodedBatch {
     capacity: usize,
     /// Whether the batch deletes raft records.
     pub has_deletions: bool,
+    states: StateChanges,
 }
 
 impl EncodedBatch {
     /// Returns the batch in RocksDB's format. Slices share its memory.
     pub(crate) fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// Returns the changed states in order: group, kind and the new record, or `None` for a deletion.
+    pub(crate) fn states(&self) -> impl Iterator<Item = (u64, Meta, Option<&[u8]>)> {
+        self.states.iter().map(|change| {
+            let record = change.place.clone().and_then(|place| self.bytes.get(place));
+            (change.group, change.meta, record)
+        })
     }
 
     /// Returns the memory that the batch occupies, in bytes.
@@ -160,10 +206,39 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     let bytes = batches.clone().map(|batch| batch.bytes.len());
     let mut joined = BatchEncoder::with_capacity(bytes.sum());
     for batch in batches {
+        let shift = joined.bytes.len() - HEADER_LEN;
+        let shifted = |change: &StateChange| StateChange {
+            place: change
+                .place
+                .clone()
+                .map(|at| at.start + shift..at.end + shift),
+            ..*change
+        };
+        joined.states.extend(batch.states.iter().map(shifted));
         joined.append(&batch.bytes);
         joined.has_deletions |= batch.has_deletions;
     }
     joined.finish()
+}
+
+/// Replaces the content of `out` with the bytes of [`join`].
+pub(crate) fn join_bytes(batches: &[impl Borrow<EncodedBatch>], out: &mut Vec<u8>) {
+    out.clear();
+    out.extend_from_slice(&[0; HEADER_LEN]);
+    let mut count = 0;
+    for batch in batches {
+        if let Some((header, records)) = batch.borrow().bytes.split_first_chunk() {
+            count += count_of(header);
+            out.extend_from_slice(records);
+        }
+    }
+    set_count(out, count);
+}
+
+fn set_count(batch: &mut [u8], count: u32) {
+    if let Some([.., c0, c1, c2, c3]) = batch.first_chunk_mut::<HEADER_LEN>() {
+        [*c0, *c1, *c2, *c3] = count.to_le_bytes();
+    }
 }
 
 fn count_of(header: &[u8; HEADER_LEN]) -> u32 {
@@ -171,12 +246,18 @@ fn count_of(header: &[u8; HEADER_LEN]) -> u32 {
     u32::from_le_bytes([c0, c1, c2, c3])
 }
 
-fn put_varint(out: &mut Vec<u8>, mut value: usize) {
+#[inline]
+fn put_varint(out: &mut Vec<u8>, value: usize) {
+    for_varint(value, |byte| out.push(byte));
+}
+
+#[inline]
+fn for_varint(mut value: usize, mut push: impl FnMut(u8)) {
     while value >= 0x80 {
-        out.push(value as u8 | 0x80);
+        push(value as u8 | 0x80);
         value >>= 7;
     }
-    out.push(value as u8);
+    push(value as u8);
 }
 
 #[cfg(test)]
@@ -189,7 +270,9 @@ mod tests {
             out.extend_from_slice(value);
             Ok(())
         };
-        changes.put(&tag, key, value.len(), encode).unwrap()
+        changes
+            .put(&tag.with_key(key), value.len(), encode)
+            .unwrap()
     }
 
     #[test]
@@ -217,6 +300,24 @@ mod tests {
         put(&mut expected, b"a", b"v");
         put(&mut expected, b"bc", b"v");
         assert_eq!(joined.bytes(), expected.finish().bytes());
+        let mut reused = vec![7; 99];
+        join_bytes(&all, &mut reused);
+        assert_eq!(joined.bytes(), &reused);
+    }
+
+    #[test]
+    fn join_keeps_the_changed_states() {
+        let meta = Meta::LastIndex;
+        let batch = |group, value: Option<&[u8]>| {
+            let mut changes = BatchEncoder::default();
+            let place = value.map(|value| put(&mut changes, b"key", value));
+            changes.list_state(StateChange { group, meta, place });
+            changes.finish()
+        };
+        let all: [(u64, Option<&[u8]>); 3] = [(1, Some(b"a")), (2, None), (3, Some(b"bc"))];
+        let joined = join(&all.map(|(group, value)| batch(group, value)));
+        let expected = all.map(|(group, value)| (group, meta, value));
+        assert!(joined.states().eq(expected));
     }
 
     #[test]

@@ -22,10 +22,10 @@ use crate::format::record::{
     SnapshotRecord, UncommitIndex,
 };
 use crate::format::write_batch::{BatchEncoder, EncodedBatch};
-use crate::log::entry_cache::{Chunk, Places};
+use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
-use crate::rocks::db::Db;
+use crate::rocks::db::{Db, check_len};
 use crate::rocks::format_record::random_id;
 
 /// The longest tail, in entries, that is deleted entry by entry: a range tombstone slows down every
@@ -93,23 +93,24 @@ pub(crate) struct ApplicationPut {
     pub value: Option<Vec<u8>>,
 }
 
-/// The contents of one write; empty by default.
+/// The contents of one write; empty by default. Its large and rare parts are boxed, because each append moves it
+/// several times.
 #[derive(Default)]
 pub(crate) struct Write<'a> {
     /// Whether raft has made the snapshot and the entries.
     pub is_ready: bool,
-    pub install: Option<IncomingSnapshot>,
+    pub install: Option<Box<IncomingSnapshot>>,
     /// The first index to delete, with all later ones.
     pub truncate: Option<u64>,
     pub entries: Runs<'a>,
     pub hard_state: Option<HardState>,
     pub commit: Option<u64>,
-    pub conf_state: Option<(ConfState, u64)>,
+    pub conf_state: Option<(Box<ConfState>, u64)>,
     pub applied: Option<u64>,
-    pub create: Option<IncomingSnapshot>,
+    pub create: Option<Box<IncomingSnapshot>>,
     pub compact: Option<Compact>,
     /// The initial configuration, refused if the group has a configuration or a log.
-    pub initialize: Option<ConfState>,
+    pub initialize: Option<Box<ConfState>>,
     /// Names of metadata records with their new values; `None` deletes the record.
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub application: Vec<ApplicationPut>,
@@ -179,11 +180,13 @@ pub(crate) struct Compact {
     pub has_producer: bool,
 }
 
+/// The first index of each run of appended entries, and the positions of its records in the changes.
+type Appended = SmallVec<[(u64, Places); 1]>;
+
 /// A validated and encoded write.
 pub(crate) struct Staged {
     pub changes: Arc<EncodedBatch>,
-    /// The appended entries in order, which share the bytes of `changes`.
-    pub appended: SmallVec<[Chunk; 1]>,
+    pub appended: Appended,
     /// The state of the group once `changes` are committed.
     pub next: GroupState,
     pub sync: Sync,
@@ -260,14 +263,9 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
         draft.changes.shrink_to_fit();
     }
     let changes = Arc::new(draft.changes.finish());
-    let chunk = |(first, places)| Chunk {
-        first,
-        places,
-        bytes: Arc::clone(&changes),
-    };
     Ok(Staged {
         sync,
-        appended: draft.appended.into_iter().map(chunk).collect(),
+        appended: draft.appended,
         changes,
         next: draft.next,
         installed: draft.installed,
@@ -329,8 +327,7 @@ struct Draft<'a> {
     group: u64,
     next: GroupState,
     changes: BatchEncoder,
-    /// The first index of each run of entries, and the positions of its records.
-    appended: SmallVec<[(u64, Places); 1]>,
+    appended: Appended,
     installed: bool,
     kept_last: u64,
     /// The highest index that has a key on disk or in `changes`.
@@ -342,10 +339,10 @@ struct Draft<'a> {
 impl Draft<'_> {
     fn apply(&mut self, write: Write<'_>) -> Result<()> {
         if let Some(conf_state) = write.initialize {
-            self.initialize(conf_state)?;
+            self.initialize(*conf_state)?;
         }
         if let Some(snapshot) = write.install {
-            self.install(snapshot)?;
+            self.install(*snapshot)?;
         }
         if let Some(from) = write.truncate {
             self.truncate(from)?;
@@ -361,15 +358,15 @@ impl Draft<'_> {
         }
         if let Some((conf_state, applied)) = write.conf_state {
             self.set_applied(applied)?;
-            if *self.next.conf_state != conf_state {
-                self.next.conf_state = Arc::new(conf_state);
+            if *self.next.conf_state != *conf_state {
+                self.next.conf_state = conf_state.into();
             }
         }
         if let Some(applied) = write.applied {
             self.set_applied(applied)?;
         }
         if let Some(snapshot) = write.create {
-            self.create(snapshot)?;
+            self.create(*snapshot)?;
         }
         if let Some(compact) = write.compact {
             self.compact(compact)?;
@@ -453,17 +450,16 @@ impl Draft<'_> {
         self.next.terms.truncate_suffix(first.index - 1);
         self.kept_last = self.kept_last.min(first.index - 1);
 
-        let mut key = keys::entry_buf(self.group, first.index);
+        let mut key = self.db.put_key(&keys::entry_buf(self.group, first.index));
         let mut places = Places::with_capacity(entries.len());
+        let (mut last, mut last_term) = (first.index - 1, self.next.terms.last_term());
         for entry in entries {
-            let last = self.next.last_index();
             if entry.index != last + 1 || entry.index > INDEX_MAX {
                 return Err(Error::Gap {
                     last,
                     first: entry.index,
                 });
             }
-            let last_term = self.next.terms.last_term();
             if entry.term == 0 || entry.term < last_term {
                 return Err(Error::EntryTerm {
                     index: entry.index,
@@ -471,16 +467,21 @@ impl Draft<'_> {
                     previous: last_term,
                 });
             }
-            keys::set_index(&mut key, entry.index);
+            key.set_index(entry.index);
             let compressed = self.db.compress(entry);
             self.has_compressed |= compressed.is_some();
             let compressed = compressed.as_deref();
             let encode =
                 |out: &mut Vec<u8>| record::append_entry(self.group, entry, compressed, out);
             let len = record::entry_len(entry, compressed);
-            let place = self.db.put_with(&mut self.changes, &key, len, encode)?;
-            places.push(place);
-            self.next.terms.push(entry.term);
+            check_len("record", len)?;
+            places.push(self.changes.put(&key, len, encode)?);
+            (last, last_term) = (entry.index, entry.term);
+        }
+        for run in entries.chunk_by(|a, b| a.term == b.term) {
+            if let Some(last) = run.last() {
+                self.next.terms.push_run(last.term, last.index);
+            }
         }
         self.appended.push((first.index, places));
         self.highest = self.highest.max(self.next.last_index());
@@ -608,6 +609,9 @@ impl Draft<'_> {
     /// Deletes the old entries after the new last index, in the same write (rule 11).
     fn delete_tail(&mut self) -> Result<()> {
         let last = self.next.last_index();
+        if last == self.highest {
+            return Ok(());
+        }
         self.delete_entries(last + 1..self.highest + 1, TAIL_POINT_DELETES_MAX)
     }
 
@@ -701,14 +705,13 @@ struct MetaWriter<'a> {
 
 impl MetaWriter<'_> {
     fn put<R: MetaRecord>(&mut self, record: &R) -> Result<()> {
-        let key = keys::meta_buf(self.group, R::META);
         let encode = |out: &mut Vec<u8>| {
             record::append_meta(self.group, record, out);
             Ok(())
         };
         let len = record::meta_len(record);
-        let put = self.db.put_with(self.changes, &key, len, encode);
-        put.map(|_| ())
+        self.db
+            .put_meta(self.changes, self.group, R::META, len, encode)
     }
 }
 

@@ -17,7 +17,7 @@ use crate::format::record;
 use crate::format::write_batch::EncodedBatch;
 
 /// The memory that a chunk needs in addition to its bytes and places.
-const CHUNK_OVERHEAD_BYTES: usize = 96;
+const CHUNK_OVERHEAD_BYTES: usize = 144;
 
 /// The room for chunks that a cache keeps however few it has.
 const CHUNKS_KEPT: usize = 8;
@@ -301,7 +301,11 @@ mod tests {
                 entry.data = vec![7; len].into();
                 let encode = |out: &mut Vec<u8>| record::append_entry(5, &entry, None, out);
                 changes
-                    .put(&tag, b"key", record::entry_len(&entry, None), encode)
+                    .put(
+                        &tag.with_key(b"key"),
+                        record::entry_len(&entry, None),
+                        encode,
+                    )
                     .unwrap()
             })
             .collect();

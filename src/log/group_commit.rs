@@ -96,12 +96,11 @@ impl Journal for DatabaseJournal {
     fn write(&self, changes: Vec<Arc<EncodedBatch>>) -> Result<()> {
         self.guarded(|| {
             let start = Instant::now();
-            let batches: Vec<&EncodedBatch> = changes.iter().map(Arc::as_ref).collect();
-            let written = self.db.write(&batches);
+            let written = self.db.write(&changes);
             let nanos = nanos_since(start);
             average(&self.write_nanos, nanos / changes.len().max(1) as u64);
             if written.is_ok() {
-                metrics::wrote(batches.iter().map(|batch| batch.bytes().len()));
+                metrics::wrote(changes.iter().map(|batch| batch.bytes().len()));
             }
             written
         })

@@ -42,7 +42,7 @@ pub(crate) fn scan(
 ) -> Result<()> {
     let range = keys::metadata_range(group, prefix);
     let name_start = range.start.len() - prefix.len();
-    db.scan(&range.start, Some(&range.end), |key, bytes| {
+    db.scan_metadata(&range, |key, bytes| {
         let name = key.get(name_start..).unwrap_or_default();
         visit(name, decode(group, name, bytes)?);
         Ok(ControlFlow::Continue(()))

@@ -31,8 +31,8 @@ use crate::format::keys;
 use crate::format::messages::RaftMessage;
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::log::batch::{self, IncomingSnapshot, Staged, Sync, Write};
-use crate::log::entry_cache::EntryCache;
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
+use crate::log::entry_cache::{Chunk, EntryCache};
 use crate::log::group_commit::{Committed, GroupCommit};
 use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
@@ -439,9 +439,14 @@ impl RaftLog {
         memory
             .cache
             .truncate_from(staged.kept_last.saturating_add(1));
-        for chunk in staged.appended {
-            metrics::appended(chunk.places.iter().map(Range::len));
-            memory.cache.append(chunk);
+        for (first, places) in staged.appended {
+            metrics::appended(places.iter().map(Range::len));
+            let bytes = Arc::clone(&staged.changes);
+            memory.cache.append(Chunk {
+                first,
+                places,
+                bytes,
+            });
         }
         memory.cache.compact(staged.next.first_index());
         memory.state = staged.next;
@@ -577,24 +582,16 @@ impl RaftLog {
 
     /// Reads the entries of `range` from RocksDB until the size limit is reached.
     fn read_cold(&self, range: Range<u64>, fetched: &mut Fetched) -> Result<()> {
-        let (low, high) = (
-            keys::entry_buf(self.group, range.start),
-            keys::entry_buf(self.group, range.end),
-        );
-        self.db
-            .scan_counted(&low, Some(&high), range.end - range.start, |key, value| {
-                let index = fetched.next;
-                if keys::parse(key) != Some(keys::Key::Entry(self.group, index)) {
-                    return Ok(ControlFlow::Break(()));
-                }
-                let entry = record::decode_entry(self.group, index, value)
-                    .map_err(|damage| damage.at(CorruptionKind::Entry, keys::display(key)))?;
-                Ok(if fetched.push(entry) {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                })
+        self.db.scan_entries(self.group, range, |index, value| {
+            let key = || keys::display(&keys::entry(self.group, index));
+            let entry = record::decode_entry(self.group, index, value)
+                .map_err(|damage| damage.at(CorruptionKind::Entry, key()))?;
+            Ok(if fetched.push(entry) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             })
+        })
     }
 
     /// Creates a snapshot file for this group.

@@ -29,7 +29,7 @@ const QUIET_BYTES_MAX: u64 = 64 << 10;
 /// Fewer deleted bytes are not worth a flush.
 const DEAD_BYTES_MIN: u64 = 4 << 20;
 
-/// RocksDB itself compacts this many deleted bytes after the next flush (`max_bytes_for_level_base`).
+/// A busy store keeps fewer deleted bytes: those of four memtables, after which RocksDB compacts by default.
 const BUSY_DEAD_BYTES_MIN: u64 = 256 << 20;
 
 /// A measurement reads the bounds of all groups, and with `rocksdb` 0.23 all live records. It is therefore
@@ -61,7 +61,7 @@ impl Reclaimer {
         let worker = Worker {
             db: Arc::clone(&db),
             is_reclaiming: Arc::clone(&is_reclaiming),
-            tables_at_open: stats.new_tables,
+            new_tables_min: stats.new_tables,
             last_tick: (Instant::now(), stats),
             usage: Usage::default(),
             last_measurement: (Instant::now(), Duration::ZERO),
@@ -126,7 +126,7 @@ impl Usage {
             return Usage::scan(db);
         };
         let bytes_in = |keys| db.table_bytes_in(keys).unwrap_or(0);
-        for group in recovery::list_groups(db)? {
+        for group in db.groups()? {
             if let Some(log) = recovery::stored_range(db, group) {
                 dead += bytes_in(keys::entry(group, 0)..keys::entry(group, log.start));
                 dead += bytes_in(keys::entry(group, log.end)..keys::entries_end(group));
@@ -153,7 +153,7 @@ impl Usage {
             >= match load {
                 Load::Quiet => DEAD_BYTES_MIN.max(self.live / 16),
                 Load::Urgent => DEAD_BYTES_MIN.max(self.live / 2),
-                Load::Busy => BUSY_DEAD_BYTES_MIN.max(self.live / 2),
+                Load::Busy => BUSY_DEAD_BYTES_MIN.max(self.live),
             }
     }
 }
@@ -181,7 +181,8 @@ impl Backoff {
 struct Worker {
     db: Arc<Db>,
     is_reclaiming: Arc<AtomicBool>,
-    tables_at_open: u64,
+    /// The lowest [`TableStats::new_tables`] since the open.
+    new_tables_min: u64,
     last_tick: (Instant, TableStats),
     /// The last measurement. Only deletions and running flushes can add dead bytes to it.
     usage: Usage,
@@ -218,9 +219,10 @@ impl Worker {
                 self.refills.record(Ok(self.db.restore_reserves()));
             }
             if self.db.defers_compactions() && !events.closed {
-                let tables_max = self.tables_at_open + DEFERRED_FLUSHES_MAX;
+                let tables = self.db.table_stats().new_tables;
+                self.new_tables_min = self.new_tables_min.min(tables);
                 self.db
-                    .resume_compactions(self.db.table_stats().new_tables >= tables_max);
+                    .resume_compactions(tables >= self.new_tables_min + DEFERRED_FLUSHES_MAX);
             }
             timeout = if is_urgent { URGENT_TICK } else { TICK };
         }

@@ -33,11 +33,13 @@ pub(crate) enum Depth {
 /// [`Error::Corruption`] for the first violation. Nothing was written.
 pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
     let state = load_with(db, group, |before, last, applied| {
-        let known = match depth {
-            Depth::Full => before,
-            Depth::Quick => bisect_terms(db, group, before, applied.min(last.last_index))?,
-        };
-        scan_log(db, group, known, last, |_, found| found.map(Some))
+        if depth == Depth::Full {
+            // Unlike the scan, this caches the first block, which short logs of many groups share.
+            db.get(&keys::entry(group, before.last() + 1))?;
+            return scan_log(db, group, before, last, |_, found| found.map(Some));
+        }
+        let known = bisect_terms(db, group, before, applied.min(last.last_index))?;
+        scan_tail(db, group, known, last)
     })?;
     if let Some(record) = &state.snapshot {
         // A state machine that has applied no later entry is restored from the snapshot.
@@ -116,21 +118,6 @@ fn load_with(
     Ok(state)
 }
 
-/// Returns the groups that have keys on disk in ascending order, including damaged ones.
-pub(crate) fn list_groups(db: &Db) -> Result<Vec<u64>> {
-    let mut groups = Vec::new();
-    db.skip_scan(keys::group_floor(1), |key| {
-        let group = keys::group_of(key);
-        groups.extend(group);
-        // The keys of group 0 sort after those of all others.
-        let next = group.and_then(|group| group.checked_add(1));
-        let next = next.map_or_else(|| keys::GROUP_ZERO.to_vec(), keys::group_floor);
-        (key < keys::GROUP_ZERO).then_some(next)
-    })?;
-    groups.sort_unstable();
-    Ok(groups)
-}
-
 /// Returns the indexes of a group's log on disk, unless its bounds are missing or unreadable.
 pub(crate) fn stored_range(db: &Db, group: u64) -> Option<Range<u64>> {
     let first: FirstIndex = read(db, group).ok()??;
@@ -174,11 +161,16 @@ pub(crate) fn snapshot_file(db: &Db, group: u64) -> Result<Option<SnapshotFile>>
 }
 
 /// Checks that a group without a first index has no other records.
-fn check_absent(db: &Db, group: u64) -> Result<()> {
+pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     let missing = |key: &[u8]| {
         let found = format!("none, but a record at {}", keys::display(key));
         corrupt(group, Meta::FirstIndex, "a record", found)
     };
+    for key in Meta::STATES.map(|meta| keys::meta(group, meta)) {
+        if db.get(&key)?.is_some() {
+            return Err(missing(&key));
+        }
+    }
     let all = keys::group_range(group);
     db.scan(&all.start, Some(&all.end), |key, _| Err(missing(key)))
 }
@@ -247,6 +239,26 @@ fn scan_log(
     }
     check_last_term(group, last, log.terms.last_term())?;
     Ok(log.terms)
+}
+
+/// Checks the same as [`scan_log`], but looks only for the first entry after the last index. A search for any later one
+/// reads a block of most tables.
+fn scan_tail(db: &Db, group: u64, mut terms: TermIndex, last: &LastIndex) -> Result<TermIndex> {
+    let indexes = terms.last() + 1..last.last_index.saturating_add(2);
+    db.scan_entries(group, indexes, |index, bytes| {
+        if index > last.last_index {
+            return Err(past_the_end(&keys::entry(group, index), last));
+        }
+        let term = term_in(group, index, bytes)?;
+        check_term(group, index, term, terms.last_term())?;
+        terms.push(term);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    if terms.last() < last.last_index {
+        return Err(missing_entry(group, terms.last() + 1, "none"));
+    }
+    check_last_term(group, last, terms.last_term())?;
+    Ok(terms)
 }
 
 /// The entries that a scan has read.

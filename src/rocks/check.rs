@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, DBRecoveryMode};
 
-use crate::config::StoreOptions;
+use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::files::fs::list_if_present;
 use crate::files::sync_marker::{self, slot};
@@ -70,7 +70,8 @@ impl<'a> Check<'a> {
     /// Runs all checks and cuts off torn writes. Returns whether the logs hold batches, which the
     /// writable open will convert to tables.
     pub(super) fn run(&self) -> Result<bool> {
-        let flushed = manifest::last_sequence(self.path)?;
+        let manifest = manifest::state(self.path)?;
+        let flushed = manifest.settled_sequence;
         let mut logs = live_logs::scan(&self.logs)?;
         if logs.iter().any(Log::has_tail) {
             if self.cut_tails(&logs, flushed)? {
@@ -82,6 +83,14 @@ impl<'a> Check<'a> {
         let synced = self.synced(&rocks)?;
         let has_batches = self.check_recovery(&rocks, &logs, flushed)?;
         check_synced(rocks.latest_sequence_number(), synced)?;
+        if !has_batches && flushed < manifest.last_sequence {
+            return Err(Error::corruption(
+                CorruptionKind::WriteAheadLog,
+                self.logs.display().to_string(),
+                format!("a log from sequence number {}", flushed + 1),
+                "none, although only some column families are flushed",
+            ));
+        }
         Ok(has_batches)
     }
 
@@ -96,7 +105,7 @@ impl<'a> Check<'a> {
     /// Returns the last synced sequence number, `None` for a store that predates sync markers.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the sync marker is missing or belongs to another store.
+    /// [`Error::Corruption`]: the sync marker is missing or belongs to another store, or the states are missing.
     /// [`Error::UnsupportedFormat`].
     fn synced(&self, rocks: &DB) -> Result<Option<u64>> {
         let format = rocks
@@ -105,6 +114,13 @@ impl<'a> Check<'a> {
         let format = format
             .map(|bytes| format_record::decode(&bytes))
             .transpose()?;
+        let needs_states = format.as_ref().is_some_and(|of| of.has_state_family);
+        if needs_states && !self.families.iter().any(|of| of == STATE_COLUMN_FAMILY) {
+            // The open would create an empty one, without the votes.
+            let (kind, key) = (CorruptionKind::Database, self.path.display().to_string());
+            let expected = format!("the column family {STATE_COLUMN_FAMILY:?}");
+            return Err(Error::corruption(kind, key, expected, "none"));
+        }
         let (kind, found) = match (format, self.marker) {
             (Some(format), Some(marker)) if format.store_id != marker.store_id => {
                 (CorruptionKind::SyncMarkerForeign, "that of another store")

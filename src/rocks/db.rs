@@ -11,8 +11,7 @@
 //! 5. In a store's own database, a log is synced before the next one gets a record, and the sync
 //!    marker records a sync before its writes are acknowledged.
 //!
-//! Every iterator's status is checked at its end. Every iterator seeks in total order, and none
-//! reads below a group's first entry (rule 20 of the contract).
+//! The raft records are in one column family, except for the [`states`] of a store's own database.
 
 mod backup;
 mod close;
@@ -20,11 +19,15 @@ pub(crate) mod compaction;
 pub(crate) mod damage;
 mod open;
 pub(crate) mod reader;
+mod scan;
 pub(crate) mod scrub;
+mod state_family;
+mod states;
 mod suspensions;
 
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -33,10 +36,11 @@ use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::Ticker;
-use rocksdb::{AsColumnFamilyRef, DB, FlushOptions, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{AsColumnFamilyRef, DB, FlushOptions, WriteBatch, WriteOptions};
 
+use self::state_family::States;
 use self::suspensions::Suspensions;
-use crate::config::{DamageCallback, StoreOptions};
+use crate::config::{DamageCallback, STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::Lock;
 use crate::files::reserve::Reserve;
@@ -44,19 +48,16 @@ use crate::files::sync_marker::SyncMarker;
 use crate::format::compression;
 use crate::format::keys;
 use crate::format::record::{self, StoreFormat};
-use crate::format::write_batch::{self, BatchEncoder, EncodedBatch, PutTag};
+use crate::format::write_batch::{self, BatchEncoder, EncodedBatch, PutKey, PutTag};
 use crate::memory::{MemoryBudget, MemoryShare};
 use crate::metrics;
 use crate::rocks::compactions::Compactions;
 use crate::rocks::format_record;
 use crate::rocks::live_logs::StaleLogs;
-use crate::rocks::options::{FILES_MAX, database_error};
+use crate::rocks::options::{LevelZero, database_error};
 
-/// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
-const READAHEAD_LEN: usize = 256 << 10;
-
-/// The records of a long scan. The readahead of a shorter one would mostly read other groups.
-const LONG_SCAN_RECORDS_MIN: u64 = 512;
+/// The most memory that is kept for joining batches: twice what the group commit merges.
+const JOIN_CAPACITY_MAX: usize = 2 << 20;
 
 /// The database type of [`RaftStore::with_db`](crate::RaftStore::with_db).
 pub type Database = DB;
@@ -78,6 +79,13 @@ pub(crate) struct Db {
     rocks: Arc<DB>,
     column_family: String,
     put_tag: PutTag,
+    /// `None` if the states are in `column_family`, too.
+    states: Option<States>,
+    /// The limits of `column_family`.
+    level_zero: LevelZero,
+    write_options: WriteOptions,
+    /// The buffer in which the writer joins batches.
+    joined: Mutex<Vec<u8>>,
     poison: Poison,
     compactions: Compactions,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
@@ -111,6 +119,8 @@ struct WalSwitch {
     bytes_max: u64,
     /// An upper bound of the bytes added to memtables since the last switch.
     bytes: AtomicU64,
+    /// Their number at the last flush of the states alone, or 0.
+    bytes_at_state_flush: AtomicU64,
     memory: Option<MemoryShare>,
 }
 
@@ -129,6 +139,7 @@ impl WalSwitch {
             families: families.into_iter().collect(),
             bytes_max: options.memtable_bytes as u64,
             bytes: AtomicU64::new(0),
+            bytes_at_state_flush: AtomicU64::new(0),
         }
     }
 
@@ -212,19 +223,6 @@ impl Poison {
     }
 }
 
-/// Returns the handle of the raft column family. A macro, because the handle's type depends on the
-/// feature `multi-threaded-cf` of `rocksdb`.
-macro_rules! raft_family {
-    ($db:expr) => {
-        $db.rocks
-            .cf_handle(&$db.column_family)
-            .ok_or_else(|| Error::InvalidOptions {
-                field: "column_family",
-                reason: format!("{:?} was dropped from the database", $db.column_family),
-            })?
-    };
-}
-
 impl Db {
     /// Wraps an open database.
     pub(super) fn start(
@@ -232,8 +230,12 @@ impl Db {
         column_family: &str,
         statistics: Option<rocksdb::Options>,
     ) -> Result<Db> {
-        Ok(Db {
+        let mut db = Db {
             put_tag: learn_put_tag(&rocks, column_family)?,
+            states: None,
+            level_zero: LevelZero::default(),
+            write_options: WriteOptions::default(),
+            joined: Mutex::default(),
             rocks,
             column_family: column_family.to_owned(),
             poison: Poison::default(),
@@ -251,7 +253,9 @@ impl Db {
             stale_logs: StaleLogs::default(),
             _logs_lock: None,
             _lock: None,
-        })
+        };
+        db.states = db.find_states()?;
+        Ok(db)
     }
 
     /// Returns the format record, `None` in an empty column family.
@@ -259,21 +263,25 @@ impl Db {
         if let Some(bytes) = self.get(keys::FORMAT)? {
             return format_record::decode(&bytes).map(Some);
         }
-        let mut key = None;
+        let mut other = self.states.as_ref().map(|_| "states".to_owned());
         self.scan(b"", None, |first, _| {
-            key = Some(keys::display(first));
+            other = Some(format!("a key {}", keys::display(first)));
             Ok(ControlFlow::Break(()))
         })?;
-        key.map_or(Ok(None), |key| {
-            let found = format!("none, but a key {key}");
+        other.map_or(Ok(None), |other| {
+            let found = format!("none, but {other}");
             Err(format_record::corrupt("a format record", found))
         })
     }
 
-    pub(super) fn write_format(&self, format: &StoreFormat) -> Result<()> {
-        let mut changes = BatchEncoder::default();
+    /// Writes the format record together with `changes`, and syncs.
+    pub(super) fn write_format(
+        &self,
+        mut changes: BatchEncoder,
+        format: &StoreFormat,
+    ) -> Result<()> {
         self.put(&mut changes, keys::FORMAT, &record::encode_format(format))?;
-        self.write(&[&changes.finish()])?;
+        self.write(&[changes.finish()])?;
         self.sync()
     }
 
@@ -324,22 +332,21 @@ impl Db {
             out.extend_from_slice(value);
             Ok(())
         };
-        self.put_with(changes, key, value.len(), copy).map(|_| ())
+        if let Some((group, meta)) = keys::state_of(key) {
+            return self.put_meta(changes, group, meta, value.len(), copy);
+        }
+        check_len("record", value.len())?;
+        changes.put(&self.put_key(key), value.len(), copy).map(drop)
     }
 
-    /// Adds a raft record of `len` bytes, which `encode` appends; returns its position.
-    pub(crate) fn put_with(
-        &self,
-        changes: &mut BatchEncoder,
-        key: &[u8],
-        len: usize,
-        encode: impl FnOnce(&mut Vec<u8>) -> Result<()>,
-    ) -> Result<Range<usize>> {
-        check_len("record", len)?;
-        changes.put(&self.put_tag, key, len, encode)
+    /// Returns the start of a put of a raft record that is no [state](keys::state_of).
+    #[inline]
+    pub(crate) fn put_key(&self, key: &[u8]) -> PutKey {
+        self.put_tag.with_key(key)
     }
 
     /// Compresses the data of an entry, if the options say so and it helps.
+    #[inline]
     pub(crate) fn compress(&self, entry: &Entry) -> Option<Vec<u8>> {
         let min = self.compress_bytes_min?;
         if entry.data.len() < min {
@@ -350,8 +357,11 @@ impl Db {
 
     /// Adds the deletion of a raft record to `changes`.
     pub(crate) fn delete(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
+        if let Some((group, meta)) = keys::state_of(key).filter(|_| self.states.is_some()) {
+            return self.delete_state(changes, group, meta);
+        }
         let mut batch = WriteBatch::default();
-        batch.delete_cf(&raft_family!(self), key);
+        batch.delete_cf(&self.handle(&self.column_family)?, key);
         changes.append_deletion(batch.data());
         Ok(())
     }
@@ -364,12 +374,12 @@ impl Db {
         high: &[u8],
     ) -> Result<()> {
         let mut batch = WriteBatch::default();
-        batch.delete_range_cf(&raft_family!(self), low, high);
+        batch.delete_range_cf(&self.handle(&self.column_family)?, low, high);
         changes.append_deletion(batch.data());
         if let Some(switch) = &self.wal_switch {
             switch.add_range_deletion();
         }
-        Ok(())
+        self.delete_states_in(changes, low, high)
     }
 
     /// Adds a change of the application's data to `changes`; `None` deletes the key.
@@ -380,7 +390,7 @@ impl Db {
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<()> {
-        if family == self.column_family {
+        if self.is_raft_family(family) {
             let family = family.to_owned();
             return Err(Error::ColumnFamily { family });
         }
@@ -401,12 +411,21 @@ impl Db {
     /// # Errors
     /// [`Error::Rocks`]: whether the changes reached the disk is unknown; the handle is
     /// poisoned. [`Error::Poisoned`]: nothing was written.
-    pub(crate) fn write(&self, batches: &[&EncodedBatch]) -> Result<()> {
+    pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
         self.poison.check()?;
         let batch = match batches {
-            [only] => WriteBatch::from_data(only.bytes()),
-            all => WriteBatch::from_data(write_batch::join(all).bytes()),
+            [only] => WriteBatch::from_data(only.borrow().bytes()),
+            all => {
+                let mut joined = self.joined.lock();
+                write_batch::join_bytes(all, &mut joined);
+                let batch = WriteBatch::from_data(&joined);
+                if joined.capacity() > JOIN_CAPACITY_MAX {
+                    *joined = Vec::new();
+                }
+                batch
+            }
         };
+        let mut batches = batches.iter().map(Borrow::borrow);
         if let Some(switch) = &self.wal_switch {
             if switch.is_due() {
                 // A flush needs space, too.
@@ -420,11 +439,14 @@ impl Db {
         if self.compactions.is_running() {
             self.yield_to_compaction()?;
         }
-        let written = self.rocks.write_opt(batch, &WriteOptions::default());
+        let written = self.rocks.write_opt(batch, &self.write_options);
+        if let (Ok(()), Some(states)) = (&written, &self.states) {
+            states.update(batches.clone());
+        }
         // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
         // database has this option, and a caller's may have it.
         let written = written.and_then(|()| self.rocks.flush_wal(false));
-        if batches.iter().any(|batch| batch.has_deletions) {
+        if batches.any(|batch: &EncodedBatch| batch.has_deletions) {
             self.update_events(|events| events.deleted = true);
         }
         // A write fails after a compaction in the background has found a damaged table.
@@ -434,8 +456,8 @@ impl Db {
     /// Starts a new write-ahead log after syncing the old one; the caller is the only writer.
     /// Memtables are flushed in the background, so that RocksDB can recycle the old log.
     ///
-    /// Does nothing but the sync while RocksDB has fallen behind. The next write then waits for it,
-    /// and RocksDB may switch by itself: all earlier writes are synced.
+    /// While RocksDB has fallen behind, the next write waits for it, and RocksDB may switch by itself: all earlier
+    /// writes are synced. Only the states are flushed then, because they would keep all logs until they fill a memtable.
     fn switch_wal(&self, switch: &WalSwitch) -> Result<()> {
         self.sync()?;
         self.compactions.with_other_flush(|| self.flush_all(switch))
@@ -443,24 +465,40 @@ impl Db {
 
     fn flush_all(&self, switch: &WalSwitch) -> Result<()> {
         if self.would_any_flush_wait() {
+            let bytes = switch.bytes.load(Ordering::Relaxed);
+            let flushed = switch.bytes_at_state_flush.load(Ordering::Relaxed);
+            if bytes.saturating_sub(flushed) >= switch.limit()
+                && !self.would_flush_wait(STATE_COLUMN_FAMILY)
+                && self.start_flush(STATE_COLUMN_FAMILY)?
+            {
+                switch.bytes_at_state_flush.store(bytes, Ordering::Relaxed);
+            }
             return Ok(());
         }
-        let mut flush = FlushOptions::default();
-        flush.set_wait(false);
         for family in &switch.families {
             // Only the first flush starts a log, as the new one is empty.
-            let Some(handle) = self.rocks.cf_handle(family) else {
-                continue;
-            };
-            match self.rocks.flush_cf_opt(&handle, &flush) {
-                Ok(()) => {}
-                Err(e) if e.kind() == rocksdb::ErrorKind::TryAgain => return Ok(()),
-                Err(e) => return Err(self.fail(self.failed(RocksOp::SwitchLog)(e))),
+            if !self.start_flush(family)? {
+                return Ok(());
             }
         }
         switch.bytes.store(0, Ordering::Relaxed);
+        switch.bytes_at_state_flush.store(0, Ordering::Relaxed);
         self.update_events(|events| events.flushed = true);
         Ok(())
+    }
+
+    /// Returns false if RocksDB cannot begin the flush now.
+    fn start_flush(&self, family: &str) -> Result<bool> {
+        let Some(handle) = self.rocks.cf_handle(family) else {
+            return Ok(true);
+        };
+        let mut flush = FlushOptions::default();
+        flush.set_wait(false);
+        match self.rocks.flush_cf_opt(&handle, &flush) {
+            Ok(()) => Ok(true),
+            Err(e) if e.kind() == rocksdb::ErrorKind::TryAgain => Ok(false),
+            Err(e) => Err(self.fail(self.failed(RocksOp::SwitchLog)(e))),
+        }
     }
 
     /// Returns the size of all memtables, also of those that are being flushed.
@@ -478,22 +516,23 @@ impl Db {
 
     fn would_any_flush_wait(&self) -> bool {
         let families = self.families().iter();
-        let families = families.filter(|family| !self.is_compaction_suspended(family));
-        let mut handles = families.filter_map(|family| self.rocks.cf_handle(family));
-        !self.defers_compactions() && handles.any(|handle| self.would_flush_wait(&handle))
+        let mut families = families.filter(|family| !self.is_compaction_suspended(family));
+        !self.defers_compactions() && families.any(|family| self.would_flush_wait(family))
     }
 
     /// Returns whether a flush would wait for compactions. On a full disk that wait has no end:
     /// RocksDB 11.8 repeats compactions that lack space.
-    fn would_flush_wait(&self, family: &impl AsColumnFamilyRef) -> bool {
-        let count = |property: &PropName| {
-            let count = self.rocks.property_int_value_cf(family, property);
-            count.ok().flatten().unwrap_or_default()
-        };
+    fn would_flush_wait(&self, family: &str) -> bool {
+        let count = |property: &PropName| self.property(family, property).unwrap_or(0);
         // A memtable becomes a file: counted in this order, none is missed.
         let memtables = count(properties::NUM_IMMUTABLE_MEM_TABLE);
         let files = count(&properties::num_files_at_level(0));
-        memtables + files + 1 >= FILES_MAX
+        let limits = match family {
+            _ if family == self.column_family => self.level_zero,
+            STATE_COLUMN_FAMILY => LevelZero::of_states(),
+            _ => LevelZero::default(),
+        };
+        memtables + files + 1 >= limits.tables_max
     }
 
     /// Makes all earlier writes durable and records the sync in the sync marker.
@@ -548,61 +587,20 @@ impl Db {
         self.poison.error()
     }
 
-    /// Returns the value of a raft record.
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.rocks
-            .get_cf(&raft_family!(self), key)
-            .map_err(|e| self.reading(e))
+    /// Returns whether a column family holds raft records.
+    fn is_raft_family(&self, family: &str) -> bool {
+        let has_states = self.states.is_some() || self.claim.is_none();
+        family == self.column_family || (has_states && family == STATE_COLUMN_FAMILY)
     }
 
-    /// Visits the raft records in `[low, high)`, or from `low` on, in order until `visit` breaks.
-    pub(crate) fn scan(
-        &self,
-        low: &[u8],
-        high: Option<&[u8]>,
-        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        self.scan_counted(low, high, 0, visit)
-    }
-
-    /// Visits the first key from `low` on, and then the first from each bound on that `visit` returns.
-    pub(crate) fn skip_scan(
-        &self,
-        low: Vec<u8>,
-        mut visit: impl FnMut(&[u8]) -> Option<Vec<u8>>,
-    ) -> Result<()> {
-        let mut iterator = self
-            .rocks
-            .raw_iterator_cf_opt(&raft_family!(self), scan_options(0));
-        let mut next = Some(low);
-        while let Some(low) = next {
-            iterator.seek(low);
-            next = iterator.key().and_then(&mut visit);
-        }
-        iterator.status().map_err(|e| self.reading(e))
-    }
-
-    /// Runs a [`Db::scan`] that is expected to visit `count` records.
-    pub(crate) fn scan_counted(
-        &self,
-        low: &[u8],
-        high: Option<&[u8]>,
-        count: u64,
-        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        let mut read = scan_options(count);
-        if let Some(high) = high {
-            read.set_iterate_upper_bound(high);
-        }
-        let mut iterator = self.rocks.raw_iterator_cf_opt(&raft_family!(self), read);
-        iterator.seek(low);
-        while let Some((key, value)) = iterator.item() {
-            if visit(key, value)?.is_break() {
-                return Ok(());
-            }
-            iterator.next();
-        }
-        iterator.status().map_err(|e| self.reading(e))
+    /// Returns the handle of a family of raft records. Its type depends on the feature `multi-threaded-cf` of
+    /// `rocksdb`.
+    fn handle(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
+        let handle = self.rocks.cf_handle(family);
+        handle.ok_or_else(|| Error::InvalidOptions {
+            field: "column_family",
+            reason: format!("the store needs {family:?}, which is not open in the database"),
+        })
     }
 
     /// Returns the handle of an application's column family.
@@ -611,31 +609,17 @@ impl Db {
     /// [`Error::ColumnFamily`]: the database has no such column family.
     fn application_family(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
         let handle = self.rocks.cf_handle(family);
+        let handle =
+            handle.filter(|_| family == self.column_family || !self.is_raft_family(family));
         handle.ok_or_else(|| Error::ColumnFamily {
             family: family.to_owned(),
         })
-    }
-
-    fn reading(&self, error: rocksdb::Error) -> Error {
-        self.read_failed(&self.column_family, error)
     }
 
     /// Converts an error of RocksDB; damage becomes [`Error::Corruption`].
     fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
         database_error(op, self.rocks.path())
     }
-}
-
-/// Returns the options of a scan of `count` records. It reads each block once, so that caching would
-/// not help.
-fn scan_options(count: u64) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_total_order_seek(true);
-    options.fill_cache(false);
-    if count >= LONG_SCAN_RECORDS_MIN {
-        options.set_readahead_size(READAHEAD_LEN);
-    }
-    options
 }
 
 /// Returns the bytes with which RocksDB begins a put into this column family.
@@ -655,6 +639,7 @@ fn learn_put_tag(rocks: &DB, column_family: &str) -> Result<PutTag> {
 }
 
 /// Refuses longer keys and values, which RocksDB's C interface silently drops from a batch.
+#[inline]
 pub(crate) fn check_len(what: &'static str, len: usize) -> Result<()> {
     // RocksDB appends eight bytes to keys, a sequence number.
     if u32::try_from(len).is_ok_and(|len| len <= u32::MAX - 8) {
@@ -697,15 +682,34 @@ mod tests {
         db.rocks.set_options_cf(&handle, &never).unwrap();
         let (sender, written) = mpsc::channel();
         thread::spawn(move || {
-            for _ in 0..2 * FILES_MAX {
+            for _ in 0..2 * LevelZero::default().tables_max {
                 let mut changes = BatchEncoder::default();
                 db.put(&mut changes, b"key", &[7; 2 << 10]).unwrap();
-                db.write(&[&changes.finish()]).unwrap();
+                db.write(&[changes.finish()]).unwrap();
             }
             sender.send(()).unwrap();
         });
         let written = written.recv_timeout(Duration::from_secs(60));
         written.expect("a write waits for a compaction");
+    }
+
+    #[test]
+    fn states_keep_no_old_logs_while_compactions_lag() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default().with_memtable_bytes(64 << 10);
+        let mut db = Db::open(dir.path(), &options).unwrap();
+        // As if the log had too many tables.
+        db.level_zero.tables_max = 0;
+        for _ in 0..40 {
+            let mut changes = BatchEncoder::default();
+            db.put(&mut changes, b"key", &[7; 64 << 10]).unwrap();
+            db.put(&mut changes, keys::Meta::LastIndex.key(), b"")
+                .unwrap();
+            db.write(&[changes.finish()]).unwrap();
+        }
+        db.rocks.wait_for_compact(&Default::default()).unwrap();
+        let logs = crate::rocks::live_logs::list(db.path()).unwrap();
+        assert!(logs.len() <= 8, "{logs:?}");
     }
 
     /// With 12,000 range deletions in the memtable, a read took 23 ms.
@@ -723,7 +727,7 @@ mod tests {
             assert!(count > WalSwitch::RANGE_DELETIONS_MAX / 2 || logs() == first);
             let mut changes = BatchEncoder::default();
             db.delete_range(&mut changes, b"a", b"b").unwrap();
-            db.write(&[&changes.finish()]).unwrap();
+            db.write(&[changes.finish()]).unwrap();
         }
         assert!(logs() > first);
     }
@@ -745,7 +749,7 @@ mod tests {
                     out.extend_from_slice(&value);
                     Ok(())
                 };
-                changes.put(&tag, &key, len, copy).unwrap();
+                changes.put(&tag.with_key(&key), len, copy).unwrap();
                 theirs.put_cf(&handle, &key, &value);
                 let mut single = WriteBatch::default();
                 single.delete_range_cf(&handle, b"a", b"b");
@@ -763,7 +767,7 @@ mod tests {
         drop(Db::open(dir.path(), &StoreOptions::default()).unwrap());
         let path = dir.path().join(DATABASE_DIR);
         let read_only = rocksdb::Options::default();
-        let rocks = DB::open_cf_for_read_only(&read_only, path, [RAFT_COLUMN_FAMILY], false);
+        let rocks = DB::open_cf_for_read_only(&read_only, path, [STATE_COLUMN_FAMILY], false);
         let mut db = Db::start(Arc::new(rocks.unwrap()), RAFT_COLUMN_FAMILY, None).unwrap();
         let other = tempfile::tempdir().unwrap();
         let policy = SyncMarkerPolicy::Strict;
@@ -792,7 +796,8 @@ mod tests {
                 "{error}"
             );
             assert!(matches!(db.sync(), Err(Error::Poisoned { .. })));
-            assert!(matches!(db.write(&[]), Err(Error::Poisoned { .. })));
+            let nothing = BatchEncoder::default().finish();
+            assert!(matches!(db.write(&[nothing]), Err(Error::Poisoned { .. })));
         }
     }
 }

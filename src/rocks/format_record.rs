@@ -16,6 +16,7 @@ pub(super) fn generate() -> Result<StoreFormat> {
         version: record::STORE_VERSION,
         store_id: random_id()?.to_vec(),
         witness: false,
+        has_state_family: false,
     })
 }
 

@@ -185,8 +185,8 @@ pub(crate) struct Recoverable {
     pub damage: Option<Error>,
 }
 
-/// Joins the logs of one recovery. `flushed` is the last sequence number that the MANIFEST records
-/// in a table.
+/// Joins the logs of one recovery. The MANIFEST lists tables with all writes up to sequence number
+/// `flushed`.
 ///
 /// # Errors
 /// [`Error::Corruption`]: a gap that no power cut leaves. Each log is synced before the next one

@@ -42,7 +42,7 @@ pub(super) fn check(path: &Path) -> Result<()> {
     }
 }
 
-/// Returns the last sequence number that the MANIFEST records in a table.
+/// Returns what the MANIFEST records about the tables.
 ///
 /// Also refuses a MANIFEST that ends within its initial state: RocksDB would ignore the missing
 /// column families. `CURRENT` names a MANIFEST only after that state has been synced.
@@ -50,7 +50,7 @@ pub(super) fn check(path: &Path) -> Result<()> {
 /// # Errors
 /// [`Error::Corruption`]: RocksDB 11.8 does not write such a MANIFEST; perhaps another version does
 /// ([`rocksdb_version`](super::rocksdb_version)). [`Error::Io`].
-pub(super) fn last_sequence(path: &Path) -> Result<u64> {
+pub(super) fn state(path: &Path) -> Result<ManifestState> {
     let manifest = current_manifest(path)?;
     let corrupt = |offset, expected: &str, found: &str| corrupt(&manifest, offset, expected, found);
     let bytes = read(&manifest)?;
@@ -69,7 +69,7 @@ pub(super) fn last_sequence(path: &Path) -> Result<u64> {
         let expected = "the complete initial state of a MANIFEST";
         return Err(corrupt(bytes.len(), expected, "the end of the file"));
     }
-    Ok(state.last_sequence)
+    Ok(state)
 }
 
 /// Returns whether the MANIFEST has a valid record that RocksDB 11.8 does not write.
@@ -121,7 +121,7 @@ fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &str) -> Error
 /// lacks some pages, RocksDB 11.8 reports damage and refuses the database.
 ///
 /// A damaged synced record looks the same. Then other checks fail: RocksDB misses tables, or
-/// [`last_sequence`] or the sync marker reveals a flush whose log is gone (docs/durability.md).
+/// its last sequence number or the sync marker reveals a flush whose log is gone (docs/durability.md).
 pub(super) struct TornTail {
     manifest: PathBuf,
     start: u64,

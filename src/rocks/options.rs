@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
-use rocksdb::{BlockBasedOptions, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode};
+use rocksdb::{
+    BlockBasedOptions, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
+    MemtableFactory, SliceTransform,
+};
 
-use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
+use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::format::keys;
 use crate::rocks::compatibility;
@@ -21,8 +24,78 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 /// The log in use, and one for a memtable that waits for its flush.
 const RECYCLED_LOGS_MAX: usize = 2;
 
-/// Files that wait for a compaction before RocksDB delays writes: its default.
-pub(super) const FILES_MAX: u64 = 20;
+/// The tables of a column family that no compaction has read yet.
+///
+/// The tables of several groups all overlap, so that each compaction copies their entries. Most entries are deleted
+/// before a store has written some gigabytes more. Large tables therefore stay in level 0 until then, their filters
+/// keep reads away from most of them, and the reclaimer returns the space of deleted entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LevelZero {
+    /// The number of tables that starts a compaction.
+    tables: u64,
+    /// The number at which RocksDB delays writes.
+    pub tables_max: u64,
+    /// The size of `tables`, if that is not the default number.
+    bytes: Option<u64>,
+}
+
+impl Default for LevelZero {
+    /// RocksDB's default.
+    fn default() -> Self {
+        LevelZero {
+            tables: 4,
+            tables_max: 20,
+            bytes: None,
+        }
+    }
+}
+
+impl LevelZero {
+    /// Bounds the output of a compaction, and so the free space that it needs.
+    const BYTES_MAX: u64 = 3 << 30;
+
+    /// Each table slows every read alike, whatever its size. Level 0 gets one for this many bytes of a table.
+    const TABLE_BYTES_PER_TABLE: u64 = 1 << 20;
+
+    /// Returns the limits of the log. The tables of a single group do not overlap, so RocksDB moves them without a copy.
+    pub(super) fn of_log(options: &StoreOptions) -> Self {
+        let table_bytes = (options.memtable_bytes as u64).max(1);
+        let tables = (table_bytes / Self::TABLE_BYTES_PER_TABLE).min(Self::BYTES_MAX / table_bytes);
+        if options.is_for_group_zero || tables <= Self::default().tables {
+            return Self::default();
+        }
+        LevelZero {
+            tables,
+            // A larger compaction takes longer.
+            tables_max: 2 * tables + 16,
+            bytes: Some(tables * table_bytes),
+        }
+    }
+
+    /// Returns the limits of the states. RocksDB runs one compaction at a time, and their small tables must not delay
+    /// writes during one of the log.
+    pub(super) fn of_states() -> Self {
+        LevelZero {
+            tables_max: 1000,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the most that a compaction writes before it deletes its inputs. RocksDB splits compactions after 1.6 GiB,
+    /// but not that of level 0 with the next level, which may be as large.
+    pub(super) fn output_bytes_max(self) -> u64 {
+        (2 << 30) + 2 * self.bytes.unwrap_or(0)
+    }
+
+    fn configure(self, rocks: &mut rocksdb::Options) {
+        rocks.set_level_zero_file_num_compaction_trigger(self.tables as i32);
+        rocks.set_level_zero_slowdown_writes_trigger(self.tables_max as i32);
+        if let Some(bytes) = self.bytes {
+            // RocksDB also compacts level 0 once it has this size.
+            rocks.set_max_bytes_for_level_base(bytes.max(256 << 20));
+        }
+    }
+}
 
 /// Returns the options of a database whose write-ahead logs are in `logs`.
 pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::Options {
@@ -60,10 +133,12 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_max_total_wal_size(u64::MAX);
     // Compactions that lag delay writes, but never stop them: on a full disk that would not end.
     // `would_flush_wait` has to know the limit.
-    rocks.set_level_zero_slowdown_writes_trigger(FILES_MAX as i32);
+    LevelZero::default().configure(&mut rocks);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
     rocks.set_soft_pending_compaction_bytes_limit(0);
     rocks.set_hard_pending_compaction_bytes_limit(0);
+    // The store has one writer at a time, and the memtable of the states needs this.
+    rocks.set_allow_concurrent_memtable_write(false);
     // Most entries are compacted away before they reach a lower level.
     rocks.set_compression_type(DBCompressionType::None);
     // docs/durability.md compares the recovery modes.
@@ -126,7 +201,29 @@ fn log_options(options: &StoreOptions) -> rocksdb::Options {
         keys::ENTRIES_PREFIX_LEN
     };
     let mut rocks = rocks_options(options);
-    compatibility::with_insert_hint(&mut rocks, prefix).unwrap_or(rocks)
+    let mut rocks = compatibility::with_insert_hint(&mut rocks, prefix).unwrap_or(rocks);
+    let mut table = table_options(options);
+    table.set_block_size(BLOCK_LEN);
+    table.set_bloom_filter(FILTER_BITS, false);
+    table.set_whole_key_filtering(false);
+    rocks.set_block_based_table_factory(&table);
+    let prefixes = SliceTransform::create(keys::FILTER_PREFIX_NAME, keys::filter_prefix, None);
+    rocks.set_prefix_extractor(prefixes);
+    LevelZero::of_log(options).configure(&mut rocks);
+    rocks
+}
+
+/// Returns the options of the states. Tools, which compact nothing, read each state from RocksDB and so need a
+/// sorted memtable.
+fn state_options(options: &StoreOptions) -> rocksdb::Options {
+    let mut rocks = rocks_options(options);
+    LevelZero::of_states().configure(&mut rocks);
+    // By default up to 1 MiB, which an idle store would count against a budget.
+    rocks.set_arena_block_size(64 << 10);
+    if options.compacts_tables {
+        rocks.set_memtable_factory(MemtableFactory::Vector);
+    }
+    rocks
 }
 
 /// Opens the database at `path` for writing.
@@ -147,7 +244,7 @@ pub(super) fn open_read_only(
     options: &StoreOptions,
     families: &[String],
 ) -> Result<DB> {
-    let descriptors = descriptors(options, families);
+    let descriptors = descriptors(&options.for_tools(), families);
     DB::open_cf_descriptors_read_only(rocks_options, path, descriptors, false)
         .map_err(database_error(RocksOp::Open, path))
 }
@@ -174,7 +271,10 @@ fn descriptors<'a>(
         .into_iter()
         .map(String::as_str)
         .filter(|name| *name != RAFT_COLUMN_FAMILY)
-        .map(|name| ColumnFamilyDescriptor::new(name, application_options(options)));
+        .map(|name| match name {
+            STATE_COLUMN_FAMILY => ColumnFamilyDescriptor::new(name, state_options(options)),
+            _ => ColumnFamilyDescriptor::new(name, application_options(options)),
+        });
     let log = ColumnFamilyDescriptor::new(RAFT_COLUMN_FAMILY, log_options(options));
     std::iter::once(log).chain(others).collect()
 }
@@ -187,6 +287,18 @@ mod tests {
     fn rocksdb_accepts_insert_hint() {
         let hinted = compatibility::with_insert_hint(&mut rocksdb::Options::default(), 8);
         assert_eq!(hinted.is_some(), cfg!(not(rocksdb_10)));
+    }
+
+    #[test]
+    fn only_large_tables_of_several_groups_stay_in_level_zero() {
+        let tables = |mib: usize, is_for_group_zero| {
+            let mut options = StoreOptions::default().with_memtable_bytes(mib << 20);
+            options.is_for_group_zero = is_for_group_zero;
+            LevelZero::of_log(&options).tables
+        };
+        let sizes = [1, 4, 16, 64, 256, 4096];
+        assert_eq!(sizes.map(|mib| tables(mib, false)), [4, 4, 16, 48, 12, 4]);
+        assert_eq!(sizes.map(|mib| tables(mib, true)), [4; 6]);
     }
 
     /// Without filters, a server with a million keys answered 27,000 instead of 400,000 lookups of

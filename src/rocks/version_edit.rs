@@ -15,21 +15,37 @@
 //! Tags with the bit [`tag::IGNORABLE`] have a value with a length, so that older versions can skip
 //! it. Any other unknown tag is an error: the next tag cannot be found.
 
+use std::collections::BTreeMap;
+
 /// The state that the edits of a MANIFEST add up to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ManifestState {
     /// The last sequence number that was written to a table.
     pub last_sequence: u64,
+    /// Its value when the flushes of all families had last completed. The logs must have all later writes: those of
+    /// one family may be in no table.
+    pub settled_sequence: u64,
     /// Whether the initial state is complete.
     pub is_complete: bool,
+    /// The number of the first log that recovery reads.
+    min_log: u64,
+    /// For the id of each column family, the number of the first log whose writes are not in its tables. That of a
+    /// family without later writes may be out of date.
+    unflushed_logs: BTreeMap<u64, u64>,
 }
 
 impl ManifestState {
     /// Adds an edit; `None` if it has fields that RocksDB 11.8 does not write for a store.
     pub(crate) fn add(&mut self, edit: &[u8]) -> Option<()> {
         let mut input = Input(edit);
+        let (mut family, mut log, mut is_dropped) = (0, 0, false);
+        let (was_complete, min_log) = (self.is_complete, self.min_log);
         while !input.0.is_empty() {
             match input.number()? {
+                tag::COLUMN_FAMILY => family = input.number()?,
+                tag::COLUMN_FAMILY_DROP => is_dropped = true,
+                tag::LOG_NUMBER => log = input.number()?,
+                tag::MIN_LOG_NUMBER_TO_KEEP => self.min_log = self.min_log.max(input.number()?),
                 tag::LAST_SEQUENCE => {
                     self.last_sequence = self.last_sequence.max(input.number()?);
                 }
@@ -40,7 +56,23 @@ impl ManifestState {
                 other => input.skip(other)?,
             }
         }
+        let known = self.unflushed_logs.remove(&family).unwrap_or(0);
+        if !is_dropped {
+            self.unflushed_logs.insert(family, log.max(known));
+        }
+        if !was_complete || self.min_log > min_log || !self.are_families_flushed_apart() {
+            self.settled_sequence = self.last_sequence;
+        }
         Some(())
+    }
+
+    /// Returns whether the tables of one family may have later writes than those of another.
+    pub(crate) fn are_families_flushed_apart(&self) -> bool {
+        let logs = self
+            .unflushed_logs
+            .values()
+            .map(|log| self.min_log.max(*log));
+        logs.clone().min() != logs.max()
     }
 }
 
@@ -104,13 +136,7 @@ impl Input<'_> {
     /// Skips the value of a tag that this module does not use.
     fn skip(&mut self, tag: u64) -> Option<()> {
         match tag {
-            tag::COLUMN_FAMILY_DROP => Some(()),
-            tag::LOG_NUMBER
-            | tag::PREV_LOG_NUMBER
-            | tag::MIN_LOG_NUMBER_TO_KEEP
-            | tag::COLUMN_FAMILY
-            | tag::MAX_COLUMN_FAMILY
-            | tag::IN_ATOMIC_GROUP => self.numbers(1),
+            tag::PREV_LOG_NUMBER | tag::MAX_COLUMN_FAMILY | tag::IN_ATOMIC_GROUP => self.numbers(1),
             tag::DELETED_FILE => self.numbers(2),
             tag::COMPACT_CURSOR => {
                 self.numbers(1)?;
@@ -157,13 +183,8 @@ mod tests {
     fn add_reads_manifest_of_rocksdb() {
         let edits = wal_scan::payloads(MANIFEST).0;
         let all = state(&edits).unwrap();
-        assert_eq!(
-            all,
-            ManifestState {
-                last_sequence: 29,
-                is_complete: true
-            }
-        );
+        assert_eq!((all.last_sequence, all.is_complete), (29, true));
+        assert_eq!(all.unflushed_logs.len(), 2);
         let begun = state(&edits[..5]).unwrap();
         assert!(!begun.is_complete, "some families are missing");
     }
@@ -197,6 +218,18 @@ mod tests {
             edit.splice(0..0, [0x8c, 0x40, 3, 7, 7, 7]);
         }
         assert_eq!(state(&edits), expected);
+    }
+
+    #[test]
+    fn families_are_apart_until_each_is_flushed_idle_or_dropped() {
+        let flush = |family, log| vec![2, log, 0xc8, 0x01, family];
+        let is_apart = |last: Vec<u8>| {
+            let edits = [flush(0, 5), flush(1, 5), vec![10, 5], flush(0, 9), last];
+            state(&edits).unwrap().are_families_flushed_apart()
+        };
+        assert!(is_apart(Vec::new()) && is_apart(flush(1, 7)));
+        let (min_log, drop) = (vec![10, 9], vec![0xc8, 0x01, 1, 0xca, 0x01]);
+        assert_eq!([flush(1, 9), min_log, drop].map(is_apart), [false; 3]);
     }
 
     #[test]

@@ -96,7 +96,7 @@ fn link_or_copy(from: &Path, to: &Path) -> Result<()> {
 fn keep_named(dir: &Path, snapshots: &Path) -> Result<()> {
     let db = Db::open_checkpoint(dir)?;
     let mut named = BTreeSet::new();
-    for group in recovery::list_groups(&db)? {
+    for group in db.groups_with_any_record()? {
         let Some(file) = recovery::snapshot_file(&db, group)? else {
             continue;
         };

@@ -29,7 +29,7 @@ pub struct Batch<'a> {
     has_producer: &'a AtomicBool,
     write: Write<'a>,
     snapshot: Option<&'a Snapshot>,
-    staged: Option<StagedSnapshot>,
+    staged: Option<Box<StagedSnapshot>>,
 }
 
 impl<'a> Batch<'a> {
@@ -63,7 +63,7 @@ impl<'a> Batch<'a> {
     /// Gives an empty group its first configuration, as
     /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
     pub fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
-        self.write.initialize = Some((&conf_state.into()).into());
+        self.write.initialize = Some(Box::new((&conf_state.into()).into()));
         self
     }
 
@@ -75,7 +75,7 @@ impl<'a> Batch<'a> {
 
     /// Adds the file that the received snapshot refers to.
     pub fn staged_snapshot(mut self, staged: StagedSnapshot) -> Self {
-        self.staged = Some(staged);
+        self.staged = Some(Box::new(staged));
         self
     }
 
@@ -104,7 +104,7 @@ impl<'a> Batch<'a> {
 
     /// Stores the configuration and the applied index it belongs to.
     pub fn conf_state(mut self, conf_state: &ConfState, applied: u64) -> Self {
-        self.write.conf_state = Some((conf_state.into(), applied));
+        self.write.conf_state = Some((Box::new(conf_state.into()), applied));
         self
     }
 
@@ -252,7 +252,7 @@ impl<'a> Batch<'a> {
 
     fn prepare(&mut self) -> Result<()> {
         if let Some(snapshot) = self.snapshot.take() {
-            self.write.install = Some(self.incoming(snapshot)?);
+            self.write.install = Some(Box::new(self.incoming(snapshot)?));
         } else if let Some(staged) = &self.staged {
             return Err(staged.mismatch());
         }
@@ -281,7 +281,7 @@ impl<'a> Batch<'a> {
         if staged.reference() != reference || (reference.index, reference.term) != (index, term) {
             return Err(staged.mismatch());
         }
-        let mut incoming = IncomingSnapshot::staged(staged);
+        let mut incoming = IncomingSnapshot::staged(*staged);
         incoming.record.conf_state = metadata.get_conf_state().into();
         Ok(incoming)
     }

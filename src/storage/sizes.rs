@@ -73,7 +73,7 @@ impl RaftStore {
     /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption): reading failed.
     pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
         let (db, mut sizes) = (&self.inner.db, Vec::new());
-        for group in recovery::list_groups(db)? {
+        for group in db.groups()? {
             let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
                 continue;
             };

@@ -290,7 +290,7 @@ pub(super) fn heal(
         let supplied = terms.get(&index);
         supplied.map_or(found, |term| Ok(*term)).map(Some)
     })?;
-    db.write(&[&changes.finish()])?;
+    db.write(&[changes.finish()])?;
     Ok(db.sync()?)
 }
 
@@ -337,7 +337,7 @@ pub(super) fn discard_unneeded(
         db.put(&mut changes, &keys::meta(group, Meta::FirstIndex), &value)?;
     }
     if is_snapshot_damaged || !damaged.is_empty() {
-        db.write(&[&changes.finish()])?;
+        db.write(&[changes.finish()])?;
         db.sync()?;
         return Ok(true);
     }
@@ -353,7 +353,7 @@ pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
     let old = rewrite::tables(&db)?;
     let mut copies = Copies::new(&db);
     copies.add(keys::FORMAT)?;
-    for group in recovery::list_groups(&db)? {
+    for group in db.groups_with_any_record()? {
         for meta in Meta::ALL {
             copies.add(&keys::meta(group, meta))?;
         }
@@ -406,6 +406,6 @@ impl<'a> Copies<'a> {
     fn write(&mut self) -> Result<()> {
         self.bytes = 0;
         let changes = std::mem::take(&mut self.changes);
-        self.db.write(&[&changes.finish()])
+        self.db.write(&[changes.finish()])
     }
 }

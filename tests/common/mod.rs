@@ -16,8 +16,10 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, StoreOptions};
 use raft_rocks_testkit::small_files;
+#[allow(unused_imports, reason = "as the other helpers")]
+pub use raft_rocks_testkit::tamper;
 
 pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
     let mut entry = Entry::default();
@@ -65,8 +67,12 @@ pub fn unsynced() -> StoreOptions {
 /// Opens the store in `dir` read-only, so that all writes fail like on a broken disk.
 pub fn unwritable(dir: &Path, options: StoreOptions) -> RaftStore {
     let path = database_dir(dir);
-    let read_only =
-        DB::open_cf_for_read_only(&rocksdb::Options::default(), path, ["default"], false);
+    let read_only = DB::open_cf_for_read_only(
+        &rocksdb::Options::default(),
+        path,
+        [STATE_COLUMN_FAMILY],
+        false,
+    );
     RaftStore::with_db(Arc::new(read_only.unwrap()), "default", options).unwrap()
 }
 
@@ -132,15 +138,6 @@ pub fn mount_logs(root: &Path) {
         std::fs::write(file, format!("{text}\n{checksum:08x}\n")).unwrap();
         let _ = std::fs::remove_file(path.join("owner"));
     }
-}
-
-/// Changes the database of a closed store directly.
-pub fn tamper<R>(store: &Path, change: impl FnOnce(&raft_rocks::rocksdb::DB) -> R) -> R {
-    let mut options = raft_rocks::rocksdb::Options::default();
-    options.set_track_and_verify_wals_in_manifest(true);
-    let path = database_dir(store);
-    let families = DB::list_cf(&options, &path).unwrap_or_default();
-    change(&DB::open_cf(&options, path, families).unwrap())
 }
 
 /// Returns the complete and temporary snapshot files of a store.

@@ -265,6 +265,8 @@ fn found_snapshot(storage: &RaftMachineStorage) -> Result<(u64, usize)> {
     let mut data = Vec::new();
     let mut reader = storage.open_snapshot()?.expect("a snapshot");
     reader.read_to_end(&mut data).unwrap();
-    assert!(data.iter().all(|byte| *byte == FILL), "a snapshot's data");
+    let is_of_fixture = data == b"a small state" || data == [0x5a; 3000];
+    let is_filled = data.iter().all(|byte| *byte == FILL);
+    assert!(is_filled || is_of_fixture, "a snapshot's data");
     Ok((metadata.index, data.len()))
 }

@@ -14,6 +14,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft_rocks::record::{AppliedConfState, SnapshotRecord};
 use raft_rocks::rocksdb::{DB, IteratorMode, Options as RocksOptions};
 use raft_rocks::{RaftStore, StoreOptions, keys, record};
+use raft_rocks_testkit::Records;
 
 const LARGE: usize = 3000;
 const LATEST: u32 = record::STORE_VERSION;
@@ -168,16 +169,18 @@ fn check(dir: &Path, version: u32) {
 
 fn open_for_reading(dir: &Path) -> DB {
     let (options, path) = (RocksOptions::default(), database_dir(dir));
-    DB::open_cf_for_read_only(&options, path, ["default", "kv"], false).unwrap()
+    let families = DB::list_cf(&options, &path).unwrap();
+    DB::open_cf_for_read_only(&options, path, families, false).unwrap()
 }
 
 /// Returns all records, without the random ids and the number in the name of the snapshot
 /// file.
 fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let db = open_for_reading(dir);
-    let mut all: BTreeMap<String, Vec<u8>> = db
-        .iterator(IteratorMode::Start)
-        .map(|item| item.unwrap())
+    let mut all: BTreeMap<String, Vec<u8>> = Records(&db)
+        .all()
+        .unwrap()
+        .into_iter()
         .map(|(key, value)| (keys::display(&key), value.into_vec()))
         .collect();
     assert!(all.remove("/format").is_some());
@@ -205,10 +208,26 @@ fn store_of_every_version_opens_with_its_contents() {
         check(dir.path(), version);
         check(dir.path(), version);
         // An older version would miss commits.
-        let format = open_for_reading(dir.path()).get(keys::FORMAT);
-        let format = record::decode_format(&format.unwrap().unwrap()).unwrap();
-        assert_eq!(format.version, LATEST);
+        let db = open_for_reading(dir.path());
+        let format = record::decode_format(&db.get(keys::FORMAT).unwrap().unwrap()).unwrap();
+        assert_eq!((format.version, format.has_state_family), (LATEST, true));
+        let mut keys = db.iterator(IteratorMode::Start).map(|row| row.unwrap().0);
+        assert!(keys.all(|key| keys::state_of(&key).is_none()));
     }
+}
+
+#[test]
+fn nearly_full_disk_postpones_the_move_of_the_states() {
+    let dir = tempfile::tempdir().unwrap();
+    copy_store(&of_version(4), dir.path());
+    // No disk has room for four of these.
+    let store = RaftStore::open(&dir, unsynced().with_memtable_bytes(1 << 50)).unwrap();
+    store.group(9).unwrap().append(&entries(1..3, 1)).unwrap();
+    let last_index = keys::meta(9, keys::Meta::LastIndex);
+    assert!(store.raw_database().get(last_index).unwrap().is_some());
+    store.destroy_group(9).unwrap();
+    drop(store);
+    check(dir.path(), 4);
 }
 
 /// The upgrade of the format record failed on such a database.

@@ -12,9 +12,10 @@ use crate::common::{
 use raft::eraftpb::Entry;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{self, LastIndex};
-use raft_rocks::rocksdb::{DB, IteratorMode};
+use raft_rocks::rocksdb::IteratorMode;
 use raft_rocks::tools::{HealError, Locked};
 use raft_rocks::{EntryId, Error, RaftStore, ScrubPosition, StoreOptions, SuppliedEntries};
+use raft_rocks_testkit::Records;
 
 const GROUP: u64 = 7;
 
@@ -45,14 +46,10 @@ fn make_store_with(dir: &Path, options: StoreOptions, entries: &[Entry], commit:
 }
 
 fn records(dir: &Path) -> BTreeMap<Box<[u8]>, Box<[u8]>> {
-    tamper(dir, |db| {
-        db.iterator(IteratorMode::Start)
-            .map(Result::unwrap)
-            .collect()
-    })
+    tamper(dir, |db| db.all().unwrap().into_iter().collect())
 }
 
-fn flip(db: &DB, index: u64) {
+fn flip(db: &Records, index: u64) {
     let key = keys::entry(GROUP, index);
     let mut value = db.get(&key).unwrap().unwrap();
     let middle = value.len() / 2;
@@ -329,7 +326,7 @@ fn damage_is_deleted_if_machine_does_not_need_it() {
 
 #[test]
 fn other_damage_cannot_be_healed_with_entries() {
-    type Damage = fn(&DB);
+    type Damage = fn(&Records);
     let last = |last_index| LastIndex {
         last_index,
         last_term: 4,
@@ -341,7 +338,7 @@ fn other_damage_cannot_be_healed_with_entries() {
         |db| db.delete(keys::meta(GROUP, Meta::LastIndex)).unwrap(),
         |db| db.delete(keys::meta(GROUP, Meta::ConfState)).unwrap(),
     ];
-    let refused = |damage: &dyn Fn(&DB)| {
+    let refused = |damage: &dyn Fn(&Records)| {
         let dir = tempfile::tempdir().unwrap();
         drop(make_store(dir.path(), &log(), 6));
         tamper(dir.path(), |db| {
@@ -404,7 +401,7 @@ fn supplier_returns_entries_before_its_own_damage() {
     // Reads the entries from the disk.
     let store = RaftStore::open(dir.path(), unsynced()).unwrap();
     let supplier = store.group(GROUP).unwrap().entry_supplier();
-    flip(store.raw_database(), 8);
+    flip(&Records(store.raw_database()), 8);
     let read = |indexes| supplier.read(indexes, 12, u64::MAX);
     let before = read(6..13).unwrap().unwrap().records.len();
     assert!((1..=2).contains(&before), "{before}");
@@ -473,7 +470,7 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
     for group in [0, GROUP] {
         assert_eq!(editor.damaged_entries(group).unwrap(), []);
     }
-    // The groups cannot be listed if the first record of one is unreadable.
+    // Fails if a record other than an entry is unreadable.
     editor.replace_damaged_tables().ok()
 }
 
@@ -494,7 +491,7 @@ fn damaged_table_of_log_is_replaced() {
         }
         let rocks = store.raw_database();
         let family = rocks.cf_handle("rows").unwrap();
-        let log = rocks.iterator(IteratorMode::Start);
+        let log = Records(rocks).all().ok()?.into_iter().map(Ok);
         let rows = log.chain(rocks.iterator_cf(family, IteratorMode::Start));
         let rows: Vec<_> = rows.collect::<Result<_, _>>().ok()?;
         let files = rocks.live_files().unwrap().into_iter();

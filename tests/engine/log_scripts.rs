@@ -8,8 +8,8 @@ use std::fmt::Write as _;
 use std::str::FromStr;
 
 use goldenscript::{Block, Command, Context, Runner};
-use raft_rocks::rocksdb::IteratorMode;
 use raft_rocks::{RaftMachineStorage, keys};
+use raft_rocks_testkit::Records;
 
 use crate::common::{conf_state, entry, hard_state, snapshot, unsynced};
 
@@ -107,8 +107,8 @@ impl Log {
             }
             Step::Term(index) => output = format!("term {}\n", storage.term_at(*index)?),
             Step::Keys => {
-                for record in storage.store().raw_database().iterator(IteratorMode::Start) {
-                    output += &format!("{}\n", keys::display(&record.unwrap().0));
+                for (key, _) in Records(storage.store().raw_database()).all().unwrap() {
+                    output += &format!("{}\n", keys::display(&key));
                 }
             }
         }

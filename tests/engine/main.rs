@@ -17,6 +17,7 @@ mod backup;
 mod bounds;
 mod compression;
 mod errors;
+mod families;
 mod fsync;
 mod group_commit;
 mod healing;

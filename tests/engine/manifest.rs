@@ -169,6 +169,33 @@ fn recovered_writes_survive_a_truncated_manifest() {
     }
 }
 
+/// The first table ends with the last write, and no later write shows the gap. The vote was lost.
+#[test]
+fn manifest_without_the_flush_of_one_family_is_refused() {
+    for recycle_wal in [false, true] {
+        let options = options(recycle_wal, &[]);
+        let (live, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let storage = open(live.path(), &options).unwrap();
+        storage.append(&entries(1..4, 1)).unwrap();
+        storage.close().unwrap();
+        let storage = open(live.path(), &options).unwrap();
+        storage.set_hard_state(&hard_state(9, 3, 0)).unwrap();
+        storage.batch().put_metadata("name", "").write().unwrap();
+        storage.sync().unwrap();
+        let db = storage.store().raw_database();
+        for family in ["default", raft_rocks::STATE_COLUMN_FAMILY] {
+            db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
+        }
+        copy_live(storage.store(), live.path(), killed.path());
+        // As if RocksDB had not kept it for reuse.
+        let logs = common::wal_files(killed.path());
+        let (_newest, older) = logs.split_last().unwrap();
+        older.iter().try_for_each(std::fs::remove_file).unwrap();
+        let held = state(&storage, &options);
+        assert!(truncate_everywhere(killed.path(), &options, &held) > 0);
+    }
+}
+
 #[test]
 fn truncated_manifest_is_refused_or_harmless() {
     truncate_in_every_round(false, &[]);

@@ -200,8 +200,12 @@ fn poisoning(recorded: &Recorded) {
     drop(RaftStore::open(dir.path(), unsynced()).unwrap());
     // A database opened for reading refuses writes, like a failing disk.
     let path = database_dir(dir.path());
-    let read_only =
-        DB::open_cf_for_read_only(&rocksdb::Options::default(), path, ["default"], false);
+    let read_only = DB::open_cf_for_read_only(
+        &rocksdb::Options::default(),
+        path,
+        [raft_rocks::STATE_COLUMN_FAMILY],
+        false,
+    );
     let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", unsynced()).unwrap();
     let storage = store.group(0).unwrap();
     recorded.take();

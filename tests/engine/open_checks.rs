@@ -8,10 +8,10 @@ use crate::common::{
 use raft::Storage;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{self, FirstIndex, HardState, LastIndex, UncommitIndex};
-use raft_rocks::rocksdb::DB;
 use raft_rocks::{
     CorruptionKind, Error, RaftMachineStorage, RaftStore, Result, StoreOptions, VerifyOnOpen,
 };
+use raft_rocks_testkit::Records;
 
 /// Entries 3..=9 after a compaction to 3, with terms 2, 2, 2, 3, 3, 3, 3; commit 6, applied 5.
 fn make_store(dir: &Path) {
@@ -37,7 +37,7 @@ fn open(dir: &Path, verify: VerifyOnOpen) -> Result<RaftMachineStorage> {
 }
 
 /// Damages a new store, and asserts that its open names `key`.
-fn refused(key: &[u8], damage: impl FnOnce(&DB)) {
+fn refused(key: &[u8], damage: impl FnOnce(&Records)) {
     let error = damaged(VerifyOnOpen::Full, damage).expect_err("the damage was not noticed");
     let named = keys::display(key);
     assert!(
@@ -46,7 +46,7 @@ fn refused(key: &[u8], damage: impl FnOnce(&DB)) {
     );
 }
 
-fn damaged(verify: VerifyOnOpen, damage: impl FnOnce(&DB)) -> Result<RaftMachineStorage> {
+fn damaged(verify: VerifyOnOpen, damage: impl FnOnce(&Records)) -> Result<RaftMachineStorage> {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     tamper(dir.path(), damage);
@@ -175,7 +175,7 @@ fn open_refuses_bounds_that_contradict_the_log() {
     });
 }
 
-fn put_commit(db: &DB, commit: u64) {
+fn put_commit(db: &Records, commit: u64) {
     let state = HardState {
         term: 3,
         vote: 1,
@@ -253,9 +253,9 @@ fn open_refuses_contradicting_commit_records() {
 
 #[test]
 fn quick_open_detects_damage_at_the_end_of_the_log() {
-    let at_the_end = |db: &DB| db.delete(keys::entry(0, 9)).unwrap();
+    let at_the_end = |db: &Records| db.delete(keys::entry(0, 9)).unwrap();
     assert!(damaged(VerifyOnOpen::Quick, at_the_end).is_err());
-    let past_the_end = |db: &DB| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
+    let past_the_end = |db: &Records| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
     assert!(damaged(VerifyOnOpen::Quick, past_the_end).is_err());
 }
 
@@ -286,6 +286,7 @@ fn open_refuses_a_newer_format_without_changes() {
             version: record::STORE_VERSION + 1,
             store_id: vec![7; 16],
             witness: true,
+            has_state_family: true,
         };
         db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
     });
@@ -295,8 +296,8 @@ fn open_refuses_a_newer_format_without_changes() {
         matches!(
             error,
             Error::UnsupportedFormat {
-                found: 5,
-                supported: 4
+                found: 6,
+                supported: 5
             }
         ),
         "{error}"

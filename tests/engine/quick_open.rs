@@ -154,7 +154,7 @@ fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..3);
     lose_entry(dir.path(), 0, 77);
-    let moved = |db: &raft_rocks::rocksdb::DB| {
+    let moved = |db: &raft_rocks_testkit::Records| {
         let other = db.get(keys::entry(1, 851)).unwrap().unwrap();
         db.put(keys::entry(2, 851), other).unwrap();
     };
@@ -182,7 +182,8 @@ fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
 fn damaged_table_makes_the_next_open_full() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
-    let (table, _) = common::tables(&common::database_dir(dir.path())).remove(0);
+    let tables = common::tables(&common::database_dir(dir.path())).into_iter();
+    let (table, _) = tables.max_by_key(|(_, len)| *len).unwrap();
     // Entry 90 or so, which the search for terms does not read.
     flip_bit(&table, |len| len / 11);
     let (options, reports) = watched(unsynced());
@@ -335,7 +336,7 @@ fn leader_with_a_damaged_entry_survives_a_lagging_follower_and_hands_over() {
             c.nodes.values().all(|node| count(&node.storage) == 50)
         });
         [1, 2].into_iter().for_each(|id| cluster.stop(id));
-        let lose = |db: &raft_rocks::rocksdb::DB| db.delete(keys::entry(0, 7)).unwrap();
+        let lose = |db: &raft_rocks_testkit::Records| db.delete(keys::entry(0, 7)).unwrap();
         common::tamper(&cluster.dir(1), lose);
         let (options, reports) = watched(cluster::options());
         let node = Node::open(1, &cluster.dir(1), &[], options).unwrap();

@@ -136,6 +136,13 @@ fn tables(storage: &RaftMachineStorage, family: &str) -> usize {
         .count()
 }
 
+/// The tables of one log do not overlap, so a compaction moves them without merging them.
+fn uncompacted_logs(storage: &RaftMachineStorage) -> u64 {
+    let database = storage.store().raw_database();
+    let count = database.property_int_value("rocksdb.num-files-at-level0");
+    count.unwrap().unwrap()
+}
+
 fn scrub_fails(store: &RaftStore) -> bool {
     store.scrub(&ScrubPosition::default(), u64::MAX).is_err()
 }
@@ -164,7 +171,7 @@ fn known_damage_does_not_stop_writes() {
         fill_memtables(&storage, 31);
         // Each flush was the store's own, also beyond the number of tables that delays writes.
         assert!(tables(&storage, FAMILY) > 30);
-        assert!(tables(&storage, "default") < 10);
+        assert!(uncompacted_logs(&storage) < 10);
         let database = storage.store().raw_database();
         let delay = database.property_int_value("rocksdb.actual-delayed-write-rate");
         assert_eq!(delay.unwrap(), Some(0));
@@ -174,7 +181,7 @@ fn known_damage_does_not_stop_writes() {
             let storage = RaftMachineStorage::open(dir, options()).unwrap();
             assert_eq!(damaged(&storage), [FAMILY]);
             fill_memtables(&storage, 11);
-            assert!(tables(&storage, "default") < 10);
+            assert!(uncompacted_logs(&storage) < 10);
         }
     }
 }
@@ -228,7 +235,11 @@ fn known_damage_does_not_stop_writes_to_a_callers_database() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     damage_largest_table(dir.path());
-    let database = DB::open_cf(&Options::default(), database_dir(dir.path()), [FAMILY]);
+    let database = DB::open_cf(
+        &Options::default(),
+        database_dir(dir.path()),
+        [FAMILY, raft_rocks::STATE_COLUMN_FAMILY],
+    );
     let database = Arc::new(database.unwrap());
     let store = RaftStore::with_db(Arc::clone(&database), "default", unsynced()).unwrap();
     assert!(scrub_fails(&store));

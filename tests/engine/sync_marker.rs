@@ -455,7 +455,7 @@ fn open_refuses_damage_without_a_marker() {
 }
 
 /// Rewrites the format record as an older version without markers wrote it.
-fn clear_marker_flag(db: &DB) {
+fn clear_marker_flag(db: &raft_rocks_testkit::Records) {
     let bytes = db.get(keys::FORMAT).unwrap().unwrap();
     let mut format = record::decode_format(&bytes).unwrap();
     assert!(format.witness);

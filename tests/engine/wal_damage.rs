@@ -246,7 +246,12 @@ fn open_refuses_a_short_log_before_another() {
     let mut rocks_options = rocksdb::Options::default();
     rocks_options.set_track_and_verify_wals_in_manifest(true);
     let database = database_dir(dir.path());
-    let db = DB::open_cf(&rocks_options, database, ["default", "kv"]).unwrap();
+    let db = DB::open_cf(
+        &rocks_options,
+        database,
+        ["kv", raft_rocks::STATE_COLUMN_FAMILY],
+    )
+    .unwrap();
     // This family is never flushed, so the logs are still needed.
     let family = db.cf_handle("kv").unwrap();
     db.put_cf(&family, "key", "value").unwrap();

@@ -233,9 +233,10 @@ fn repair_by_rocksdb_is_recognised() {
     let expected = entries(&store);
     {
         let store = open(&store);
-        store
-            .raw_database()
-            .compact_range(None::<&[u8]>, None::<&[u8]>);
+        let db = store.raw_database();
+        for family in ["default", raft_rocks::STATE_COLUMN_FAMILY] {
+            db.compact_range_cf(&db.cf_handle(family).unwrap(), None::<&[u8]>, None::<&[u8]>);
+        }
         store.close().unwrap();
     }
     raft_rocks::rocksdb::DB::repair(&Default::default(), store.join("db")).unwrap();
@@ -282,7 +283,6 @@ fn undo_copy_restores_original_store() {
     assert_eq!(on(&store, &["verify"]).code, 3);
 }
 
-/// An open may fail on the damaged block only when it lists the groups.
 #[test]
 fn verify_finds_damage_in_every_table_block() {
     let dir = tempfile::tempdir().unwrap();
@@ -297,7 +297,7 @@ fn verify_finds_damage_in_every_table_block() {
     }
     drop(opened);
     drop(open(&sound));
-    let table = common::files(&sound, ".sst").pop().unwrap();
+    let table = common::largest_table(&sound);
     let len = std::fs::metadata(&table).unwrap().len() as usize;
     assert!(len > 100_000, "several blocks");
     let name = table.file_name().unwrap();
@@ -408,6 +408,8 @@ fn repair_replaces_a_table_whose_deleted_entries_are_damaged() {
             .create_snapshot(100, &common::members(), b"")
             .unwrap();
         storage.compact(100).unwrap();
+        // Without the last write, RocksDB would compact the table when the reader is dropped.
+        storage.batch().put_metadata("last", "").write().unwrap();
         store.raw_database().flush().unwrap();
     });
     let found = on(&store, &["verify", "--json"]);

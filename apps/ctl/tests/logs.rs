@@ -16,7 +16,7 @@ use raft_rocks::keys::{self, Meta};
 use raft_rocks::raft::Storage;
 use raft_rocks::record::{self, HardState, LastIndex};
 use raft_rocks::rocksdb::{self, DB, WriteBatch};
-use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks::{RaftStore, STATE_COLUMN_FAMILY, StoreOptions};
 
 /// Entries per log, after the 10 in the tables.
 const PER_LOG: u64 = 5;
@@ -28,11 +28,13 @@ fn open_without_flush(store: &Path, families: &[&str]) -> DB {
     let options = options
         .get_options_from_string("avoid_flush_during_recovery=true")
         .unwrap();
+    let families = families.iter().chain([&STATE_COLUMN_FAMILY]);
     DB::open_cf(&options, store.join("db"), families).unwrap()
 }
 
 fn append(db: &DB, index: u64) {
     let (mut batch, mut value) = (WriteBatch::default(), Vec::new());
+    let states = db.cf_handle(STATE_COLUMN_FAMILY).unwrap();
     let last = LastIndex {
         last_index: index,
         last_term: 1,
@@ -45,7 +47,8 @@ fn append(db: &DB, index: u64) {
     )
     .unwrap();
     batch.put(keys::entry(0, index), value);
-    batch.put(
+    batch.put_cf(
+        &states,
         keys::meta(0, Meta::LastIndex),
         record::encode_meta(0, &last),
     );
@@ -55,7 +58,8 @@ fn append(db: &DB, index: u64) {
         vote: 1,
         commit: 3,
     };
-    batch.put(
+    batch.put_cf(
+        &states,
         keys::meta(0, Meta::HardState),
         record::encode_meta(0, &state),
     );
@@ -157,6 +161,8 @@ fn families_flushed_apart(store: &Path) -> PathBuf {
     db.put_cf(&machine, "key", "never flushed").unwrap();
     (11..16).for_each(|index| append(&db, index));
     db.flush().unwrap();
+    db.flush_cf(&db.cf_handle(STATE_COLUMN_FAMILY).unwrap())
+        .unwrap();
     append(&db, 16);
     drop(db);
     let mut logs = files(store, ".log").into_iter();
@@ -183,18 +189,13 @@ fn repair_refuses_column_families_of_different_age() {
     }
 }
 
-/// With one column family the flushed state is consistent. The MANIFEST knows the missing log.
+/// Families that were flushed together are consistent. The MANIFEST knows the missing log.
 #[test]
 fn repair_keeps_tables_without_synced_log() {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
     let log = families_flushed_apart(&store);
-    let mut options = rocksdb::Options::default();
-    options.set_track_and_verify_wals_in_manifest(true);
-    let options = options
-        .get_options_from_string("avoid_flush_during_recovery=true")
-        .unwrap();
-    let mut db = DB::open_cf(&options, store.join("db"), ["default", "machine"]).unwrap();
+    let mut db = open_without_flush(&store, &["default", "machine"]);
     // Recovery needs the older logs until the next flush.
     db.drop_cf("machine").unwrap();
     drop(db);

@@ -149,7 +149,7 @@ fn nodes_with_damage_of_their_own_complete_each_other() {
     let even = start("even", [41, 45, 57]);
     let store = dir.path().join("store");
     make_store(&store);
-    common::tamper(&store, |db| {
+    raft_rocks_testkit::tamper(&store, |db| {
         for index in (38..48).chain(55..60) {
             db.delete(keys::entry(0, index)).unwrap();
         }
@@ -183,7 +183,7 @@ fn other_damage_is_not_copied() {
     }
 }
 
-/// The table also contains deleted entries and states of both groups.
+/// The table also contains deleted entries.
 #[test]
 fn damaged_table_of_log_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -194,7 +194,7 @@ fn damaged_table_of_log_is_replaced() {
     // Writes the entries to a table.
     drop(open(&sound));
     common::copy_store(&sound, &store);
-    let table = common::files(&store, ".sst").pop().unwrap();
+    let table = common::largest_table(&store);
     let len = std::fs::metadata(&table).unwrap().len() as usize;
     common::flip_bit(&table, len / 2);
     let damaged = on(&store, &["verify", "--json"]);

@@ -18,16 +18,13 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompactOptions};
 
 use super::Db;
-use crate::config::StoreOptions;
+use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::sync_dir;
 use crate::files::reserve::{self, Reserve};
 use crate::rocks::compactions::TableEvents;
 use crate::rocks::compatibility;
-
-/// With the store's own options, RocksDB splits compactions after 1.6 GiB and deletes the inputs of
-/// each part.
-const OUTPUT_BYTES_MAX: u64 = 2 << 30;
+use crate::rocks::options::LevelZero;
 
 /// RocksDB preallocates 1.1 times its table size of 64 MiB for the output of a compaction.
 const TABLE_PREALLOCATION_BYTES: u64 = 71 << 20;
@@ -44,8 +41,8 @@ const SMALL_TABLE_BYTES: usize = 4 << 20;
 const SMALL_TABLES_MIN: usize = 16;
 
 /// Returns the free space below which a disk is nearly full: that of a compaction, two logs and a flush.
-pub(super) fn ample_bytes(table_bytes: u64, memtable_bytes: u64) -> u64 {
-    let output = table_bytes.min(OUTPUT_BYTES_MAX);
+pub(super) fn ample_bytes(table_bytes: u64, memtable_bytes: u64, level_zero: LevelZero) -> u64 {
+    let output = table_bytes.min(level_zero.output_bytes_max());
     memtable_bytes.saturating_mul(4).saturating_add(output)
 }
 
@@ -194,14 +191,16 @@ impl Db {
         Ok(bytes)
     }
 
-    /// Returns the size of the raft family's table files and that of the application's, with replaced ones that
+    /// Returns the size of the raft families' table files and that of the application's, with replaced ones that
     /// a reader still holds.
     pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
         let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
-        let others = self.families().iter();
-        let others = others.filter(|family| **family != self.column_family);
-        let own = size(&self.column_family).unwrap_or(0);
-        (own, others.filter_map(size).sum())
+        let sum = |is_raft: bool| {
+            let families = self.families().iter();
+            let families = families.filter(|family| self.is_raft_family(family) == is_raft);
+            families.filter_map(size).sum()
+        };
+        (sum(true), sum(false))
     }
 
     pub(crate) fn reserve_bytes(&self) -> u64 {
@@ -240,13 +239,17 @@ impl Db {
     }
 
     pub(crate) fn is_nearly_full(&self) -> bool {
-        let ample = ample_bytes(self.all_table_bytes(), self.memtable_bytes_max());
+        let ample = ample_bytes(
+            self.all_table_bytes(),
+            self.memtable_bytes_max(),
+            self.level_zero,
+        );
         self.lacks_reserve() || self.free_bytes() < ample
     }
 
     /// Returns the free space that writes need without any compaction.
     fn write_room(&self) -> u64 {
-        ample_bytes(0, self.memtable_bytes_max())
+        ample_bytes(0, self.memtable_bytes_max(), self.level_zero)
     }
 
     /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies of
@@ -257,7 +260,9 @@ impl Db {
 
     /// Starts deferred compactions if the disk has room for them, or if they are overdue.
     pub(crate) fn resume_compactions(&self, is_overdue: bool) {
-        let output = self.all_table_bytes().min(OUTPUT_BYTES_MAX);
+        let output = self
+            .all_table_bytes()
+            .min(self.level_zero.output_bytes_max());
         let has_room = self.free_bytes() >= 2 * output + METADATA_BYTES;
         // The free space says nothing about a quota, which may also be why the reserve is missing.
         let is_doubtful = self.lacks_reserve() || self.reserves.iter().any(Reserve::has_quota);
@@ -332,7 +337,10 @@ impl Db {
             return Ok(Some(frees_nothing(all)));
         }
         // A caller's options, such as universal compaction, can make the rewrite one part.
-        let part_max = self.claim.as_ref().map_or(OUTPUT_BYTES_MAX, |_| u64::MAX);
+        let part_max = match self.claim {
+            Some(_) => u64::MAX,
+            None => self.level_zero.output_bytes_max(),
+        };
         Ok(Some(Estimate {
             output_bytes: rewrite.live_bytes.min(part_max.saturating_add(linked)),
             frees_space: true,
@@ -448,11 +456,11 @@ impl Db {
 
     fn verify_and_compact(&self, rewrite: &Rewrite) -> Result<()> {
         let family = &rewrite.family;
-        let Some(handle) = self.rocks.cf_handle(family) else {
+        let rows = self.scrub_rows(family, u64::MAX);
+        let Some((handle, mut rows)) = self.rocks.cf_handle(family).zip(rows) else {
             return Ok(());
         };
         let (low, high) = rewrite.keys.clone().unzip();
-        let mut rows = self.scrub_rows(&handle);
         rows.seek(low.as_deref().unwrap_or_default());
         while rows.valid() && (high.is_none() || rows.key() <= high.as_deref()) {
             if self.compactions.is_cancelled.load(Ordering::Relaxed) {
@@ -466,6 +474,14 @@ impl Db {
         if self.is_compaction_suspended(family) {
             return Ok(());
         }
+        if self.states.is_some() && self.claim.is_none() && self.is_raft_family(family) {
+            // RocksDB flushes at most the rewritten family. The other would keep the write-ahead logs, and a
+            // repair needs both in tables of the same time.
+            self.flush_beside_writes(STATE_COLUMN_FAMILY)?;
+            if rewrite.keys.is_some() {
+                self.flush_beside_writes(&self.column_family)?;
+            }
+        }
         self.await_flush(family)?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(match rewrite.keys {
@@ -476,6 +492,18 @@ impl Db {
             .compact_range_cf_opt(&handle, low, high, &options);
         // The last write before the flush may be unsynced, and no later write may skip its sync.
         self.sync_if_needed()
+    }
+
+    /// Flushes a family as in rule 1, and waits for the end.
+    fn flush_beside_writes(&self, family: &str) -> Result<()> {
+        self.await_flush(family)?;
+        let flushed = self.rocks.flush_cf(&self.handle(family)?);
+        // As after the compaction.
+        self.sync_if_needed()?;
+        match flushed {
+            Err(_) if self.compactions.is_cancelled.load(Ordering::Relaxed) => Ok(()),
+            flushed => flushed.map_err(self.failed(RocksOp::SwitchLog)),
+        }
     }
 
     /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that is
@@ -560,7 +588,7 @@ mod tests {
         let before = db.rocks.latest_sequence_number();
         let mut changes = BatchEncoder::default();
         db.put(&mut changes, b"key", b"value").unwrap();
-        db.write(&[&changes.finish()]).unwrap();
+        db.write(&[changes.finish()]).unwrap();
         db.synced().unwrap().sequence == before
     }
 
@@ -644,10 +672,10 @@ mod tests {
     #[test]
     fn only_the_own_database_is_rewritten_in_parts() {
         let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (options, live) = (StoreOptions::default(), 8 << 30);
+        let (options, live) = (StoreOptions::default(), 20 << 30);
         let db = Db::open(own.path(), &options).unwrap();
         let rewrite = db.rewrite_of_logs(live);
-        assert_eq!(estimate(&db, &rewrite), Some((OUTPUT_BYTES_MAX, true)));
+        assert_eq!(estimate(&db, &rewrite), Some((8 << 30, true)));
         let mut rocks = rocksdb::Options::default();
         rocks.create_if_missing(true);
         let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::compaction::ample_bytes;
 use super::suspensions::Suspensions;
 use super::{Database, Db, FamilyClaim, WalSwitch};
-use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
+use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_whole, make_dir, remove_file,
@@ -15,9 +15,10 @@ use crate::files::reserve::{Reserve, files_len, open_with_room};
 use crate::files::sync_marker::{self, SyncMarker, slot};
 use crate::files::wal_dir;
 use crate::format::record::{STORE_VERSION, StoreFormat};
+use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::{Check, check_absent};
 use crate::rocks::compactions::Compactions;
-use crate::rocks::options::{database_options, open, without_preallocation};
+use crate::rocks::options::{LevelZero, database_options, open, without_preallocation};
 use crate::rocks::{foreign, format_record, manifest, rocksdb_version};
 
 impl Db {
@@ -80,7 +81,9 @@ impl Db {
             reserves.push(Reserve::make_room(&logs, 0, bytes)?);
         }
         let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
-        let ample = [tables_len, 0].map(|len| ample_bytes(len, options.memtable_bytes as u64));
+        let (memtable_bytes, level_zero) =
+            (options.memtable_bytes as u64, LevelZero::of_log(options));
+        let ample = [tables_len, 0].map(|len| ample_bytes(len, memtable_bytes, level_zero));
         let open = || {
             let is_nearly_full = reserves
                 .iter()
@@ -121,10 +124,9 @@ impl Db {
             remove_file(&path.join("CURRENT"))?;
             (Vec::new(), false)
         };
-        let wanted = options
-            .column_families
-            .iter()
-            .filter(|name| !existing.contains(name));
+        let states = [STATE_COLUMN_FAMILY.to_owned()];
+        let wanted = options.column_families.iter().chain(&states);
+        let wanted = wanted.filter(|name| !existing.contains(name));
         let families: Vec<&String> = existing.iter().chain(wanted).collect();
         let suspensions = options.compacts_tables.then(|| Suspensions::new(Some(dir)));
         let was_damaged = options.compacts_tables && dir.join(DAMAGE_FILE).exists();
@@ -141,7 +143,7 @@ impl Db {
         rocks_options.set_manual_wal_flush(true);
         let mut rocks = open(path, &rocks_options, options, families.iter().copied())?;
         let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
-        if others().next().is_some() && (families.len() > existing.len() || has_batches) {
+        if families.len() > existing.len() || has_batches {
             // RocksDB has appended edits to the MANIFEST, one per family, for new families and for
             // tables made of logs. A MANIFEST that loses its last edits would miss some of them.
             // Another open writes a new MANIFEST, whose initial state is known to be complete.
@@ -156,6 +158,7 @@ impl Db {
             .map(|name| name.as_str())
             .chain([RAFT_COLUMN_FAMILY]);
         db.compactions = Compactions::new(is_nearly_full);
+        db.level_zero = LevelZero::of_log(options);
         db.suspensions = suspensions;
         if was_damaged {
             db.resume_intact(switched.clone())?;
@@ -183,6 +186,12 @@ impl Db {
         foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
         let claim = FamilyClaim::new(&rocks, column_family)?;
         let mut db = Db::start(rocks, column_family, None)?;
+        if db.states.is_some() {
+            // After a read-only open, the file of options still has the store's own memtable.
+            let mut accepted = options.accepted_db_options.clone();
+            accepted.push("memtable_factory".to_owned());
+            foreign::check(db.path(), STATE_COLUMN_FAMILY, &accepted)?;
+        }
         db.claim = Some(claim);
         db.suspensions = Some(Suspensions::new(None));
         db.compress_bytes_min = options.compress_bytes_min;
@@ -194,7 +203,7 @@ impl Db {
         let mut format = found.map_or_else(format_record::generate, Ok)?;
         if is_new || (is_writable && format.version != STORE_VERSION) {
             format.version = STORE_VERSION;
-            db.write_format(&format)?;
+            db.write_format(BatchEncoder::default(), &format)?;
         } else if is_writable {
             // An earlier store in this database may have left unsynced writes, and callers act on them.
             db.sync()?;
@@ -212,7 +221,7 @@ impl Db {
     ) -> Result<()> {
         let stored = self.format_of_synced(found.as_ref().map(|(record, _)| record))?;
         let is_new = stored.is_none();
-        let mut format = stored.map_or_else(format_record::generate, Ok)?;
+        let format = stored.map_or_else(format_record::generate, Ok)?;
         let has_wal_dir = wal_dir::outside(dir)?.is_some();
         let marker = match found {
             // After an interrupted move, or in a copy.
@@ -230,12 +239,25 @@ impl Db {
         // The open has put all recovered writes into synced tables, and callers may act on them.
         marker.record(self.rocks.latest_sequence_number())?;
         self.marker = Some(marker);
-        if !format.witness || format.version != STORE_VERSION {
-            format.witness = true;
-            format.version = STORE_VERSION;
-            self.write_format(&format)?;
+        self.upgrade(format, is_new)
+    }
+
+    /// Brings a store to the latest format, in one write.
+    fn upgrade(&mut self, old: StoreFormat, is_new: bool) -> Result<()> {
+        let mut changes = BatchEncoder::default();
+        // On a nearly full disk, the space is needed for the deletion of entries.
+        let may_move = is_new || !self.compactions.was_nearly_full;
+        let format = StoreFormat {
+            version: STORE_VERSION,
+            witness: true,
+            has_state_family: self.states.is_some()
+                || (may_move && self.move_states(&mut changes)?),
+            store_id: old.store_id.clone(),
+        };
+        if format == old {
+            return Ok(());
         }
-        Ok(())
+        self.write_format(changes, &format)
     }
 
     /// Returns the format record, `None` in a new store.

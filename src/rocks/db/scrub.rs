@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use rocksdb::{AsColumnFamilyRef, DBRawIterator};
+use rocksdb::DBRawIterator;
 
-use super::{Db, scan_options};
+use super::Db;
+use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
+
+/// The size of a record if a scrub has to guess their number.
+const USUAL_RECORD_BYTES: u64 = 256;
 
 /// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,15 +23,14 @@ pub struct ScrubPosition {
 impl Db {
     /// Reads all tables of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
-        let handle = self.rocks.cf_handle(name);
-        handle.map_or(Ok(()), |handle| {
-            let mut rows = self.scrub_rows(&handle);
-            rows.seek_to_first();
-            while rows.valid() {
-                rows.next();
-            }
-            rows.status().map_err(|e| self.read_failed(name, e))
-        })
+        let Some(mut rows) = self.scrub_rows(name, u64::MAX) else {
+            return Ok(());
+        };
+        rows.seek_to_first();
+        while rows.valid() {
+            rows.next();
+        }
+        rows.status().map_err(|e| self.read_failed(name, e))
     }
 
     /// Returns the name of the column family with the raft records.
@@ -57,11 +60,15 @@ impl Db {
         let families: BTreeSet<String> = families.chain(damaged).collect();
         let mut bytes = 0;
         for family in families.range(from.family.clone()..) {
-            let Some(handle) = self.rocks.cf_handle(family) else {
+            // Each iterator sorts their memtable, so they are read at once.
+            let has_states = family == STATE_COLUMN_FAMILY;
+            if has_states && !self.scrubs_states() {
+                continue;
+            }
+            let Some(mut rows) = self.scrub_rows(family, bytes_max / USUAL_RECORD_BYTES) else {
                 // Dropped meanwhile.
                 continue;
             };
-            let mut rows = self.scrub_rows(&handle);
             let low: &[u8] = if *family == from.family {
                 &from.key
             } else {
@@ -73,7 +80,7 @@ impl Db {
                 rows.seek(low);
             }
             while let Some((key, value)) = rows.item() {
-                if bytes >= bytes_max {
+                if bytes >= bytes_max && !has_states {
                     self.record_intact(family, low, Some(key));
                     let (family, key) = (family.clone(), key.to_vec());
                     return Ok(Some(ScrubPosition { family, key }));
@@ -87,15 +94,18 @@ impl Db {
         Ok(None)
     }
 
-    /// Returns an iterator that also reads the records in deleted ranges: a compaction reads them, and fails
-    /// if they are damaged.
+    /// Returns an iterator for about `count` records, unless the family was dropped. It also reads the records in
+    /// deleted ranges: a compaction reads them, and fails if they are damaged.
     #[allow(
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
     )]
-    pub(super) fn scrub_rows(&self, family: &impl AsColumnFamilyRef) -> DBRawIterator<'_> {
-        let mut options = scan_options(u64::MAX);
+    pub(super) fn scrub_rows(&self, family: &str, count: u64) -> Option<DBRawIterator<'_>> {
+        let (handle, mut options) = (
+            self.rocks.cf_handle(family)?,
+            self.scan_options(family, count),
+        );
         options.set_ignore_range_deletions(true);
-        self.rocks.raw_iterator_cf_opt(family, options)
+        Some(self.rocks.raw_iterator_cf_opt(&handle, options))
     }
 }

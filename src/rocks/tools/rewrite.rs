@@ -67,8 +67,7 @@ fn flush(db: &Db) -> Result<()> {
 
 /// Opens the database at `path`, with its logs in `logs`, so that [`delete_oldest`] can delete tables.
 fn open_fifo(path: &Path, logs: &Path) -> Result<DB> {
-    let mut options = StoreOptions::default();
-    options.compacts_tables = false;
+    let options = StoreOptions::default().for_tools();
     let descriptors = list_families(path)?.into_iter().map(|name| {
         let mut rocks = rocks_options(&options);
         if name == RAFT_COLUMN_FAMILY {
@@ -114,13 +113,12 @@ mod tests {
             let rows = rocks.iterator(IteratorMode::Start);
             rows.map(std::result::Result::unwrap).collect()
         };
-        let mut options = StoreOptions::default();
-        options.compacts_tables = false;
+        let options = StoreOptions::default().for_tools();
         let db = Db::open(dir.path(), &options).unwrap();
         let write = |change: &dyn Fn(&mut BatchEncoder)| {
             let mut changes = BatchEncoder::default();
             change(&mut changes);
-            db.write(&[&changes.finish()]).unwrap();
+            db.write(&[changes.finish()]).unwrap();
         };
         // Each table overwrites some records of the earlier ones and deletes others.
         for round in 0..6 {

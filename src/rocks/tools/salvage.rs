@@ -9,6 +9,7 @@ use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock};
 use crate::files::sync_marker::{self, slot};
 use crate::files::wal_dir;
+use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::list_families;
 use crate::rocks::db::Db;
 use crate::rocks::format_record;
@@ -25,9 +26,7 @@ pub(crate) fn lock(dir: &Path) -> Result<Lock> {
 
 /// Opens a store whose lock is held, with all checks.
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
-    let mut options = StoreOptions::default();
-    options.compacts_tables = false;
-    Db::open_locked(dir, &options, lock)
+    Db::open_locked(dir, &StoreOptions::default().for_tools(), lock)
 }
 
 /// Checks that a store can be made of the data that `view` reads.
@@ -62,8 +61,7 @@ pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
 pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let path = dir.join(DATABASE_DIR);
     let families = list_families(&path)?;
-    let mut options = StoreOptions::default();
-    options.compacts_tables = false;
+    let options = StoreOptions::default().for_tools();
     let mut rocks_options = database_options(&options, &wal_dir::find(dir)?);
     // The MANIFEST lists the former lengths of cut logs. This option deletes those entries.
     rocks_options.set_track_and_verify_wals_in_manifest(false);
@@ -72,7 +70,8 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let db = Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, None)?;
     let mut format = format_record::generate()?;
     format.witness = true;
-    db.write_format(&format)?;
+    format.has_state_family = db.has_state_family();
+    db.write_format(BatchEncoder::default(), &format)?;
     let sequence = db.rocks().latest_sequence_number();
     drop(db);
     let marker = slot::Record {

@@ -118,11 +118,14 @@ impl View {
         if self.refusal.is_some() {
             let base = Base::find(replica, &self.families, scratch)?;
             has_all_logs = base.has_all_logs;
+            let state = manifest::state(replica).ok();
+            let apart = state.as_ref().filter(|of| of.are_families_flushed_apart());
+            let flushed = apart.map_or(base.sequence, |state| state.settled_sequence);
             // If a log is missing, no later one continues the flushed data.
-            let flushed = has_all_logs.then_some(base.sequence);
+            let flushed = has_all_logs.then_some(flushed);
             let (cuts, end) = consistent_prefix(replica, base.min_log, flushed)?;
-            self.is_inconsistent =
-                !cuts.is_empty() && self.families.len() > 1 && end <= base.sequence;
+            let may_be_apart = apart.is_some() || (state.is_none() && !cuts.is_empty());
+            self.is_inconsistent = may_be_apart && end <= base.sequence;
             cuts.iter().try_for_each(|cut| cut.zero(replica))?;
             self.cuts = cuts;
         }

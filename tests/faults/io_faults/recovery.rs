@@ -59,9 +59,9 @@ fn crashes(points: Vec<Point>, random: &mut fastrand::Rng) -> Vec<Crash> {
     chosen.map(crash).collect()
 }
 
-/// A crashed store, and its contents after an undisturbed open.
+/// A crashed or old store, and its contents after an undisturbed open.
 struct Base {
-    crash: Crash,
+    name: String,
     root: PathBuf,
     contents: Vec<Expected>,
     /// The points of an open.
@@ -69,18 +69,17 @@ struct Base {
 }
 
 impl Base {
-    fn new(shim: &Shim, setup: &Setup, crash: Crash, root: PathBuf) -> Base {
-        crash.leave(shim, setup, &root);
+    fn new(shim: &Shim, setup: &Setup, name: String, root: PathBuf) -> Base {
         let counted = run(shim, setup, Task::Open, Some(&root), None);
         let checked = counted.check_end(None);
-        checked.unwrap_or_else(|wrong| panic!("{}: {wrong}", crash.name()));
+        checked.unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
         let clean = scratch().unwrap();
         copy_store(&root, clean.path());
         let contents = contents(setup, clean.path());
         Base {
-            contents: contents.unwrap_or_else(|wrong| panic!("{}: {wrong}", crash.name())),
+            contents: contents.unwrap_or_else(|wrong| panic!("{name}: {wrong}")),
             points: points_of(&counted.places),
-            crash,
+            name,
             root,
         }
     }
@@ -101,8 +100,7 @@ impl Base {
         });
         let replay = format!(
             "RAFT_ROCKS_SEED={} RAFT_ROCKS_IO_STATE={} RAFT_ROCKS_IO_CASE={case}",
-            setup.seed,
-            self.crash.name()
+            setup.seed, self.name
         );
         if var::<Case>("RAFT_ROCKS_IO_CASE").is_some() {
             describe(case, ran);
@@ -131,7 +129,10 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     let states = scratch().unwrap();
     let root = |n: usize| states.path().join(n.to_string());
     let numbered = crashes.into_iter().enumerate();
-    let bases = numbered.map(|(n, crash)| Base::new(&shim, &setup, crash, root(n)));
+    let bases = numbered.map(|(n, crash)| {
+        crash.leave(&shim, &setup, &root(n));
+        Base::new(&shim, &setup, crash.name(), root(n))
+    });
     let bases: Vec<Base> = bases.collect();
     let (mut points, mut tries) = (0, Vec::new());
     for base in &bases {
@@ -163,4 +164,25 @@ fn failure_at_any_io_point_of_recovery_changes_nothing_with_recycled_logs() {
 #[test]
 fn failure_at_any_io_point_of_recovery_changes_nothing_with_wal_dir() {
     every_point_of_recovery(true, true);
+}
+
+#[test]
+fn failure_at_any_io_point_of_an_upgrade_changes_nothing() {
+    let Some(shim) = shim() else { return };
+    let setup = Setup {
+        seed: seed(),
+        recycle_wal: true,
+        strict: false,
+        has_wal_dir: false,
+    };
+    let (name, root) = ("format-4".to_owned(), scratch().unwrap());
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
+    copy_store(&fixtures.join(&name), &root.path().join("store"));
+    let base = Base::new(&shim, &setup, name, root.path().to_owned());
+    // The last points write the upgrade, so a sample begins there.
+    let wanted = points_wanted(usize::MAX).div_ceil(4).min(base.points.len());
+    let chosen = &base.points[base.points.len() - wanted..];
+    let all = var::<Case>("RAFT_ROCKS_IO_CASE").map_or_else(|| cases(chosen), |case| vec![case]);
+    let seen = try_all(&all, |case| base.try_case(&shim, &setup, case));
+    report("upgrade", chosen.len(), &seen);
 }

@@ -267,7 +267,9 @@ pub fn contents(setup: &Setup, root: &Path) -> Result<Vec<Expected>, String> {
                     .map_err(|e: raft_rocks::Error| e.to_string())?,
             ))
         };
-        (0..GROUPS).map(group).collect()
+        let stored = store.groups().map_err(|e| e.to_string())?;
+        let others = stored.into_iter().filter(|id| *id >= GROUPS);
+        (0..GROUPS).chain(others).map(group).collect()
     })
 }
 

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{self, FirstIndex, LastIndex, MetaRecord, StoreFormat, UncommitIndex};
-use raft_rocks::rocksdb::DB;
+use raft_rocks_testkit::{Records, tamper};
 
-use super::{files, flip_bit, make_store, tamper};
+use super::{files, flip_bit, make_store};
 
 /// The result of `repair`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,11 +189,12 @@ fn newer_table_format(store: &Path) {
     fs::write(table, bytes).unwrap();
 }
 
-fn newer_format(db: &DB) {
+fn newer_format(db: &Records) {
     let newer = StoreFormat {
         version: record::STORE_VERSION + 1,
         store_id: vec![7; 16],
         witness: true,
+        has_state_family: true,
     };
     db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
 }

@@ -19,7 +19,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use raft_rocks::RaftStore;
 use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState};
-use raft_rocks::rocksdb::{self, DB};
 use raft_rocks_testkit::small_files;
 use serde_json::Value;
 
@@ -169,11 +168,11 @@ pub fn make_store(dir: &Path) {
     storage.store().sync().unwrap();
 }
 
-/// Changes the records of a closed store, without the engine's checks.
-pub fn tamper<R>(store: &Path, change: impl FnOnce(&DB) -> R) -> R {
-    let mut options = rocksdb::Options::default();
-    options.set_track_and_verify_wals_in_manifest(true);
-    change(&DB::open(&options, store.join("db")).unwrap())
+pub fn largest_table(store: &Path) -> PathBuf {
+    let tables = files(store, ".sst").into_iter();
+    tables
+        .max_by_key(|table| table.metadata().unwrap().len())
+        .unwrap()
 }
 
 /// Returns the database files whose names end with `ending`, in order.

@@ -208,7 +208,10 @@ fn to_format_3(store: &RaftMachineStorage) {
         batch = batch.put("raft-driver", key, value).delete_metadata(name);
     }
     batch.write().unwrap();
-    let (db, key) = (store.store().raw_database(), "/raft/conf_state");
+    let (db, key) = (
+        raft_rocks_testkit::Records(store.store().raw_database()),
+        "/raft/conf_state",
+    );
     let mut state: AppliedConfState = decode_meta(0, &db.get(key).unwrap().unwrap()).unwrap();
     state.creation_id = None;
     db.put(key, encode_meta(0, &state)).unwrap();

@@ -118,7 +118,12 @@ async fn callback_receives_the_error_of_a_failed_write() {
     drop(open(dir.path()));
     // All writes to a read-only database fail, as on a broken disk.
     let path = dir.path().join("db");
-    let read_only = DB::open_cf_for_read_only(&Options::default(), path, ["default"], false);
+    let read_only = DB::open_cf_for_read_only(
+        &Options::default(),
+        path,
+        [raft_rocks::STATE_COLUMN_FAMILY],
+        false,
+    );
     let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", small_files()).unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
     let failed = log.blocking_append(entries(1, 0..1)).await.unwrap_err();

@@ -1,0 +1,178 @@
+//! Reads of raft records.
+//!
+//! Invariants:
+//! 1. Every iterator's status is checked at its end.
+//! 2. An iterator seeks in total order, or stays within one [`keys::filter_prefix`] after each seek. Beyond it, RocksDB
+//!    may omit records or return deleted ones.
+//! 3. None reads below a group's first entry (rule 20 of the contract).
+
+use std::collections::BTreeSet;
+use std::ops::{ControlFlow, Range};
+
+use rocksdb::{ReadOptions, properties};
+
+use super::Db;
+use crate::error::Result;
+use crate::format::keys;
+
+/// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
+const READAHEAD_LEN: usize = 256 << 10;
+
+/// The records of a long scan. The readahead of a shorter one would mostly read other groups.
+const LONG_SCAN_RECORDS_MIN: u64 = 512;
+
+/// A long scan needs that many records for each run of this many tables of level 0, as it reads ahead in each.
+const LONG_SCAN_TABLES: u64 = 4;
+
+impl Db {
+    /// Returns the value of a raft record.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        match self.states.as_ref().zip(keys::state_of(key)) {
+            Some((states, (group, meta))) => self.get_state(states, group, meta),
+            None => self.get_in(&self.column_family, key),
+        }
+    }
+
+    pub(super) fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let value = self.rocks.get_cf(&self.handle(family)?, key);
+        value.map_err(|e| self.read_failed(family, e))
+    }
+
+    /// Visits the raft records in `[low, high)`, or from `low` on, in order until `visit` breaks. Omits the states if
+    /// they have their own family.
+    pub(crate) fn scan(
+        &self,
+        low: &[u8],
+        high: Option<&[u8]>,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        self.scan_counted(low, high, 0, visit)
+    }
+
+    /// Runs a [`Db::scan`] that is expected to visit `count` records.
+    pub(crate) fn scan_counted(
+        &self,
+        low: &[u8],
+        high: Option<&[u8]>,
+        count: u64,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let family = &self.column_family;
+        self.scan_in(family, self.scan_options(family, count), low, high, visit)
+    }
+
+    /// Visits a range of the metadata records of one group. Reads only tables that have some.
+    pub(crate) fn scan_metadata(
+        &self,
+        keys: &Range<Vec<u8>>,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let (family, options) = (&self.column_family, self.prefix_options(0));
+        self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
+    }
+
+    pub(super) fn scan_in(
+        &self,
+        family: &str,
+        mut options: ReadOptions,
+        low: &[u8],
+        high: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        if let Some(high) = high {
+            options.set_iterate_upper_bound(high);
+        }
+        let handle = self.handle(family)?;
+        let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
+        iterator.seek(low);
+        while let Some((key, value)) = iterator.item() {
+            if visit(key, value)?.is_break() {
+                return Ok(());
+            }
+            iterator.next();
+        }
+        iterator.status().map_err(|e| self.read_failed(family, e))
+    }
+
+    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks. Reads only tables
+    /// that have entries of the group near these indexes.
+    pub(crate) fn scan_entries(
+        &self,
+        group: u64,
+        indexes: Range<u64>,
+        mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let (family, first) = (&self.column_family, indexes.start);
+        let mut options = self.prefix_options(indexes.end.saturating_sub(first));
+        options.set_iterate_upper_bound(keys::entry(group, indexes.end));
+        let handle = self.handle(family)?;
+        let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
+        let mut key = keys::entry_buf(group, first);
+        for index in indexes {
+            keys::set_index(&mut key, index);
+            let leaves_prefix =
+                self.has_filters() && index.is_multiple_of(keys::ENTRIES_PER_PREFIX);
+            if index == first || leaves_prefix {
+                iterator.seek(&*key);
+            } else {
+                iterator.next();
+            }
+            let Some((_, value)) = iterator.item().filter(|(found, _)| *found == &*key) else {
+                break;
+            };
+            if visit(index, value)?.is_break() {
+                return Ok(());
+            }
+        }
+        iterator.status().map_err(|e| self.read_failed(family, e))
+    }
+
+    /// Adds the groups that have keys of a [`Db::scan`], up to an error. Reads a block of most tables for each.
+    pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
+        let family = &self.column_family;
+        let (handle, options) = (self.handle(family)?, self.scan_options(family, 0));
+        let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
+        iterator.seek(keys::group_floor(1));
+        while let Some(key) = iterator.key() {
+            let group = keys::group_of(key);
+            groups.extend(group);
+            // The keys of group 0 sort after those of all others.
+            if key >= keys::GROUP_ZERO {
+                break;
+            }
+            let next = group.and_then(|group| group.checked_add(1));
+            iterator.seek(next.map_or_else(|| keys::GROUP_ZERO.to_vec(), keys::group_floor));
+        }
+        iterator.status().map_err(|e| self.read_failed(family, e))
+    }
+
+    /// Returns whether the prefixes of the raft family are those of [`keys::filter_prefix`]. A caller's database may
+    /// have any.
+    fn has_filters(&self) -> bool {
+        self.claim.is_none()
+    }
+
+    /// Returns the options of a scan of the raft family that seeks again for each prefix.
+    fn prefix_options(&self, count: u64) -> ReadOptions {
+        let mut options = self.scan_options(&self.column_family, count);
+        if self.has_filters() {
+            options.set_total_order_seek(false);
+            options.set_prefix_same_as_start(true);
+        }
+        options
+    }
+
+    /// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a
+    /// cached one from the disk.
+    pub(super) fn scan_options(&self, family: &str, count: u64) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_total_order_seek(true);
+        options.fill_cache(false);
+        let tables = || self.property(family, &properties::num_files_at_level(0));
+        let runs = || tables().unwrap_or(0) / LONG_SCAN_TABLES;
+        if count >= LONG_SCAN_RECORDS_MIN && count / LONG_SCAN_RECORDS_MIN >= runs() {
+            options.set_readahead_size(READAHEAD_LEN);
+        }
+        options
+    }
+}

@@ -1,0 +1,266 @@
+//! The column family of the [states](Meta::STATES).
+//!
+//! Every append replaces the last index of its group. Among the entries, that record costs more than an entry in the
+//! sorted memtable, and makes all tables overlap. The states therefore have a family whose memtable is an unsorted
+//! vector. RocksDB copies and sorts that for each read, so an open store keeps the records in memory.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rocksdb::{WriteBatch, properties};
+
+use super::state_family::{Records, States};
+use super::{Db, check_len, learn_put_tag};
+use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
+use crate::error::Result;
+use crate::format::keys::{self, Meta};
+use crate::format::write_batch::{BatchEncoder, StateChange};
+use crate::rocks::format_record;
+
+/// The most records in the memtable that the scrub sorts in each of its passes.
+const SORTED_RECORDS_MAX: u64 = 4096;
+
+/// The pause of the scrub between two reads of a larger memtable.
+const SORT_INTERVAL: Duration = Duration::from_secs(60);
+
+impl Db {
+    /// Returns the states if they have their own family. Without a readable format record, as tools may find a store,
+    /// that family is in use unless it is empty.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOptions`](crate::Error::InvalidOptions): the family is not open.
+    pub(super) fn find_states(&self) -> Result<Option<States>> {
+        if self.column_family != RAFT_COLUMN_FAMILY {
+            return Ok(None);
+        }
+        let format = self.get(keys::FORMAT).ok().flatten();
+        let is_used = match format.and_then(|bytes| format_record::decode(&bytes).ok()) {
+            Some(format) => format.has_state_family,
+            None if self.rocks.cf_handle(STATE_COLUMN_FAMILY).is_none() => false,
+            None => !self.read_states().is_ok_and(|found| found.0.is_empty()),
+        };
+        is_used.then(|| self.new_states()).transpose()
+    }
+
+    fn new_states(&self) -> Result<States> {
+        self.handle(STATE_COLUMN_FAMILY)?;
+        learn_put_tag(&self.rocks, STATE_COLUMN_FAMILY).map(States::new)
+    }
+
+    #[cfg(feature = "tools")]
+    pub(in crate::rocks) fn has_state_family(&self) -> bool {
+        self.states.is_some()
+    }
+
+    /// Adds the move of all states into their family to `changes`, which the caller has to write next. Returns false
+    /// and changes nothing if a damaged table hides some.
+    pub(super) fn move_states(&mut self, changes: &mut BatchEncoder) -> Result<bool> {
+        let read_all = || -> Result<Vec<_>> {
+            let mut found = Vec::new();
+            for group in self.groups()? {
+                for key in Meta::STATES.map(|meta| keys::meta(group, meta)) {
+                    found.extend(self.get(&key)?.map(|record| (key, record)));
+                }
+            }
+            Ok(found)
+        };
+        let found = match read_all() {
+            Err(e) if e.is_damage() => return Ok(false),
+            found => found?,
+        };
+        for (key, _) in &found {
+            self.delete(changes, key)?;
+        }
+        self.states = Some(self.new_states()?);
+        for (key, record) in &found {
+            self.put(changes, key, record)?;
+        }
+        Ok(true)
+    }
+
+    /// Reads all states into memory, from where all later reads get them.
+    ///
+    /// # Errors
+    /// [`Error::Corruption`](crate::Error::Corruption), [`Error::Rocks`](crate::Error::Rocks): a table cannot be read.
+    pub(crate) fn load_states(&mut self) -> Result<()> {
+        let loaded = self.states.as_ref().map(|_| self.read_states());
+        if let Some((states, loaded)) = self.states.as_mut().zip(loaded.transpose()?) {
+            states.loaded = Some(Mutex::new(loaded));
+        }
+        Ok(())
+    }
+
+    fn read_states(&self) -> Result<Records> {
+        let mut records = Records::default();
+        let options = self.scan_options(STATE_COLUMN_FAMILY, u64::MAX);
+        self.scan_in(STATE_COLUMN_FAMILY, options, b"", None, |key, record| {
+            if let Some((group, meta)) = keys::state_of(key) {
+                records.put(group, meta, record);
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok(records)
+    }
+
+    pub(super) fn get_state(
+        &self,
+        states: &States,
+        group: u64,
+        meta: Meta,
+    ) -> Result<Option<Vec<u8>>> {
+        match &states.loaded {
+            Some(loaded) => Ok(loaded.lock().get(group, meta).cloned()),
+            None => self.get_in(STATE_COLUMN_FAMILY, &keys::meta_buf(group, meta)),
+        }
+    }
+
+    /// Returns the stored groups in ascending order, including damaged ones. If the states have their own family, a
+    /// group must have at least one.
+    pub(crate) fn groups(&self) -> Result<Vec<u64>> {
+        match self.states.as_ref().map(|states| &states.loaded) {
+            None => {
+                let mut groups = BTreeSet::new();
+                self.find_groups(&mut groups)?;
+                Ok(groups.into_iter().collect())
+            }
+            Some(None) => Ok(self.read_states()?.0.into_keys().collect()),
+            Some(Some(loaded)) => Ok(loaded.lock().0.keys().copied().collect()),
+        }
+    }
+
+    /// Returns [`Db::groups`] and those that have lost all of their states, unless a damaged table hides these.
+    pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
+        let mut groups = self.groups()?.into_iter().collect();
+        match self.find_groups(&mut groups) {
+            Err(e) if !e.is_damage() => Err(e),
+            _ => Ok(groups.into_iter().collect()),
+        }
+    }
+
+    /// Visits all raft records in `[low, high)` in order until `visit` breaks, also the states.
+    #[cfg(feature = "tools")]
+    pub(crate) fn scan_with_states(
+        &self,
+        low: &[u8],
+        high: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        let mut states = std::collections::VecDeque::new();
+        if self.states.is_some() {
+            let options = self.scan_options(STATE_COLUMN_FAMILY, 0);
+            self.scan_in(
+                STATE_COLUMN_FAMILY,
+                options,
+                low,
+                Some(high),
+                |key, record| {
+                    states.push_back((key.to_vec(), record.to_vec()));
+                    Ok(ControlFlow::Continue(()))
+                },
+            )?;
+        }
+        let mut visit_until = |next: Option<(&[u8], &[u8])>| {
+            loop {
+                let is_earlier = |(key, _): &(Vec<u8>, _)| next.is_none_or(|next| **key < *next.0);
+                let state = states
+                    .front()
+                    .is_some_and(is_earlier)
+                    .then(|| states.pop_front());
+                let flow = match (state.flatten(), next) {
+                    (Some((key, record)), _) => match visit(&key, &record)? {
+                        ControlFlow::Continue(()) => continue,
+                        flow => flow,
+                    },
+                    (None, Some((key, record))) => visit(key, record)?,
+                    (None, None) => ControlFlow::Break(()),
+                };
+                if flow.is_break() {
+                    states.clear();
+                }
+                return Ok(flow);
+            }
+        };
+        self.scan(low, Some(high), |key, record| {
+            visit_until(Some((key, record)))
+        })?;
+        visit_until(None).map(drop)
+    }
+
+    /// Adds a record of `len` bytes, which `encode` appends.
+    #[inline]
+    pub(crate) fn put_meta(
+        &self,
+        changes: &mut BatchEncoder,
+        group: u64,
+        meta: Meta,
+        len: usize,
+        encode: impl FnOnce(&mut Vec<u8>) -> Result<()>,
+    ) -> Result<()> {
+        check_len("record", len)?;
+        let states = self.states.as_ref().filter(|_| meta != Meta::Snapshot);
+        let tag = states.map_or(&self.put_tag, |states| &states.put_tag);
+        let place = Some(changes.put(&tag.with_key(&keys::meta_buf(group, meta)), len, encode)?);
+        if states.is_some() {
+            changes.list_state(StateChange { group, meta, place });
+        }
+        Ok(())
+    }
+
+    pub(super) fn delete_state(
+        &self,
+        changes: &mut BatchEncoder,
+        group: u64,
+        meta: Meta,
+    ) -> Result<()> {
+        let (mut batch, place) = (WriteBatch::default(), None);
+        let key = keys::meta_buf(group, meta);
+        batch.delete_cf(&self.handle(STATE_COLUMN_FAMILY)?, &*key);
+        changes.append_deletion(batch.data());
+        changes.list_state(StateChange { group, meta, place });
+        Ok(())
+    }
+
+    /// Adds the deletion of the states in `[low, high)`, if they have their own family.
+    pub(super) fn delete_states_in(
+        &self,
+        changes: &mut BatchEncoder,
+        low: &[u8],
+        high: &[u8],
+    ) -> Result<()> {
+        let Some(states) = &self.states else {
+            return Ok(());
+        };
+        let contains_all = |group: &u64| *high <= *keys::group_range(*group).end;
+        let Some(group) = keys::group_of(low).filter(contains_all) else {
+            debug_assert!(states.loaded.is_none(), "only tools delete across groups");
+            let mut batch = WriteBatch::default();
+            batch.delete_range_cf(&self.handle(STATE_COLUMN_FAMILY)?, low, high);
+            changes.append_deletion(batch.data());
+            return Ok(());
+        };
+        let is_deleted = |meta: &Meta| (low..high).contains(&&*keys::meta_buf(group, *meta));
+        let mut deleted = Meta::STATES.into_iter().filter(is_deleted);
+        deleted.try_for_each(|meta| self.delete_state(changes, group, meta))
+    }
+
+    /// Returns whether this pass of the scrub reads the states, and counts that read.
+    pub(super) fn scrubs_states(&self) -> bool {
+        let Some(states) = self.states.as_ref().filter(|of| of.loaded.is_some()) else {
+            return true;
+        };
+        let records = self.property(
+            STATE_COLUMN_FAMILY,
+            properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,
+        );
+        let is_urgent = self.is_compaction_suspended(STATE_COLUMN_FAMILY);
+        let mut scrubbed_at = states.scrubbed_at.lock();
+        let is_due = scrubbed_at.is_none_or(|at| at.elapsed() >= SORT_INTERVAL);
+        let reads = is_urgent || is_due || records <= Some(SORTED_RECORDS_MAX);
+        if reads {
+            *scrubbed_at = Some(Instant::now());
+        }
+        reads
+    }
+}
