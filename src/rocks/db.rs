@@ -83,6 +83,9 @@ pub(crate) struct Db {
     states: Option<States>,
     /// The limits of `column_family`.
     level_zero: LevelZero,
+    /// Whether `column_family` is known to have the prefixes of [`keys::filter_prefix`]. Otherwise each scan seeks in
+    /// total order.
+    has_filters: bool,
     write_options: WriteOptions,
     /// The buffer in which the writer joins batches.
     joined: Mutex<Vec<u8>>,
@@ -234,6 +237,7 @@ impl Db {
             put_tag: learn_put_tag(&rocks, column_family)?,
             states: None,
             level_zero: LevelZero::default(),
+            has_filters: false,
             write_options: WriteOptions::default(),
             joined: Mutex::default(),
             rocks,

@@ -202,6 +202,10 @@ fn log_options(options: &StoreOptions) -> rocksdb::Options {
     };
     let mut rocks = rocks_options(options);
     let mut rocks = compatibility::with_insert_hint(&mut rocks, prefix).unwrap_or(rocks);
+    if options.is_for_group_zero {
+        // Its few tables need no filters, and a read by prefixes takes longer.
+        return rocks;
+    }
     let mut table = table_options(options);
     table.set_block_size(BLOCK_LEN);
     table.set_bloom_filter(FILTER_BITS, false);

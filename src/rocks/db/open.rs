@@ -159,6 +159,7 @@ impl Db {
             .chain([RAFT_COLUMN_FAMILY]);
         db.compactions = Compactions::new(is_nearly_full);
         db.level_zero = LevelZero::of_log(options);
+        db.has_filters = !options.is_for_group_zero;
         db.suspensions = suspensions;
         if was_damaged {
             db.resume_intact(switched.clone())?;

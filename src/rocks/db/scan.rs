@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 
-use rocksdb::{ReadOptions, properties};
+use rocksdb::ReadOptions;
 
 use super::Db;
 use crate::error::Result;
@@ -20,9 +20,6 @@ const READAHEAD_LEN: usize = 256 << 10;
 
 /// The records of a long scan. The readahead of a shorter one would mostly read other groups.
 const LONG_SCAN_RECORDS_MIN: u64 = 512;
-
-/// A long scan needs that many records for each run of this many tables of level 0, as it reads ahead in each.
-const LONG_SCAN_TABLES: u64 = 4;
 
 impl Db {
     /// Returns the value of a raft record.
@@ -58,7 +55,7 @@ impl Db {
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let family = &self.column_family;
-        self.scan_in(family, self.scan_options(family, count), low, high, visit)
+        self.scan_in(family, scan_options(count), low, high, visit)
     }
 
     /// Visits a range of the metadata records of one group. Reads only tables that have some.
@@ -110,8 +107,7 @@ impl Db {
         let mut key = keys::entry_buf(group, first);
         for index in indexes {
             keys::set_index(&mut key, index);
-            let leaves_prefix =
-                self.has_filters() && index.is_multiple_of(keys::ENTRIES_PER_PREFIX);
+            let leaves_prefix = self.has_filters && index.is_multiple_of(keys::ENTRIES_PER_PREFIX);
             if index == first || leaves_prefix {
                 iterator.seek(&*key);
             } else {
@@ -130,7 +126,7 @@ impl Db {
     /// Adds the groups that have keys of a [`Db::scan`], up to an error. Reads a block of most tables for each.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
         let family = &self.column_family;
-        let (handle, options) = (self.handle(family)?, self.scan_options(family, 0));
+        let (handle, options) = (self.handle(family)?, scan_options(0));
         let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
         iterator.seek(keys::group_floor(1));
         while let Some(key) = iterator.key() {
@@ -146,33 +142,25 @@ impl Db {
         iterator.status().map_err(|e| self.read_failed(family, e))
     }
 
-    /// Returns whether the prefixes of the raft family are those of [`keys::filter_prefix`]. A caller's database may
-    /// have any.
-    fn has_filters(&self) -> bool {
-        self.claim.is_none()
-    }
-
     /// Returns the options of a scan of the raft family that seeks again for each prefix.
     fn prefix_options(&self, count: u64) -> ReadOptions {
-        let mut options = self.scan_options(&self.column_family, count);
-        if self.has_filters() {
+        let mut options = scan_options(count);
+        if self.has_filters {
             options.set_total_order_seek(false);
             options.set_prefix_same_as_start(true);
         }
         options
     }
+}
 
-    /// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a
-    /// cached one from the disk.
-    pub(super) fn scan_options(&self, family: &str, count: u64) -> ReadOptions {
-        let mut options = ReadOptions::default();
-        options.set_total_order_seek(true);
-        options.fill_cache(false);
-        let tables = || self.property(family, &properties::num_files_at_level(0));
-        let runs = || tables().unwrap_or(0) / LONG_SCAN_TABLES;
-        if count >= LONG_SCAN_RECORDS_MIN && count / LONG_SCAN_RECORDS_MIN >= runs() {
-            options.set_readahead_size(READAHEAD_LEN);
-        }
-        options
+/// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a cached one
+/// from the disk.
+pub(super) fn scan_options(count: u64) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_total_order_seek(true);
+    options.fill_cache(false);
+    if count >= LONG_SCAN_RECORDS_MIN {
+        options.set_readahead_size(READAHEAD_LEN);
     }
+    options
 }

@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use rocksdb::DBRawIterator;
 
 use super::Db;
+use super::scan::scan_options;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
 
-/// The size of a record if a scrub has to guess their number.
-const USUAL_RECORD_BYTES: u64 = 256;
+/// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every table of level 0.
+const LONG_SCRUB_BYTES_MIN: u64 = 16 << 20;
 
 /// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,7 +66,12 @@ impl Db {
             if has_states && !self.scrubs_states() {
                 continue;
             }
-            let Some(mut rows) = self.scrub_rows(family, bytes_max / USUAL_RECORD_BYTES) else {
+            let count = if bytes_max < LONG_SCRUB_BYTES_MIN {
+                0
+            } else {
+                u64::MAX
+            };
+            let Some(mut rows) = self.scrub_rows(family, count) else {
                 // Dropped meanwhile.
                 continue;
             };
@@ -101,10 +107,7 @@ impl Db {
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
     )]
     pub(super) fn scrub_rows(&self, family: &str, count: u64) -> Option<DBRawIterator<'_>> {
-        let (handle, mut options) = (
-            self.rocks.cf_handle(family)?,
-            self.scan_options(family, count),
-        );
+        let (handle, mut options) = (self.rocks.cf_handle(family)?, scan_options(count));
         options.set_ignore_range_deletions(true);
         Some(self.rocks.raw_iterator_cf_opt(&handle, options))
     }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rocksdb::{WriteBatch, properties};
 
+use super::scan::scan_options;
 use super::state_family::{Records, States};
 use super::{Db, check_len, learn_put_tag};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
@@ -94,7 +95,7 @@ impl Db {
 
     fn read_states(&self) -> Result<Records> {
         let mut records = Records::default();
-        let options = self.scan_options(STATE_COLUMN_FAMILY, u64::MAX);
+        let options = scan_options(u64::MAX);
         self.scan_in(STATE_COLUMN_FAMILY, options, b"", None, |key, record| {
             if let Some((group, meta)) = keys::state_of(key) {
                 records.put(group, meta, record);
@@ -149,7 +150,7 @@ impl Db {
     ) -> Result<()> {
         let mut states = std::collections::VecDeque::new();
         if self.states.is_some() {
-            let options = self.scan_options(STATE_COLUMN_FAMILY, 0);
+            let options = scan_options(0);
             self.scan_in(
                 STATE_COLUMN_FAMILY,
                 options,
