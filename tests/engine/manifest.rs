@@ -169,7 +169,8 @@ fn recovered_writes_survive_a_truncated_manifest() {
     }
 }
 
-/// The first table ends with the last write, and no later write shows the gap. The vote was lost.
+/// The first table ends with the last write, and no later write shows the gap. RocksDB misses a log only if the
+/// MANIFEST lists it, and a sync of another thread can write that edit after the one for the table.
 #[test]
 fn manifest_without_the_flush_of_one_family_is_refused() {
     for recycle_wal in [false, true] {
@@ -191,9 +192,21 @@ fn manifest_without_the_flush_of_one_family_is_refused() {
         let logs = common::wal_files(killed.path());
         let (_newest, older) = logs.split_last().unwrap();
         older.iter().try_for_each(std::fs::remove_file).unwrap();
+        remove_listed_logs(killed.path());
         let held = state(&storage, &options);
         assert!(truncate_everywhere(killed.path(), &options, &held) > 0);
     }
+}
+
+/// Removes the edits with the tag `kWalAddition2` of `db/version_edit.h`.
+fn remove_listed_logs(dir: &Path) {
+    let bytes = std::fs::read(manifest_of(dir)).unwrap();
+    let bounds = [records(&bytes), vec![bytes.len()]].concat();
+    let edits = bounds.windows(2).map(|of| &bytes[of[0]..of[1]]);
+    let kept = edits.filter(|edit| !edit[7..].windows(2).any(|tag| tag == [0x87, 0x40]));
+    let kept = kept.collect::<Vec<_>>().concat();
+    assert!(kept.len() < bytes.len());
+    std::fs::write(manifest_of(dir), kept).unwrap();
 }
 
 #[test]

@@ -179,10 +179,14 @@ fn failure_at_any_io_point_of_an_upgrade_changes_nothing() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     copy_store(&fixtures.join(&name), &root.path().join("store"));
     let base = Base::new(&shim, &setup, name, root.path().to_owned());
-    // The last points write the upgrade, so a sample begins there.
-    let wanted = points_wanted(usize::MAX).div_ceil(4).min(base.points.len());
-    let chosen = &base.points[base.points.len() - wanted..];
-    let all = var::<Case>("RAFT_ROCKS_IO_CASE").map_or_else(|| cases(chosen), |case| vec![case]);
+    let is_of_upgrade = |point: &Point| point.kind == "wal" && point.writes();
+    let (mut chosen, others): (Vec<_>, _) = base.points.iter().cloned().partition(is_of_upgrade);
+    let (wanted, mut random) = (
+        points_wanted(usize::MAX) / 5,
+        fastrand::Rng::with_seed(setup.seed),
+    );
+    chosen.extend(sample(others, wanted, &mut random));
+    let all = var::<Case>("RAFT_ROCKS_IO_CASE").map_or_else(|| cases(&chosen), |case| vec![case]);
     let seen = try_all(&all, |case| base.try_case(&shim, &setup, case));
     report("upgrade", chosen.len(), &seen);
 }
