@@ -51,6 +51,9 @@ impl Crashed {
         while logs.len() < 6 {
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
+            // A log is reused only after the flushes of both families.
+            let database = storage.store().raw_database();
+            database.wait_for_compact(&Default::default()).unwrap();
             logs.insert(newest());
         }
         let last_index = storage.last_index().unwrap();
