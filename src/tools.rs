@@ -156,6 +156,8 @@ impl View {
     /// # Errors
     /// [`Error::Rocks`], [`Error::Corruption`]: RocksDB cannot read them.
     pub fn groups(&self) -> Result<Vec<u64>> {
+        // The states may be readable in a store whose other tables are not, and which no repair of a group helps.
+        self.get(crate::format::keys::FORMAT)?;
         self.db()?.groups_with_any_record()
     }
 
