@@ -153,7 +153,7 @@ impl Usage {
             >= match load {
                 Load::Quiet => DEAD_BYTES_MIN.max(self.live / 16),
                 Load::Urgent => DEAD_BYTES_MIN.max(self.live / 2),
-                Load::Busy => BUSY_DEAD_BYTES_MIN.max(self.live),
+                Load::Busy => BUSY_DEAD_BYTES_MIN.max(self.live / 2),
             }
     }
 }

@@ -33,13 +33,15 @@ pub(crate) enum Depth {
 /// [`Error::Corruption`] for the first violation. Nothing was written.
 pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
     let state = load_with(db, group, |before, last, applied| {
-        if depth == Depth::Full {
-            // Unlike the scan, this caches the first block, which short logs of many groups share.
-            db.get(&keys::entry(group, before.last() + 1))?;
-            return scan_log(db, group, before, last, |_, found| found.map(Some));
-        }
-        let known = bisect_terms(db, group, before, applied.min(last.last_index))?;
-        scan_tail(db, group, known, last)
+        let known = match depth {
+            Depth::Full => {
+                // Unlike the scan, this caches the first block, which short logs of many groups share.
+                db.get(&keys::entry(group, before.last() + 1))?;
+                before
+            }
+            Depth::Quick => bisect_terms(db, group, before, applied.min(last.last_index))?,
+        };
+        scan_log(db, group, known, last, |_, found| found.map(Some))
     })?;
     if let Some(record) = &state.snapshot {
         // A state machine that has applied no later entry is restored from the snapshot.
@@ -239,26 +241,6 @@ fn scan_log(
     }
     check_last_term(group, last, log.terms.last_term())?;
     Ok(log.terms)
-}
-
-/// Checks the same as [`scan_log`], but looks only for the first entry after the last index. A search for any later one
-/// reads a block of most tables.
-fn scan_tail(db: &Db, group: u64, mut terms: TermIndex, last: &LastIndex) -> Result<TermIndex> {
-    let indexes = terms.last() + 1..last.last_index.saturating_add(2);
-    db.scan_entries(group, indexes, |index, bytes| {
-        if index > last.last_index {
-            return Err(past_the_end(&keys::entry(group, index), last));
-        }
-        let term = term_in(group, index, bytes)?;
-        check_term(group, index, term, terms.last_term())?;
-        terms.push(term);
-        Ok(ControlFlow::Continue(()))
-    })?;
-    if terms.last() < last.last_index {
-        return Err(missing_entry(group, terms.last() + 1, "none"));
-    }
-    check_last_term(group, last, terms.last_term())?;
-    Ok(terms)
 }
 
 /// The entries that a scan has read.

@@ -257,6 +257,8 @@ fn quick_open_detects_damage_at_the_end_of_the_log() {
     assert!(damaged(VerifyOnOpen::Quick, at_the_end).is_err());
     let past_the_end = |db: &Records| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
     assert!(damaged(VerifyOnOpen::Quick, past_the_end).is_err());
+    let far_past = |db: &Records| db.put(keys::entry(0, 400), encoded(400, 3)).unwrap();
+    assert!(damaged(VerifyOnOpen::Quick, far_past).is_err());
 }
 
 #[test]

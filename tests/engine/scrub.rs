@@ -115,7 +115,7 @@ fn fill_memtables(storage: &RaftMachineStorage, count: usize) {
         storage.append(&entries(next..next + 1, 1)).unwrap();
         let batch = storage.batch().put(FAMILY, 0_u64.to_be_bytes(), vec![1]);
         let batch = batch.put(FAMILY, ROWS.to_be_bytes(), vec![1; MEMTABLE_BYTES]);
-        batch.write().unwrap();
+        batch.put_metadata("after the entries", "").write().unwrap();
         let database = storage.store().raw_database();
         database
             .wait_for_compact(&WaitForCompactOptions::default())
@@ -134,13 +134,6 @@ fn tables(storage: &RaftMachineStorage, family: &str) -> usize {
         .iter()
         .filter(|file| file.column_family_name == family)
         .count()
-}
-
-/// The tables of one log do not overlap, so a compaction moves them without merging them.
-fn uncompacted_logs(storage: &RaftMachineStorage) -> u64 {
-    let database = storage.store().raw_database();
-    let count = database.property_int_value("rocksdb.num-files-at-level0");
-    count.unwrap().unwrap()
 }
 
 fn scrub_fails(store: &RaftStore) -> bool {
@@ -171,7 +164,7 @@ fn known_damage_does_not_stop_writes() {
         fill_memtables(&storage, 31);
         // Each flush was the store's own, also beyond the number of tables that delays writes.
         assert!(tables(&storage, FAMILY) > 30);
-        assert!(uncompacted_logs(&storage) < 10);
+        assert!(tables(&storage, "default") < 10);
         let database = storage.store().raw_database();
         let delay = database.property_int_value("rocksdb.actual-delayed-write-rate");
         assert_eq!(delay.unwrap(), Some(0));
@@ -181,7 +174,7 @@ fn known_damage_does_not_stop_writes() {
             let storage = RaftMachineStorage::open(dir, options()).unwrap();
             assert_eq!(damaged(&storage), [FAMILY]);
             fill_memtables(&storage, 11);
-            assert!(uncompacted_logs(&storage) < 10);
+            assert!(tables(&storage, "default") < 10);
         }
     }
 }

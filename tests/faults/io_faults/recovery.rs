@@ -7,7 +7,7 @@ use super::child::{Setup, Task};
 use super::run::{Left, contents, run};
 use super::{describe, points_of, points_wanted, report, sample, shim, try_all};
 use crate::common::copy_store;
-use crate::common::workload::Expected;
+use crate::common::workload::{Expected, SnapshotCheck, is_of_workload};
 use crate::io_shim::{Case, Fault, Point, Shim, cases};
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::scratch;
@@ -64,23 +64,31 @@ struct Base {
     name: String,
     root: PathBuf,
     contents: Vec<Expected>,
+    is_valid: SnapshotCheck,
     /// The points of an open.
     points: Vec<Point>,
 }
 
 impl Base {
-    fn new(shim: &Shim, setup: &Setup, name: String, root: PathBuf) -> Base {
+    fn new(
+        shim: &Shim,
+        setup: &Setup,
+        name: String,
+        root: PathBuf,
+        is_valid: SnapshotCheck,
+    ) -> Base {
         let counted = run(shim, setup, Task::Open, Some(&root), None);
         let checked = counted.check_end(None);
         checked.unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
         let clean = scratch().unwrap();
         copy_store(&root, clean.path());
-        let contents = contents(setup, clean.path());
+        let contents = contents(setup, clean.path(), is_valid);
         Base {
             contents: contents.unwrap_or_else(|wrong| panic!("{name}: {wrong}")),
             points: points_of(&counted.places),
             name,
             root,
+            is_valid,
         }
     }
 
@@ -90,7 +98,7 @@ impl Base {
         let happened = ran.places.happened();
         let checked = ran.check_end(Some(case)).and_then(|()| {
             for left in Left::ALL {
-                let found = contents(setup, &ran.left(left));
+                let found = contents(setup, &ran.left(left), self.is_valid);
                 let found = found.map_err(|e| format!("after a {}: {e}", left.name()))?;
                 if found != self.contents {
                     return Err(format!("after a {}: different contents", left.name()));
@@ -131,7 +139,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     let numbered = crashes.into_iter().enumerate();
     let bases = numbered.map(|(n, crash)| {
         crash.leave(&shim, &setup, &root(n));
-        Base::new(&shim, &setup, crash.name(), root(n))
+        Base::new(&shim, &setup, crash.name(), root(n), is_of_workload)
     });
     let bases: Vec<Base> = bases.collect();
     let (mut points, mut tries) = (0, Vec::new());
@@ -178,7 +186,8 @@ fn failure_at_any_io_point_of_an_upgrade_changes_nothing() {
     let (name, root) = ("format-4".to_owned(), scratch().unwrap());
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     copy_store(&fixtures.join(&name), &root.path().join("store"));
-    let base = Base::new(&shim, &setup, name, root.path().to_owned());
+    let is_valid = |data: &[u8]| data == b"a small state" || data == [0x5a; 3000];
+    let base = Base::new(&shim, &setup, name, root.path().to_owned(), is_valid);
     let is_of_upgrade = |point: &Point| point.kind == "wal" && point.writes();
     let (mut chosen, others): (Vec<_>, _) = base.points.iter().cloned().partition(is_of_upgrade);
     let (wanted, mut random) = (
