@@ -497,6 +497,7 @@ pub(crate) fn append_entry(
     let [f0, f1] = flags.to_be_bytes();
     let prefix = [FORMAT_VERSION, kind, f0, f1];
 
+    // The same bytes as in `checksum`, in parts that are aligned.
     let mut covered = Aligned([0; 32]);
     covered.0[..4].copy_from_slice(&prefix);
     covered.0[4..12].copy_from_slice(&group.to_be_bytes());

@@ -24,6 +24,7 @@ pub(crate) mod scrub;
 mod state_family;
 mod states;
 mod suspensions;
+mod wal_switch;
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -40,7 +41,8 @@ use rocksdb::{AsColumnFamilyRef, DB, FlushOptions, WriteBatch, WriteOptions};
 
 use self::state_family::States;
 use self::suspensions::Suspensions;
-use crate::config::{DamageCallback, STATE_COLUMN_FAMILY, StoreOptions};
+use self::wal_switch::WalSwitch;
+use crate::config::{DamageCallback, STATE_COLUMN_FAMILY};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::Lock;
 use crate::files::reserve::Reserve;
@@ -49,7 +51,6 @@ use crate::format::compression;
 use crate::format::keys;
 use crate::format::record::{self, StoreFormat};
 use crate::format::write_batch::{self, BatchEncoder, EncodedBatch, PutKey, PutTag};
-use crate::memory::{MemoryBudget, MemoryShare};
 use crate::metrics;
 use crate::rocks::compactions::Compactions;
 use crate::rocks::format_record;
@@ -103,7 +104,7 @@ pub(crate) struct Db {
     /// One for each device.
     reserves: Vec<Reserve>,
     statistics: Option<rocksdb::Options>,
-    /// [`StoreOptions::compress_bytes_min`]
+    /// [`StoreOptions::compress_bytes_min`](crate::StoreOptions::compress_bytes_min)
     compress_bytes_min: Option<usize>,
     /// `Some` for a caller's database.
     claim: Option<FamilyClaim>,
@@ -114,61 +115,6 @@ pub(crate) struct Db {
     /// `None` for a caller's database. The last field, so that RocksDB closes before the directory
     /// is unlocked.
     _lock: Option<Lock>,
-}
-
-/// Decides when to start a new write-ahead log, before RocksDB does.
-struct WalSwitch {
-    families: Vec<String>,
-    bytes_max: u64,
-    /// An upper bound of the bytes added to memtables since the last switch.
-    bytes: AtomicU64,
-    /// Their number at the last flush of the states alone, or 0.
-    bytes_at_state_flush: AtomicU64,
-    memory: Option<MemoryShare>,
-}
-
-impl WalSwitch {
-    /// An upper bound of a record's size in a memtable without its key and value: a node of a skip
-    /// list and a sequence number.
-    const RECORD_OVERHEAD_BYTES: usize = 64;
-
-    /// The most range deletions between two switches: the first reader after each of them sorts all
-    /// range deletions of the memtable again, which takes about 2 us each.
-    const RANGE_DELETIONS_MAX: u64 = 2048;
-
-    fn new(families: impl IntoIterator<Item = String>, options: &StoreOptions) -> Self {
-        WalSwitch {
-            memory: options.memory.as_ref().map(MemoryBudget::add),
-            families: families.into_iter().collect(),
-            bytes_max: options.memtable_bytes as u64,
-            bytes: AtomicU64::new(0),
-            bytes_at_state_flush: AtomicU64::new(0),
-        }
-    }
-
-    fn limit(&self) -> u64 {
-        let memory = self.memory.as_ref();
-        self.bytes_max
-            .min(memory.map_or(u64::MAX, MemoryShare::memtable_bytes))
-    }
-
-    fn is_due(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) >= self.limit()
-    }
-
-    /// Counts a batch. Returns the share of a budget if it is time to record the size of the memtables there.
-    fn add(&self, batch: &WriteBatch) -> Option<&MemoryShare> {
-        let bytes = (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let memory = self.memory.as_ref()?;
-        let step = (self.limit() / 8).max(1);
-        (before % step + bytes >= step).then_some(memory)
-    }
-
-    fn add_range_deletion(&self) {
-        let bytes = self.bytes_max.div_ceil(Self::RANGE_DELETIONS_MAX);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
 }
 
 /// Exclusive use, within this process, of a column family in a caller's database: two stores on it
@@ -659,7 +605,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::{RAFT_COLUMN_FAMILY, SyncMarkerPolicy};
+    use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
     use crate::files::fs::DATABASE_DIR;
     use crate::files::sync_marker;
 

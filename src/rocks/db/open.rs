@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use super::compaction::ample_bytes;
 use super::suspensions::Suspensions;
-use super::{Database, Db, FamilyClaim, WalSwitch};
+use super::wal_switch::WalSwitch;
+use super::{Database, Db, FamilyClaim};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Result};
 use crate::files::fs::{

@@ -27,6 +27,9 @@ pub(super) struct States {
 #[derive(Default)]
 pub(super) struct Records(pub(super) BTreeMap<u64, [Option<Vec<u8>>; Meta::STATES.len()]>);
 
+// A kind is its own index.
+const _: () = assert!(Meta::Snapshot as usize == Meta::STATES.len());
+
 impl Records {
     pub(super) fn get(&self, group: u64, meta: Meta) -> Option<&Vec<u8>> {
         self.0.get(&group)?.get(meta as usize)?.as_ref()

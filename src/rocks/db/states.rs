@@ -1,4 +1,4 @@
-//! The column family of the [states](Meta::STATES).
+//! Reads and writes of the [states](Meta::STATES). Their type, [`States`], has the invariants.
 //!
 //! Every append replaces the last index of its group. Among the entries, that record costs more than an entry in the
 //! sorted memtable, and makes all tables overlap. The states therefore have a family whose memtable is an unsorted
@@ -148,45 +148,26 @@ impl Db {
         high: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let mut states = std::collections::VecDeque::new();
+        let mut states = Vec::new();
         if self.states.is_some() {
-            let options = scan_options(0);
-            self.scan_in(
-                STATE_COLUMN_FAMILY,
-                options,
-                low,
-                Some(high),
-                |key, record| {
-                    states.push_back((key.to_vec(), record.to_vec()));
-                    Ok(ControlFlow::Continue(()))
-                },
-            )?;
+            let keep = |key: &[u8], record: &[u8]| {
+                states.push((key.to_vec(), record.to_vec()));
+                Ok(ControlFlow::Continue(()))
+            };
+            self.scan_in(STATE_COLUMN_FAMILY, scan_options(0), low, Some(high), keep)?;
         }
-        let mut visit_until = |next: Option<(&[u8], &[u8])>| {
-            loop {
-                let is_earlier = |(key, _): &(Vec<u8>, _)| next.is_none_or(|next| **key < *next.0);
-                let state = states
-                    .front()
-                    .is_some_and(is_earlier)
-                    .then(|| states.pop_front());
-                let flow = match (state.flatten(), next) {
-                    (Some((key, record)), _) => match visit(&key, &record)? {
-                        ControlFlow::Continue(()) => continue,
-                        flow => flow,
-                    },
-                    (None, Some((key, record))) => visit(key, record)?,
-                    (None, None) => ControlFlow::Break(()),
-                };
-                if flow.is_break() {
-                    states.clear();
-                }
-                return Ok(flow);
+        let (mut from, mut flow) = (low, ControlFlow::Continue(()));
+        for (state, record) in &states {
+            self.scan(from, Some(state), |key, record| {
+                flow = visit(key, record)?;
+                Ok(flow)
+            })?;
+            if flow.is_break() || visit(state, record)?.is_break() {
+                return Ok(());
             }
-        };
-        self.scan(low, Some(high), |key, record| {
-            visit_until(Some((key, record)))
-        })?;
-        visit_until(None).map(drop)
+            from = state;
+        }
+        self.scan(from, Some(high), visit)
     }
 
     /// Adds a record of `len` bytes, which `encode` appends.
