@@ -98,6 +98,10 @@ impl Error {
                 let source = source.get_ref().and_then(|of| of.downcast_ref());
                 source.is_some_and(raft_rocks::Error::is_damage)
             }
+            Error::Raft(raft::Error::Store(raft::StorageError::Other(source))) => {
+                let source = source.downcast_ref();
+                source.is_some_and(raft_rocks::Error::is_damage)
+            }
             Error::AcknowledgedEntriesLost { .. } | Error::StateDiverged { .. } => true,
             Error::Raft(_)
             | Error::MissingState { .. }

@@ -129,6 +129,11 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether a read has found damage that has not been repaired. It does not block. By default never.
+    fn is_damaged(&self) -> bool {
+        false
+    }
+
     /// Removes the entries before `to`.
     fn compact(&self, to: u64) -> Result<()>;
 
@@ -263,6 +268,10 @@ impl LogStore for RaftMachineStorage {
 
     fn set_async_fetch(&self, on_fetched: OnFetched) -> Result<()> {
         RaftMachineStorage::set_async_fetch(self, Some(on_fetched))
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.damage().is_some() || !self.store().damage().is_empty()
     }
 
     fn compact(&self, to: u64) -> Result<()> {

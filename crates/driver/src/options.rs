@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_rocks::{SnapshotPayload, StoreOptions};
+use raft_rocks::{DamageCallback, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
 use super::log_store::DRIVER_FAMILY;
@@ -139,6 +139,9 @@ impl NodeOptions {
 }
 
 /// Adds the settings that a driver needs to the options of its store.
+///
+/// The store then [opens quickly](raft_rocks::VerifyOnOpen::Quick) and is scrubbed in the background. A node that knows
+/// of damage keeps running, but hands over its leadership; set [`StoreOptions::on_damage`] to learn of it.
 #[must_use]
 pub fn store_options(mut options: StoreOptions) -> StoreOptions {
     let family = DRIVER_FAMILY.to_owned();
@@ -146,5 +149,7 @@ pub fn store_options(mut options: StoreOptions) -> StoreOptions {
         options.column_families.push(family);
     }
     options.snapshot_payload = SnapshotPayload::Reference;
+    // The store logs the damage, and the node asks for it.
+    options.on_damage.get_or_insert(DamageCallback::new(|_| {}));
     options
 }

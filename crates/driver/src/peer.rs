@@ -27,6 +27,7 @@ mod can_wait;
 mod changes;
 mod commits;
 mod compaction;
+mod damage;
 mod options;
 mod output;
 mod priority;
@@ -97,6 +98,8 @@ pub struct Peer<S: LogStore> {
     failed: bool,
     /// The last entry that a leader counts on this node, and that of the log, if it ends before.
     lost: Option<(u64, u64)>,
+    /// The error at an entry that the group cannot do without.
+    unreadable: Option<raft::Error>,
     fault_hook: Option<FaultHook>,
 }
 
@@ -178,6 +181,7 @@ impl<S: LogStore> Peer<S> {
             campaigns_after_replay: false,
             failed: false,
             lost: None,
+            unreadable: None,
             fault_hook: None,
         };
         peer.check_level()?;
@@ -268,7 +272,11 @@ impl<S: LogStore> Peer<S> {
             .ticks
             .is_multiple_of(self.options.election_ticks as u64)
         {
-            self.prefer_priority();
+            let is_damaged = self.store().is_damaged();
+            // The pauses after failed attempts leave rounds for the second remedy.
+            if !self.prefer_priority(is_damaged) {
+                self.lead_despite_damage(is_damaged);
+            }
         }
     }
 
@@ -518,7 +526,10 @@ impl<S: LogStore> Peer<S> {
             self.failed = true;
             return Err(Error::AcknowledgedEntriesLost { acknowledged, last });
         }
-        let drained = self.handle_readies();
+        let drained = match self.unreadable.take() {
+            Some(error) => Err(error.into()),
+            None => self.handle_readies(),
+        };
         self.failed |= drained.is_err();
         drained?;
         self.plan_compaction();

@@ -257,9 +257,13 @@ fn pauses_grow_between_streams_that_do_not_help() {
 }
 
 /// Returns whether a leader hands over to the preferred node 2 while node 3 has the log up to `matched`.
-fn hands_over(matched: u64) -> bool {
+fn hands_over(matched: u64, is_joint: bool, is_damaged: bool) -> bool {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
+    if is_joint {
+        peer.conf_state.set_voters(vec![1, 3]);
+        peer.conf_state.set_voters_outgoing(vec![1, 2, 3]);
+    }
     peer.membership.level = crate::membership::LEVEL;
     let raft = &mut peer.raw.raft;
     raft.become_candidate();
@@ -269,7 +273,7 @@ fn hands_over(matched: u64) -> bool {
     raft.mut_prs().get_mut(2).unwrap().matched = 2;
     for _ in 0..10 {
         peer.priorities.reported.insert(2, 1);
-        peer.prefer_priority();
+        peer.prefer_priority(is_damaged);
     }
     peer.priorities.target == 2
 }
@@ -277,8 +281,15 @@ fn hands_over(matched: u64) -> bool {
 /// Leadership returned to a preferred node whose disk was too full for the snapshot.
 #[test]
 fn leader_does_not_hand_over_while_a_member_waits_for_its_snapshot() {
-    assert!(hands_over(1));
-    assert!(!hands_over(0));
+    assert!(hands_over(1, false, false));
+    assert!(!hands_over(0, false, false));
+}
+
+#[test]
+fn damaged_leader_waits_for_no_snapshot_and_no_change() {
+    assert!(hands_over(0, false, true));
+    assert!(hands_over(1, true, true));
+    assert!(!hands_over(1, true, false));
 }
 
 fn granted_votes(quiet_ticks: usize) -> usize {
@@ -301,4 +312,18 @@ fn removed_node_still_votes() {
     let options = PeerOptions::new(1);
     assert_eq!(granted_votes(options.election_ticks - 1), 0);
     assert_eq!(granted_votes(options.election_ticks), 1);
+}
+
+#[test]
+fn damaged_follower_reports_the_lowest_priority() {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    let reported = [false, true].map(|is_damaged| {
+        peer.prefer_priority(is_damaged);
+        let mut response = Message::default();
+        response.set_msg_type(MessageType::MsgHeartbeatResponse);
+        peer.priorities.send(&mut response, 5);
+        response.priority
+    });
+    assert_eq!(reported, [5, i64::MIN]);
 }

@@ -10,6 +10,7 @@
 )]
 
 mod cluster;
+mod damage;
 mod divergence;
 mod errors;
 mod faults;

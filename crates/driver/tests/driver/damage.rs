@@ -1,0 +1,126 @@
+//! Leaders whose open has missed damage. Node 1 is damaged, and node 3 lags.
+
+use raft::eraftpb::Entry;
+use raft_rocks::{RaftMachineStorage, keys};
+
+use crate::cluster::{Cluster, address, retried, status_when, until};
+
+const COMMANDS: usize = 20;
+
+/// Returns a cluster in which only nodes 1 and 2 run and have the commands.
+async fn with_lagging_node(keep_entries: u64) -> Cluster {
+    let mut cluster = Cluster::empty();
+    // Only the reads of raft find the damage.
+    cluster.store_options.scrub_bytes_per_second = Some(0);
+    cluster.adapt = Box::new(move |options| options.keep_entries = keep_entries);
+    let mut cluster = cluster.start(&[1, 2, 3]).await;
+    cluster.halt(3).await;
+    for n in 0..COMMANDS {
+        cluster.propose(&n.to_string()).await;
+    }
+    cluster.agreed(COMMANDS).await;
+    cluster
+}
+
+/// Restarts node 1, and returns its store.
+async fn restart(
+    cluster: &mut Cluster,
+    change: impl Fn(&RaftMachineStorage),
+) -> RaftMachineStorage {
+    cluster.halt(1).await;
+    let store = cluster.store(1);
+    change(&store);
+    let builder = cluster.builder_on(1, store.clone(), cluster.network.endpoint(address(1)));
+    cluster.nodes.insert(1, builder.open_as(1).unwrap());
+    store
+}
+
+fn lose_entry(store: &RaftMachineStorage, index: u64) {
+    let database = store.store().raw_database();
+    database.delete(keys::entry(0, index)).unwrap();
+}
+
+/// Restarts node 1, and deletes an entry once it has applied it again.
+async fn restart_without_old_entry(cluster: &mut Cluster) {
+    let store = restart(cluster, |_| {}).await;
+    cluster.agreed(COMMANDS).await;
+    lose_entry(&store, COMMANDS as u64);
+}
+
+#[tokio::test]
+async fn damaged_leader_hands_over() {
+    let mut cluster = with_lagging_node(1000).await;
+    restart_without_old_entry(&mut cluster).await;
+    retried("a transfer", || async {
+        cluster.leader().await.transfer_leader(1).await
+    })
+    .await;
+    cluster.reopen(3);
+    cluster.agreed(COMMANDS).await;
+    until("another leader", || async {
+        (cluster.leader().await.id() != 1).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn damaged_leader_without_successor_sends_a_snapshot() {
+    let mut cluster = with_lagging_node(1000).await;
+    restart_without_old_entry(&mut cluster).await;
+    cluster.halt(2).await;
+    cluster.reopen(3);
+    cluster.agreed(COMMANDS).await;
+    cluster.propose("with nodes 1 and 3").await;
+}
+
+#[tokio::test]
+async fn leader_without_successor_replaces_its_damaged_snapshot() {
+    let mut cluster = with_lagging_node(0).await;
+    until("a compaction", || async {
+        cluster.propose("before the snapshot").await;
+        cluster.node(1).snapshot_now();
+        let status = cluster.node(1).status().await.unwrap().raft;
+        (status.first_index > COMMANDS as u64).then_some(())
+    })
+    .await;
+    // Ends the snapshot that may be under way.
+    restart(&mut cluster, |_| {}).await;
+    cluster.propose("after the snapshot").await;
+    let commands = cluster.agreed(COMMANDS + 2).await.len();
+    cluster.halt(2).await;
+    for file in std::fs::read_dir(cluster.dir(1).join("snapshots")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|of| of == "snap") {
+            let mut bytes = std::fs::read(&path).unwrap();
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+    cluster.reopen(3);
+    cluster.agreed(commands).await;
+}
+
+#[tokio::test]
+async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
+    let mut cluster = with_lagging_node(1000).await;
+    cluster.store_options.entry_cache_bytes = 0;
+    cluster.reopen(3);
+    let commit = cluster.node(1).status().await.unwrap().raft.commit;
+    status_when(&cluster.node(3), "its entries", |of| {
+        of.raft.commit >= commit
+    })
+    .await;
+    cluster.halt(2).await;
+    cluster.halt(3).await;
+    restart(&mut cluster, |store| {
+        let mut entry = Entry::default();
+        (entry.index, entry.term) = (store.log_range().end, store.hard_state().term);
+        store.append(&[entry.clone()]).unwrap();
+        lose_entry(store, entry.index);
+    })
+    .await;
+    cluster.reopen(3);
+    let node = cluster.node(1);
+    until("the stop", || async { node.is_damaged().then_some(()) }).await;
+}
