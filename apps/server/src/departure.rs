@@ -4,8 +4,7 @@
 //! 1. The node stops only while intact voters are a majority of every configuration without it. A voter is
 //!    intact if it reports no damage and has just served a linearizable read under another leader.
 //! 2. A node reports its damage before it asks the others, so two nodes never count on each other.
-//! 3. A damaged leader hands over: it may be unable to read the entries or make the snapshot that a
-//!    returning voter needs, and would wait for this voter forever.
+//! 3. A damaged node does not stop as the leader: the driver hands over to an intact voter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,9 +30,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the same obstacle is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
-/// The longest pause between two handovers. Pauses grow, because a leader with a wrong clock or a hanging
-/// disk hands back.
-const HANDOVER_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Waits until the store is damaged and the cluster can do without this node, at least until `earliest`.
 /// Returns the damage.
@@ -43,15 +39,9 @@ pub async fn damaged_and_spare(
     earliest: Instant,
 ) -> Arc<str> {
     let (node, mut log) = (instance.node(), ObstacleLog::default());
-    let (mut next_handover, mut pause) = (Instant::now(), INTERVAL);
     loop {
         let damage = instance.damage().await;
         let intact = intact_voters(node, settings.tls.as_ref()).await;
-        if Instant::now() >= next_handover && hand_over(node, &intact).await {
-            next_handover = Instant::now() + pause;
-            pause = HANDOVER_PAUSE_MAX.min(pause * 2);
-            continue;
-        }
         match check_spare(settings, node, &intact).await {
             Ok(()) if Instant::now() >= earliest => return damage,
             Ok(()) => {}
@@ -95,19 +85,6 @@ async fn intact_voters(node: &Node<Machine>, tls: Option<&Tls>) -> Vec<StatusRes
 fn is_intact_voter(status: &StatusResponse) -> bool {
     let votes = status.voters.contains(&status.id) || status.voters_outgoing.contains(&status.id);
     votes && !status.damaged && Duration::from_millis(status.disk_stall_ms) < INTERVAL
-}
-
-/// Asks an intact voter to lead if this node does. Returns whether it has asked one.
-async fn hand_over(node: &Node<Machine>, intact: &[StatusResponse]) -> bool {
-    let successor = fastrand::choice(intact).map(|status| status.id);
-    let Some(to) = successor.filter(|_| node.leader().leader == node.id()) else {
-        return false;
-    };
-    match node.transfer_leader(to).await {
-        Ok(()) => tracing::warn!("this node's store is damaged, so node {to} leads now"),
-        Err(e) => tracing::warn!("this node's store is damaged, but node {to} cannot lead: {e}"),
-    }
-    true
 }
 
 /// Checks that the cluster continues without this node, and would accept it with a new store.

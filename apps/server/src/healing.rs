@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail, ensure};
 use metrics::{counter, describe_counter};
-use raft_rocks::ScrubPosition;
 use raft_rocks::tools::{Editor, Locked, describe};
+use raft_rocks::{ScrubPosition, VerifyOnOpen};
 use raft_rocks_driver::Identity;
 use raft_rocks_grpc::fetch_entries;
 use tokio::task::spawn_blocking;
@@ -54,7 +54,8 @@ pub async fn is_intact(settings: &Settings) -> bool {
         // Before the check, which can take long: an interrupted one counts.
         record_within_limit(settings)?.add_repair(&settings.config.dir)?;
         forget_cached_pages(&settings.config.dir);
-        let (opened, awaited) = (settings.clone(), Arc::new(()));
+        let (mut opened, awaited) = (settings.clone(), Arc::new(()));
+        opened.store.verify = VerifyOnOpen::Full;
         let is_awaited = Arc::downgrade(&awaited);
         let read_all = move || {
             let storage = open_store(&opened)?;

@@ -28,7 +28,7 @@ use crate::config::{Backend, Config, Redirect, Settings};
 use crate::frontend::Frontend;
 use crate::kv::{Machine, MemoryRows, NextPurge, RocksRows};
 use crate::replacement::{Record, is_damage};
-use crate::scrub::Scrubber;
+use crate::scrub::ScrubMonitor;
 use crate::store::open_store;
 use crate::{address_change, disk_usage, expiry, healing, http, metrics, replacement, resp, start};
 
@@ -43,7 +43,7 @@ pub struct Instance {
     clients: ServerTask<()>,
     http: Option<ServerTask<()>>,
     peers: ServerTask<io::Result<()>>,
-    scrubber: Scrubber,
+    scrub: ScrubMonitor,
     /// Tasks that run until they are aborted.
     background: Vec<JoinHandle<()>>,
     _raft_thread: RaftThread,
@@ -193,6 +193,7 @@ impl Instance {
             tokio::spawn(member.clocks.repeat()),
             tokio::spawn(sample),
             tokio::spawn(record),
+            tokio::spawn(member.scrub.publish()),
         ];
         Instance {
             node,
@@ -201,7 +202,7 @@ impl Instance {
             clients,
             http,
             peers: member.server,
-            scrubber: member.scrubber,
+            scrub: member.scrub,
             background,
             _raft_thread: member.raft_thread,
         }
@@ -230,12 +231,12 @@ impl Instance {
     /// Waits until the node's data is known to be damaged, and describes the damage. The node still
     /// runs.
     pub async fn damage(&self) -> Arc<str> {
-        self.scrubber.damage().await
+        self.scrub.damage().await
     }
 
-    /// Returns whether any read has found a damaged table.
+    /// Returns whether any read has found damage.
     pub(crate) fn suspects_damage(&self) -> bool {
-        self.scrubber.suspects_damage()
+        self.scrub.suspects_damage()
     }
 
     /// Shuts down gracefully: completes requests in progress and transfers leadership.
@@ -249,7 +250,7 @@ impl Instance {
             http.stop().await?;
         }
         self.background.iter().for_each(JoinHandle::abort);
-        drop(self.scrubber);
+        drop(self.scrub);
         self.served.close().await;
         self.node.shutdown().await;
         self.peers.stop().await??;
@@ -263,7 +264,7 @@ impl Instance {
         if let Some(http) = self.http {
             http.abort().await;
         }
-        drop(self.scrubber);
+        drop(self.scrub);
         self.served.close().await;
         self.node.halt().await;
         self.peers.abort().await;
@@ -417,7 +418,7 @@ fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOp
 struct Member {
     node: Node<Machine>,
     storage: RaftMachineStorage,
-    scrubber: Scrubber,
+    scrub: ScrubMonitor,
     next_purge: NextPurge,
     clocks: ClockComparison,
     server: ServerTask<io::Result<()>>,
@@ -458,9 +459,9 @@ impl Member {
         slot.set_opened(invitations.clone());
         let mut server = raft_rocks_grpc::Server::new(builder.transport_handle(), tls.clone());
         server = server.with_entries(storage.entry_supplier());
-        let scrubber = Scrubber::start(storage.store(), &config.dir, config.scrub_kib << 10);
-        server = server.with_scrub(scrubber.starter());
-        server = server.with_damage(scrubber.damage_reporter());
+        let scrub = ScrubMonitor::new(storage.clone());
+        server = server.with_scrub(scrub.starter());
+        server = server.with_damage(scrub.damage_reporter());
         if let Some(invitations) = &invitations {
             server = server.with_invitations(invitations);
         }
@@ -487,7 +488,7 @@ impl Member {
                 Ok(Member {
                     node,
                     storage,
-                    scrubber,
+                    scrub,
                     next_purge,
                     clocks,
                     server,

@@ -1,4 +1,5 @@
-//! Nodes with damaged log entries: they copy these from the others and keep their id.
+//! Nodes with damaged log entries: they copy these from the others and keep their id. Here the start finds the damage;
+//! in `known_damage.rs` the scrub does.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -11,8 +12,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use common::{Cluster, Connect, until};
-use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
+use raft_rocks::{VerifyOnOpen, keys};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, SupplyError, Tls, fetch_entries};
 use raft_rocks_server::config::Backend;
@@ -61,6 +62,7 @@ async fn damaged_entries_are_copied_from_others() {
         let (node, ca) = (settings.config.id.unwrap(), &authority.pem().certificate);
         let pem = authority.issue(&Party::Node(node)).unwrap();
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
+        settings.store.verify = VerifyOnOpen::Full;
     });
     cluster.start_all(3).await;
     let (dir, last) = write_keys(&cluster).await;
@@ -94,7 +96,10 @@ async fn damaged_entries_are_copied_from_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn store_on_a_failing_disk_is_not_repaired_for_ever() {
     let mut cluster = Cluster::default();
-    cluster.configure = Box::new(|settings| settings.replacements_max = 1);
+    cluster.configure = Box::new(|settings| {
+        settings.replacements_max = 1;
+        settings.store.verify = VerifyOnOpen::Full;
+    });
     cluster.start_all(3).await;
     for repairs in 0..3 {
         let (dir, last) = write_keys(&cluster).await;
@@ -138,6 +143,7 @@ async fn entries_are_copied_from_members_that_start_later() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_others_deletes_damaged_entries() {
     let mut cluster = Cluster::of(1).await;
+    cluster.configure = Box::new(|settings| settings.store.verify = VerifyOnOpen::Full);
     let mut client = cluster.client(1).await;
     for n in 0..20 {
         client.run::<()>(&format!("SET k{n} {n}")).await;

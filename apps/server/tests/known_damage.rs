@@ -1,4 +1,4 @@
-//! Nodes that know of a damaged table: they serve as long as their cluster needs them.
+//! Nodes that know of a damaged table or entry: they serve as long as their cluster needs them.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -12,6 +12,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use common::{Cluster, Connect, until};
+use raft_rocks::keys;
+use raft_rocks::tools::{Change, Locked};
 use raft_rocks_grpc::ClusterClient;
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_server::cli::{Stop, run_until};
@@ -201,5 +203,29 @@ async fn damage_that_a_client_finds_is_repaired() {
     node.until("its replacement", |own| own.voters.contains(&1_000_000_003))
         .await;
     node.halt().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn applied_entry_that_the_start_skips_is_repaired_after_the_scrub() {
+    let (mut cluster, node) = start().await;
+    let applied = node.until("its status", |_| true).await.applied;
+    let settings = node.halt().await;
+    let dir = settings.config.dir.join("store");
+    // The open reads the first entry, the last one, and some in between.
+    let lost = [Change::Delete(keys::entry(0, applied - 7))];
+    let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
+    editor.write(&lost).unwrap();
+    drop(editor);
+    cluster.kill(2).await;
+    let node = Program::start(settings);
+    assert!(!node.until("its restart", |_| true).await.damaged);
+    node.client().await.unwrap().scrub().await.unwrap();
+    node.until("the damage", |own| own.damaged).await;
+    cluster.start(2).await;
+    assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    node.halt().await;
+    let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
+    assert!(editor.damaged_entries(0).unwrap().is_empty());
     cluster.shutdown().await;
 }
