@@ -235,6 +235,43 @@ pub(crate) fn join_bytes(batches: &[impl Borrow<EncodedBatch>], out: &mut Vec<u8
     set_count(out, count);
 }
 
+/// Returns false if `batch` is valid and does not change `key` in the default column family. It knows only the records
+/// that a store writes (`ValueType` in `db/dbformat.h`).
+pub(crate) fn may_change(batch: &[u8], key: &[u8]) -> bool {
+    let is_unchanged = || {
+        let (header, mut rest) = batch.split_first_chunk::<HEADER_LEN>()?;
+        for _ in 0..count_of(header) {
+            let tag = *rest.split_off_first()?;
+            let has_family = matches!(tag, 0x4 | 0x5 | 0xe);
+            let is_default = !has_family || take_varint(&mut rest)? == 0;
+            let first = take_field(&mut rest)?;
+            let changes = match tag {
+                // A deletion, a put and a range deletion, each without and with a family.
+                0x0 | 0x4 => first == key,
+                0x1 | 0x5 => take_field(&mut rest).map(|_| first == key)?,
+                0xf | 0xe => (first..take_field(&mut rest)?).contains(&key),
+                _ => return None,
+            };
+            if changes && is_default {
+                return None;
+            }
+        }
+        rest.is_empty().then_some(())
+    };
+    is_unchanged().is_none()
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
+    let value = prost::encoding::decode_varint(bytes).ok()?;
+    usize::try_from(value).ok()
+}
+
+/// Takes a length and as many bytes.
+fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_varint(bytes)?;
+    bytes.split_off(..len)
+}
+
 fn set_count(batch: &mut [u8], count: u32) {
     if let Some([.., c0, c1, c2, c3]) = batch.first_chunk_mut::<HEADER_LEN>() {
         [*c0, *c1, *c2, *c3] = count.to_le_bytes();

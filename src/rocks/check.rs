@@ -13,6 +13,7 @@ use crate::format::keys;
 use crate::format::record::StoreFormat;
 use crate::rocks::live_logs::{self, Log, Recoverable};
 use crate::rocks::options::{database_error, database_options, open_read_only, rocks_options};
+use crate::rocks::version_edit::ManifestState;
 use crate::rocks::{format_record, manifest};
 
 /// Checks that a database without a name in `CURRENT` is new, or that its first open was interrupted.
@@ -67,15 +68,18 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Runs all checks and cuts off torn writes. Returns whether the logs hold batches, which the
-    /// writable open will convert to tables.
-    pub(super) fn run(&self) -> Result<bool> {
+    /// Runs all checks and cuts off torn writes. Returns the last sequence number of the logs if they hold batches,
+    /// which the writable open will convert to tables.
+    pub(super) fn run(&self) -> Result<Option<u64>> {
         let manifest = manifest::state(self.path)?;
         let flushed = manifest.settled_sequence;
         let mut logs = live_logs::scan(&self.logs)?;
+        if let Some(last) = self.check_without_replay(&logs, &manifest)? {
+            return Ok(Some(last));
+        }
         if logs.iter().any(Log::has_tail) {
-            if self.cut_tails(&logs, flushed)? {
-                return Ok(true);
+            if let Some(last) = self.cut_tails(&logs, flushed)? {
+                return Ok(Some(last));
             }
             logs = live_logs::scan(&self.logs)?;
         }
@@ -91,7 +95,33 @@ impl<'a> Check<'a> {
                 "none, although only some column families are flushed",
             ));
         }
-        Ok(has_batches)
+        Ok(has_batches.then(|| rocks.latest_sequence_number()))
+    }
+
+    /// Checks the usual state after a crash, intact logs with batches, without another read of them. Returns `None` and
+    /// changes nothing if the state is any other; RocksDB then has to show what it recovers.
+    fn check_without_replay(&self, logs: &[Log], manifest: &ManifestState) -> Result<Option<u64>> {
+        if logs.iter().all(Log::is_blank) {
+            return Ok(None);
+        }
+        let Ok(tables) = self.open_without_logs() else {
+            return Ok(None);
+        };
+        let min_log = min_log_number(&tables)?;
+        let needed = || logs.iter().filter(|log| log.number >= min_log);
+        let Ok(Recoverable {
+            sequences: Some(sequences),
+            damage: None,
+        }) = live_logs::join(needed(), manifest.settled_sequence)
+        else {
+            return Ok(None);
+        };
+        if sequences.end <= manifest.last_sequence || needed().any(Log::may_change_format) {
+            return Ok(None);
+        }
+        check_synced(sequences.end - 1, self.synced(&tables)?)?;
+        needed().try_for_each(Log::cut_tail)?;
+        Ok(Some(sequences.end - 1))
     }
 
     pub(super) fn rocks_options(&self) -> rocksdb::Options {
@@ -140,9 +170,9 @@ impl<'a> Check<'a> {
     }
 
     /// Cuts off everything after the valid records of the logs that recovery needs. Changes nothing
-    /// if a synced write is missing. Returns whether RocksDB is now known to recover all records:
+    /// if a synced write is missing. Returns the last sequence number if RocksDB is now known to recover all records:
     /// every recycled log has such a tail, which must not cost another open.
-    fn cut_tails(&self, logs: &[Log], flushed: u64) -> Result<bool> {
+    fn cut_tails(&self, logs: &[Log], flushed: u64) -> Result<Option<u64>> {
         let (rocks, skips_damage) = self.open_with_tails()?;
         let synced = self.synced(&rocks)?;
         let min_log = min_log_number(&rocks)?;
@@ -153,7 +183,7 @@ impl<'a> Check<'a> {
             (Some(sequences), _) => sequences.end.saturating_sub(1),
             (None, None) => reached,
             // RocksDB may have recovered records after the damage.
-            (None, Some(_)) => self.last_sequence_without_logs()?,
+            (None, Some(_)) => self.open_without_logs()?.latest_sequence_number(),
         };
         // Without damage, the recovery mode that stops at it gets as far as the one that skips it.
         let recovers_all = skips_damage
@@ -166,7 +196,7 @@ impl<'a> Check<'a> {
             _ => checked?,
         }
         needed().try_for_each(Log::cut_tail)?;
-        Ok(recovers_all)
+        Ok(recovers_all.then_some(reached))
     }
 
     /// Opens the database with any content of the logs, to see how far recovery gets. Also returns
@@ -184,13 +214,10 @@ impl<'a> Check<'a> {
         Ok((self.open_read_only(&rocks_options)?, false))
     }
 
-    /// Returns the last sequence number outside the logs.
-    fn last_sequence_without_logs(&self) -> Result<u64> {
-        // The store's directory holds no logs. RocksDB refuses to open if the MANIFEST lists a
-        // synced log, which then has lost all its records.
-        let rocks_options = database_options(self.options, self.dir);
-        let rocks = self.open_read_only(&rocks_options)?;
-        Ok(rocks.latest_sequence_number())
+    /// Opens the tables alone. RocksDB refuses that if the MANIFEST lists a synced log, as it does during a flush.
+    fn open_without_logs(&self) -> Result<DB> {
+        // The store's directory holds no logs.
+        self.open_read_only(&database_options(self.options, self.dir))
     }
 
     /// Checks that recovery reached the end of the live logs, and that they continue the flushed
@@ -206,16 +233,22 @@ impl<'a> Check<'a> {
         if let Some(damage) = damage {
             return Err(damage);
         }
-        let recovered = rocks.latest_sequence_number();
-        match sequences {
-            Some(sequences) if sequences.end != recovered + 1 => Err(Error::corruption(
-                CorruptionKind::WriteAheadLog,
-                self.logs.display().to_string(),
-                format!("a log that ends at sequence number {recovered}"),
-                format!("an end at {}", sequences.end.saturating_sub(1)),
-            )),
-            sequences => Ok(sequences.is_some()),
-        }
+        let last = sequences.map(|sequences| sequences.end.saturating_sub(1));
+        check_recovered(rocks, &self.logs, last).map(|()| last.is_some())
+    }
+}
+
+/// Checks that RocksDB has recovered the `logs` up to their `last` sequence number, if they have one.
+pub(super) fn check_recovered(rocks: &DB, logs: &Path, last: Option<u64>) -> Result<()> {
+    let recovered = rocks.latest_sequence_number();
+    match last {
+        Some(last) if last != recovered => Err(Error::corruption(
+            CorruptionKind::WriteAheadLog,
+            logs.display().to_string(),
+            format!("a log that ends at sequence number {recovered}"),
+            format!("an end at {last}"),
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -683,6 +683,33 @@ mod tests {
     }
 
     #[test]
+    fn changes_of_a_key_are_found_in_batches_of_rocksdb() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+        let other = db.handle(STATE_COLUMN_FAMILY).unwrap();
+        let may_change = |add: &dyn Fn(&mut WriteBatch)| {
+            let mut batch = WriteBatch::default();
+            batch.put("a", [b'k'; 300]);
+            batch.delete("l");
+            batch.delete_range("a", "k");
+            batch.put_cf(&other, "k", "");
+            batch.delete_cf(&other, "k");
+            batch.delete_range_cf(&other, "a", "z");
+            add(&mut batch);
+            assert!(write_batch::may_change(
+                &batch.data()[..batch.size_in_bytes() - 1],
+                b"k"
+            ));
+            write_batch::may_change(batch.data(), b"k")
+        };
+        assert!(!may_change(&|_| {}));
+        assert!(may_change(&|batch| batch.put("k", "")));
+        assert!(may_change(&|batch| batch.delete("k")));
+        assert!(may_change(&|batch| batch.delete_range("k", "l")));
+        assert!(may_change(&|batch| batch.merge("unknown", "")));
+    }
+
+    #[test]
     fn batches_equal_those_of_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
         let mut options = rocksdb::Options::default();

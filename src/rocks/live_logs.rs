@@ -92,8 +92,13 @@ impl Log {
         self.len > self.prefix().end
     }
 
+    /// Returns whether only RocksDB can tell the format record after this log.
+    pub(crate) fn may_change_format(&self) -> bool {
+        self.prefix().may_change_format
+    }
+
     /// Returns whether the log never held a batch.
-    fn is_blank(&self) -> bool {
+    pub(crate) fn is_blank(&self) -> bool {
         matches!(&self.scanned, Ok(prefix) if prefix.sequences.is_none())
     }
 
@@ -118,7 +123,7 @@ impl Log {
         if !self.has_tail() {
             return Ok(());
         }
-        let ValidPrefix { sequences, end } = self.prefix();
+        let ValidPrefix { sequences, end, .. } = self.prefix();
         log::info!(
             "{}: cut off {} bytes of unsynced, incomplete writes after byte {end}, sequence \
              numbers {sequences:?}",

@@ -28,6 +28,8 @@
 
 use std::ops::Range;
 
+use crate::format::{keys, write_batch};
+
 const BLOCK_LEN: usize = 32 << 10;
 const HEADER_LEN: usize = 7;
 const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + 4;
@@ -116,6 +118,8 @@ pub(crate) struct ValidPrefix {
     pub sequences: Option<Range<u64>>,
     /// The offset at which the last batch ends. A log that is cut off here is valid.
     pub end: usize,
+    /// Whether a batch changes the format record, or has records that no store writes.
+    pub may_change_format: bool,
 }
 
 const SEQUENCE_GAP: &str = "a gap in the sequence numbers";
@@ -283,7 +287,7 @@ fn next_block(offset: usize) -> usize {
 #[derive(Default)]
 struct Batches {
     prefix: ValidPrefix,
-    /// The start of a batch whose last fragment is still missing.
+    /// A batch whose last fragment is still missing.
     begun: Option<Vec<u8>>,
 }
 
@@ -302,14 +306,12 @@ impl Batches {
                 self.begun = Some(record.payload.to_vec());
                 Ok(())
             }
-            (Part::Middle | Part::Last, Some(mut head)) => {
-                if head.len() < Self::HEAD_LEN {
-                    head.extend_from_slice(record.payload);
-                }
+            (Part::Middle | Part::Last, Some(mut batch)) => {
+                batch.extend_from_slice(record.payload);
                 if record.part == Part::Last {
-                    return self.end(&head);
+                    return self.end(&batch);
                 }
-                self.begun = Some(head);
+                self.begun = Some(batch);
                 Ok(())
             }
             (Part::Whole | Part::First, Some(_)) => Err("a batch without its end"),
@@ -330,6 +332,7 @@ impl Batches {
             Some(_) => return Err(SEQUENCE_GAP),
             None => self.prefix.sequences = Some(sequence..end),
         }
+        self.prefix.may_change_format |= write_batch::may_change(batch, keys::FORMAT);
         Ok(())
     }
 }
@@ -595,6 +598,7 @@ mod tests {
             let whole = ValidPrefix {
                 sequences: Some(12_000..log.sequence),
                 end: log.bytes.len(),
+                may_change_format: true,
             };
             assert_eq!(check(&log.bytes, NUMBER), Ok(whole));
             assert_eq!(
@@ -690,6 +694,7 @@ mod tests {
                 prefix: ValidPrefix {
                     sequences: Some(12_000..log.sequence - 6),
                     end: at,
+                    may_change_format: true,
                 },
             };
             assert_eq!(check(&damaged, NUMBER), Err(damage));

@@ -8,7 +8,7 @@ use crate::common::{
     snapshot_files, table_bytes, tables, unsynced,
 };
 use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
-use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{scratch, until_blocking};
 
 const FAMILY: &str = "application";
@@ -282,14 +282,35 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
     assert!(snapshot_files(dir.path()).is_empty());
 }
 
+/// Returns the bytes that this thread has read.
+#[cfg(target_os = "linux")]
+fn bytes_read() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+/// One read is the store's check, the other is RocksDB's recovery.
+#[cfg(target_os = "linux")]
+#[test]
+fn open_after_a_crash_reads_the_log_twice() {
+    let dir = scratch().unwrap();
+    RaftStore::open(&dir, unsynced()).unwrap().close().unwrap();
+    let options = unsynced().with_memtable_bytes(64 << 20);
+    let storage = RaftMachineStorage::open(&dir, options.clone()).unwrap();
+    append_mib(&storage, 8);
+    let log = storage.log_range();
+    crate::common::stop_without_flush(storage);
+    let before = bytes_read();
+    let store = RaftStore::open(&dir, options).unwrap();
+    let mib = (bytes_read() - before) >> 20;
+    assert!((16..20).contains(&mib), "{mib} MiB were read");
+    assert_eq!(store.group(0).unwrap().log_range(), log);
+}
+
 /// Opening 20,000 groups read 10 GiB of 6 MiB of tables: each scan read 256 KiB ahead.
 #[cfg(target_os = "linux")]
 #[test]
 fn opening_all_groups_reads_the_tables_a_few_times() {
-    let bytes_read = || -> u64 {
-        let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-        counts.split_whitespace().nth(1).unwrap().parse().unwrap()
-    };
     let dir = scratch().unwrap();
     let store = RaftStore::open(&dir, unsynced()).unwrap();
     for id in 0..2_000 {

@@ -17,7 +17,7 @@ use crate::files::sync_marker::{self, SyncMarker, slot};
 use crate::files::wal_dir;
 use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::format::write_batch::BatchEncoder;
-use crate::rocks::check::{Check, check_absent};
+use crate::rocks::check::{Check, check_absent, check_recovered};
 use crate::rocks::compactions::Compactions;
 use crate::rocks::options::{LevelZero, database_options, open, without_preallocation};
 use crate::rocks::{foreign, format_record, manifest, rocksdb_version};
@@ -59,8 +59,8 @@ impl Db {
             drop(Db::open_with_reserves(dir, options)?);
             let marker = sync_marker::read(dir)?;
             let marker = marker.as_ref().map(|(record, _)| record);
-            let has_batches = Check::new(dir, &path, options, marker)?.run()?;
-            if let (false, Some(marker)) = (has_batches, marker) {
+            let last_logged = Check::new(dir, &path, options, marker)?.run()?;
+            if let (None, Some(marker)) = (last_logged, marker) {
                 log::info!(
                     "the write-ahead logs of {} move to {}",
                     dir.display(),
@@ -110,10 +110,10 @@ impl Db {
     ) -> Result<Db> {
         let marker = sync_marker::read(dir)?;
         let recorded = marker.as_ref().map(|(record, _)| record);
-        let (existing, has_batches) = if manifest::has_current(path)? {
+        let (existing, last_logged) = if manifest::has_current(path)? {
             let torn = manifest::cut_torn_tail(path)?;
             let checked = Check::new(dir, path, options, recorded)
-                .and_then(|check| check.run().map(|has_batches| (check.families, has_batches)));
+                .and_then(|check| check.run().map(|last| (check.families, last)));
             if let (Err(_), Some(torn)) = (&checked, torn) {
                 torn.restore()?;
             }
@@ -123,7 +123,7 @@ impl Db {
             make_dir(path)?;
             // RocksDB would try to read an empty one.
             remove_file(&path.join("CURRENT"))?;
-            (Vec::new(), false)
+            (Vec::new(), None)
         };
         let states = [STATE_COLUMN_FAMILY.to_owned()];
         let wanted = options.column_families.iter().chain(&states);
@@ -143,8 +143,10 @@ impl Db {
         // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
         rocks_options.set_manual_wal_flush(true);
         let mut rocks = open(path, &rocks_options, options, families.iter().copied())?;
+        // RocksDB may have read other bytes than the check.
+        check_recovered(&rocks, logs, last_logged)?;
         let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
-        if families.len() > existing.len() || has_batches {
+        if families.len() > existing.len() || last_logged.is_some() {
             // RocksDB has appended edits to the MANIFEST, one per family, for new families and for
             // tables made of logs. A MANIFEST that loses its last edits would miss some of them.
             // Another open writes a new MANIFEST, whose initial state is known to be complete.
