@@ -129,8 +129,8 @@ impl DerefMut for KeyBuf {
 /// has another prefix of this length.
 pub(crate) const ENTRIES_PREFIX_LEN: usize = KEY_LEN_MAX - INDEX_LEN;
 
-/// That length in group 0.
-pub(crate) const GROUP_ZERO_ENTRIES_PREFIX_LEN: usize = ENTRY.len();
+/// The length of an entry's key in group 0.
+pub(crate) const GROUP_ZERO_ENTRY_LEN: usize = ENTRY.len() + INDEX_LEN;
 
 /// Appends the prefix of a group to `out`; group 0 has none.
 fn put_prefix(out: &mut KeyBuf, group: u64) {

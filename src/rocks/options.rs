@@ -15,6 +15,10 @@ use crate::rocks::compatibility;
 /// Reads cover many entries, so blocks larger than RocksDB's default of 4 KiB need fewer lookups.
 const BLOCK_LEN: usize = 16 << 10;
 
+/// Memtables allocate blocks of this size. With RocksDB's default of 1 MiB, glibc returned a third of each flushed memtable
+/// to the kernel, and the next one paid a page fault for each of these pages.
+const ARENA_BLOCK_LEN_MAX: usize = 64 << 10;
+
 /// Bits per key in the filter of a file: one of a hundred lookups of an absent key reads the file.
 const FILTER_BITS: f64 = 10.0;
 
@@ -130,6 +134,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier. The size
     // stays small because RocksDB preallocates as much for each log.
     rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(3) / 2);
+    rocks.set_arena_block_size(ARENA_BLOCK_LEN_MAX.min(options.memtable_bytes / 8));
     rocks.set_max_total_wal_size(u64::MAX);
     // Compactions that lag delay writes, but never stop them: on a full disk that would not end.
     // `would_flush_wait` has to know the limit.
@@ -196,7 +201,8 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
 /// hint at the last one shortens the search.
 fn log_options(options: &StoreOptions) -> rocksdb::Options {
     let prefix = if options.is_for_group_zero {
-        keys::GROUP_ZERO_ENTRIES_PREFIX_LEN
+        // Shorter keys get no hint, and share the skip list's own position, which needs no lookup.
+        keys::GROUP_ZERO_ENTRY_LEN + 1
     } else {
         keys::ENTRIES_PREFIX_LEN
     };
@@ -222,8 +228,6 @@ fn log_options(options: &StoreOptions) -> rocksdb::Options {
 fn state_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     LevelZero::of_states().configure(&mut rocks);
-    // By default up to 1 MiB, which an idle store would count against a budget.
-    rocks.set_arena_block_size(64 << 10);
     if options.compacts_tables {
         rocks.set_memtable_factory(MemtableFactory::Vector);
     }
