@@ -1,6 +1,7 @@
 //! The states in their own column family, and their copy in memory.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::time::Instant;
 
 use parking_lot::Mutex;
@@ -25,16 +26,46 @@ pub(super) struct States {
 
 /// The unverified records of each group that has any, in the order of [`Meta::STATES`].
 #[derive(Default)]
-pub(super) struct Records(pub(super) BTreeMap<u64, [Option<Vec<u8>>; Meta::STATES.len()]>);
+pub(super) struct Records(HashMap<u64, GroupRecords, BuildHasherDefault<IdHasher>>);
+
+type GroupRecords = [Option<Vec<u8>>; Meta::STATES.len()];
+
+/// Fibonacci hashing of group ids. Each append looks one up, and the standard hash takes longer than a tree.
+#[derive(Default)]
+struct IdHasher(u64);
+
+impl Hasher for IdHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    fn write_u64(&mut self, id: u64) {
+        let product = u128::from(self.0 ^ id) * 0x9e37_79b9_7f4a_7c15;
+        // The table uses the lowest bits, in which ids such as `n << 32` are equal.
+        self.0 = (product >> 64) as u64 ^ product as u64;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
 
 // A kind is its own index.
 const _: () = assert!(Meta::Snapshot as usize == Meta::STATES.len());
 
 impl Records {
+    /// Returns the groups in ascending order.
+    pub(super) fn groups(&self) -> Vec<u64> {
+        let mut groups: Vec<u64> = self.0.keys().copied().collect();
+        groups.sort_unstable();
+        groups
+    }
+
     pub(super) fn get(&self, group: u64, meta: Meta) -> Option<&Vec<u8>> {
         self.0.get(&group)?.get(meta as usize)?.as_ref()
     }
 
+    #[inline]
     pub(super) fn put(&mut self, group: u64, meta: Meta, record: &[u8]) {
         if let Some(place) = self.0.entry(group).or_default().get_mut(meta as usize) {
             record.clone_into(place.get_or_insert_default());

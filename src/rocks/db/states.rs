@@ -40,7 +40,9 @@ impl Db {
         let is_used = match format.and_then(|bytes| format_record::decode(&bytes).ok()) {
             Some(format) => format.has_state_family,
             None if self.rocks.cf_handle(STATE_COLUMN_FAMILY).is_none() => false,
-            None => !self.read_states().is_ok_and(|found| found.0.is_empty()),
+            None => !self
+                .read_states()
+                .is_ok_and(|found| found.groups().is_empty()),
         };
         is_used.then(|| self.new_states()).transpose()
     }
@@ -126,8 +128,8 @@ impl Db {
                 self.find_groups(&mut groups)?;
                 Ok(groups.into_iter().collect())
             }
-            Some(None) => Ok(self.read_states()?.0.into_keys().collect()),
-            Some(Some(loaded)) => Ok(loaded.lock().0.keys().copied().collect()),
+            Some(None) => Ok(self.read_states()?.groups()),
+            Some(Some(loaded)) => Ok(loaded.lock().groups()),
         }
     }
 
