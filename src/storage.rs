@@ -374,6 +374,7 @@ impl RaftMachineStorage {
     }
 
     /// Starts one atomic write of several parts.
+    #[inline]
     pub fn batch(&self) -> Batch<'_> {
         let payload = self.store.inner.options.snapshot_payload;
         Batch::new(&self.group.log, payload, &self.group.has_producer)
@@ -471,11 +472,8 @@ impl RaftMachineStorage {
         metadata.index = index;
         metadata.term = self.snapshot_term(index)?;
         metadata.set_conf_state(conf_state.clone());
-        let create = Some(Box::new(self.group.log.stage_incoming(&metadata, data)?));
-        self.group.log.write_beside(Write {
-            create,
-            ..Write::default()
-        })
+        let snapshot = self.group.log.stage_incoming(&metadata, data)?;
+        self.group.log.write_beside(Write::creating(snapshot))
     }
 
     /// Returns the term at the index of a new snapshot.
@@ -513,11 +511,8 @@ impl RaftMachineStorage {
     /// another group, or with another term than the log's. A refused file is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
         staged.check_group(self.group_id())?;
-        let create = Some(Box::new(IncomingSnapshot::staged(staged)));
-        self.group.log.write_beside(Write {
-            create,
-            ..Write::default()
-        })
+        let snapshot = IncomingSnapshot::staged(staged);
+        self.group.log.write_beside(Write::creating(snapshot))
     }
 
     /// Installs a snapshot received from the leader: replaces the whole log, and moves the applied

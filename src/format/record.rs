@@ -26,14 +26,15 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use byteorder::{BigEndian, ByteOrder};
 use bytes::Bytes;
 use prost::Message;
 use raft::eraftpb;
 
 use crate::error::{CorruptionKind, Error};
 use crate::format::compression::decompress;
+use crate::format::crc;
 use crate::format::keys::Meta;
+use crate::format::write_batch::for_varint;
 
 /// The version of the envelope and of entries.
 pub const FORMAT_VERSION: u8 = 1;
@@ -296,17 +297,14 @@ const fn kind_of(meta: Meta) -> u8 {
     }
 }
 
-/// Bytes whose checksum is computed in whole words; `crc32c` takes unaligned ones one at a time.
-#[repr(align(8))]
-struct Aligned<const LEN: usize>([u8; LEN]);
-
 /// Returns the checksum of a record (invariant 1).
+#[inline(always)]
 fn checksum(prefix: [u8; CRC_OFFSET], group: u64, index: u64, payload: &[u8]) -> u32 {
-    let mut prefixed = Aligned([0; CRC_OFFSET + 16]);
-    let (head, ids) = prefixed.0.split_at_mut(CRC_OFFSET);
-    head.copy_from_slice(&prefix);
-    BigEndian::write_u64_into(&[group, index], ids);
-    crc32c::crc32c_append(crc32c::crc32c(&prefixed.0), payload)
+    let mut head = [0; CRC_OFFSET + 16];
+    head[..CRC_OFFSET].copy_from_slice(&prefix);
+    head[CRC_OFFSET..12].copy_from_slice(&group.to_be_bytes());
+    head[12..].copy_from_slice(&index.to_be_bytes());
+    crc::append(crc::append(0, &head), payload)
 }
 
 fn encode_envelope(kind: u8, group: u64, payload: &impl Message) -> Vec<u8> {
@@ -419,6 +417,43 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
     append_envelope(kind_of(R::META), group, record, out);
 }
 
+/// The bytes of [`append_meta`] for a last index, on the stack. Every append needs them, and `prost` takes three times
+/// as long.
+pub(crate) struct EncodedLastIndex {
+    /// A field has a tag of one byte and at most ten more.
+    bytes: [u8; ENVELOPE_LEN + 3 * 11],
+    len: usize,
+}
+
+impl EncodedLastIndex {
+    #[inline(always)]
+    pub(crate) fn new(group: u64, record: &LastIndex) -> Self {
+        let (mut bytes, mut len) = ([0; ENVELOPE_LEN + 3 * 11], ENVELOPE_LEN);
+        let mut push = |byte| {
+            bytes.get_mut(len).into_iter().for_each(|at| *at = byte);
+            len += 1;
+        };
+        let fields = [record.last_index, record.last_term, record.commit];
+        for (tag, value) in [0x08, 0x10, 0x18].into_iter().zip(fields) {
+            if value != 0 {
+                push(tag);
+                for_varint(value, &mut push);
+            }
+        }
+        let prefix = [FORMAT_VERSION, kind_of(Meta::LastIndex), 0, 0];
+        let payload = bytes.get(ENVELOPE_LEN..len).unwrap_or_default();
+        let crc = checksum(prefix, group, 0, payload);
+        bytes[..CRC_OFFSET].copy_from_slice(&prefix);
+        bytes[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
+        EncodedLastIndex { bytes, len }
+    }
+
+    #[inline]
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.bytes.get(..self.len).unwrap_or_default()
+    }
+}
+
 /// Decodes a state record of a group.
 ///
 /// # Errors
@@ -476,7 +511,7 @@ pub(crate) fn entry_len(entry: &eraftpb::Entry, compressed: Option<&[u8]>) -> us
 ///
 /// # Errors
 /// [`Error::TooLong`] if the context is 4 GiB or longer; `out` is then unchanged.
-#[inline]
+#[inline(always)]
 pub(crate) fn append_entry(
     group: u64,
     entry: &eraftpb::Entry,
@@ -497,23 +532,23 @@ pub(crate) fn append_entry(
     let [f0, f1] = flags.to_be_bytes();
     let prefix = [FORMAT_VERSION, kind, f0, f1];
 
-    // The same bytes as in `checksum`, in parts that are aligned.
-    let mut covered = Aligned([0; 32]);
-    covered.0[..4].copy_from_slice(&prefix);
-    covered.0[4..12].copy_from_slice(&group.to_be_bytes());
-    covered.0[12..20].copy_from_slice(&entry.index.to_be_bytes());
-    covered.0[20..28].copy_from_slice(&entry.term.to_be_bytes());
-    covered.0[28..].copy_from_slice(&context_len.to_be_bytes());
-    let mut crc = crc32c::crc32c(&covered.0);
+    // The same bytes as in `checksum`, in whole words.
+    let mut covered = [0; 32];
+    covered[..4].copy_from_slice(&prefix);
+    covered[4..12].copy_from_slice(&group.to_be_bytes());
+    covered[12..20].copy_from_slice(&entry.index.to_be_bytes());
+    covered[20..28].copy_from_slice(&entry.term.to_be_bytes());
+    covered[28..].copy_from_slice(&context_len.to_be_bytes());
+    let mut crc = crc::append(0, &covered);
     if !context.is_empty() {
-        crc = crc32c::crc32c_append(crc, context);
+        crc = crc::append(crc, context);
     }
-    let crc = crc32c::crc32c_append(crc, data);
+    let crc = crc::append(crc, data);
 
     let mut header = [0; ENTRY_HEADER_LEN];
     header[..CRC_OFFSET].copy_from_slice(&prefix);
     header[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
-    header[ENVELOPE_LEN..].copy_from_slice(&covered.0[20..]);
+    header[ENVELOPE_LEN..].copy_from_slice(&covered[20..]);
     out.extend_from_slice(&header);
     if !context.is_empty() {
         out.extend_from_slice(context);

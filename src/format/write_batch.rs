@@ -48,7 +48,7 @@ impl PutTag {
     #[inline]
     pub(crate) fn with_key(&self, key: &[u8]) -> PutKey {
         let mut bytes = SmallVec::from_slice(&self.0);
-        for_varint(key.len(), |byte| bytes.push(byte));
+        for_varint(key.len() as u64, |byte| bytes.push(byte));
         bytes.extend_from_slice(key);
         PutKey(bytes)
     }
@@ -58,6 +58,12 @@ impl PutTag {
 pub(crate) struct PutKey(SmallVec<[u8; 64]>);
 
 impl PutKey {
+    /// Returns the length of a put with a value of `len` bytes.
+    #[inline]
+    pub(crate) fn put_len(&self, len: usize) -> usize {
+        self.0.len() + prost::length_delimiter_len(len) + len
+    }
+
     /// Replaces the index in the key of an entry.
     #[inline]
     pub(crate) fn set_index(&mut self, index: u64) {
@@ -114,7 +120,7 @@ impl BatchEncoder {
     ///
     /// # Errors
     /// The error of `encode`. The batch is incomplete and must be dropped.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn put(
         &mut self,
         key: &PutKey,
@@ -156,6 +162,7 @@ impl BatchEncoder {
     }
 
     /// Completes the batch.
+    #[inline]
     pub(crate) fn finish(mut self) -> EncodedBatch {
         set_count(&mut self.bytes, self.count);
         let listed = usize::from(self.states.spilled()) * self.states.capacity();
@@ -285,11 +292,12 @@ fn count_of(header: &[u8; HEADER_LEN]) -> u32 {
 
 #[inline]
 fn put_varint(out: &mut Vec<u8>, value: usize) {
-    for_varint(value, |byte| out.push(byte));
+    for_varint(value as u64, |byte| out.push(byte));
 }
 
+/// Passes the bytes of a varint to `push`: seven bits each, lowest first.
 #[inline]
-fn for_varint(mut value: usize, mut push: impl FnMut(u8)) {
+pub(super) fn for_varint(mut value: u64, mut push: impl FnMut(u8)) {
     while value >= 0x80 {
         push(value as u8 | 0x80);
         value >>= 7;

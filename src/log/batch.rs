@@ -7,6 +7,8 @@
 //! truncation, entries, hard state, commit index, configuration and applied index, created
 //! snapshot, compaction.
 
+pub(crate) mod extension;
+
 use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
@@ -93,18 +95,28 @@ pub(crate) struct ApplicationPut {
     pub value: Option<Vec<u8>>,
 }
 
-/// The contents of one write; empty by default. Its large and rare parts are boxed, because each append moves it
-/// several times.
+/// The contents of one write; empty by default. It is small, because each append moves it several times.
 #[derive(Default)]
 pub(crate) struct Write<'a> {
     /// Whether raft has made the snapshot and the entries.
     pub is_ready: bool,
+    /// Whether to sync by policy even if raft acknowledges nothing of the write.
+    pub must_sync: bool,
+    /// The first run of entries.
+    pub entries: Cow<'a, [Entry]>,
+    pub hard_state: Option<HardState>,
+    pub commit: Option<u64>,
+    pub rest: Option<Box<Rest<'a>>>,
+}
+
+/// The parts that most writes lack.
+#[derive(Default)]
+pub(crate) struct Rest<'a> {
     pub install: Option<Box<IncomingSnapshot>>,
     /// The first index to delete, with all later ones.
     pub truncate: Option<u64>,
-    pub entries: Runs<'a>,
-    pub hard_state: Option<HardState>,
-    pub commit: Option<u64>,
+    /// Further runs of entries, as the caller has added them.
+    pub runs: Vec<Cow<'a, [Entry]>>,
     pub conf_state: Option<(Box<ConfState>, u64)>,
     pub applied: Option<u64>,
     pub create: Option<Box<IncomingSnapshot>>,
@@ -114,60 +126,52 @@ pub(crate) struct Write<'a> {
     /// Names of metadata records with their new values; `None` deletes the record.
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub application: Vec<ApplicationPut>,
-    /// Whether to sync by policy even if raft acknowledges nothing of the write.
-    pub must_sync: bool,
 }
 
-impl Write<'_> {
+impl<'a> Write<'a> {
+    /// Returns a write that stores a snapshot of the group's own state.
+    pub(crate) fn creating(snapshot: IncomingSnapshot) -> Self {
+        let mut write = Write::default();
+        write.rest().create = Some(Box::new(snapshot));
+        write
+    }
+
+    pub(crate) fn rest(&mut self) -> &mut Rest<'a> {
+        self.rest.get_or_insert_default()
+    }
+
+    #[inline]
+    pub(crate) fn push_entries(&mut self, entries: &'a [Entry]) {
+        if self.entries.is_empty() {
+            self.entries = entries.into();
+        } else {
+            self.rest().runs.push(entries.into());
+        }
+    }
+
     /// Clones the borrowed entries.
     pub(crate) fn into_owned(self) -> Write<'static> {
         let owned = |run: Cow<'_, [Entry]>| Cow::Owned(run.into_owned());
+        let rest = self.rest.map(|rest| Rest {
+            runs: rest.runs.into_iter().map(owned).collect(),
+            install: rest.install,
+            truncate: rest.truncate,
+            conf_state: rest.conf_state,
+            applied: rest.applied,
+            create: rest.create,
+            compact: rest.compact,
+            initialize: rest.initialize,
+            metadata: rest.metadata,
+            application: rest.application,
+        });
         Write {
-            entries: Runs {
-                first: owned(self.entries.first),
-                later: self.entries.later.into_iter().map(owned).collect(),
-            },
             is_ready: self.is_ready,
-            install: self.install,
-            truncate: self.truncate,
+            must_sync: self.must_sync,
+            entries: owned(self.entries),
             hard_state: self.hard_state,
             commit: self.commit,
-            conf_state: self.conf_state,
-            applied: self.applied,
-            create: self.create,
-            compact: self.compact,
-            initialize: self.initialize,
-            metadata: self.metadata,
-            application: self.application,
-            must_sync: self.must_sync,
+            rest: rest.map(Box::new),
         }
-    }
-}
-
-/// The entries of a write, in runs as the caller has added them. The usual single run needs no allocation.
-#[derive(Default)]
-pub(crate) struct Runs<'a> {
-    first: Cow<'a, [Entry]>,
-    later: Vec<Cow<'a, [Entry]>>,
-}
-
-impl<'a> Runs<'a> {
-    pub(crate) fn push(&mut self, entries: &'a [Entry]) {
-        if self.is_empty() {
-            self.first = entries.into();
-        } else {
-            self.later.push(entries.into());
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.first.is_empty()
-    }
-
-    fn iter(&self) -> impl Iterator<Item = &[Entry]> {
-        std::iter::once(&self.first)
-            .chain(&self.later)
-            .map(|run| &**run)
     }
 }
 
@@ -186,25 +190,60 @@ type Appended = SmallVec<[(u64, Places); 1]>;
 /// A validated and encoded write.
 pub(crate) struct Staged {
     pub changes: Arc<EncodedBatch>,
-    pub appended: Appended,
-    /// The state of the group once `changes` are committed.
-    pub next: GroupState,
     pub sync: Sync,
-    /// Whether the write installs a snapshot, which deletes all earlier entries.
-    pub installed: bool,
-    /// The index up to which the write leaves the old log unchanged.
-    pub kept_last: u64,
-    /// The files of the write's snapshots.
-    new_files: Vec<StagedSnapshot>,
     /// Whether there is nothing to commit.
     pub is_empty: bool,
+    /// The index up to which the write leaves the old log unchanged.
+    pub kept_last: u64,
+    pub effect: Effect,
+}
+
+/// The change of a group once a write is committed.
+pub(crate) enum Effect {
+    /// That of an [`extension`]: the positions of the new entries in the changes, and the new commit index.
+    Extend(Places, u64),
+    Replace(Box<Replacement>),
+}
+
+/// The [`Effect`] of any write.
+pub(crate) struct Replacement {
+    pub next: GroupState,
+    pub appended: Appended,
+    /// Whether the write installs a snapshot, which deletes all earlier entries.
+    pub installed: bool,
+    /// The files of the write's snapshots.
+    new_files: Vec<StagedSnapshot>,
 }
 
 impl Staged {
     /// Makes the snapshot files permanent before the commit: even after a failed write, the record on disk may
     /// name them.
+    #[inline]
     pub(crate) fn keep_files(&mut self) {
-        self.new_files.drain(..).for_each(StagedSnapshot::keep);
+        if let Effect::Replace(effect) = &mut self.effect {
+            effect.new_files.drain(..).for_each(StagedSnapshot::keep);
+        }
+    }
+
+    /// Returns the last index after the write.
+    #[inline]
+    pub(crate) fn last_index(&self) -> u64 {
+        match &self.effect {
+            Effect::Extend(places, _) => self.kept_last + places.len() as u64,
+            Effect::Replace(effect) => effect.next.last_index(),
+        }
+    }
+
+    /// Returns the state after the write. `published` is the group's state in memory, which an extension continues.
+    pub(crate) fn next(&self, published: &GroupState) -> GroupState {
+        match &self.effect {
+            Effect::Extend(_, commit) => {
+                let mut next = published.clone();
+                next.extend(self.last_index(), *commit);
+                next
+            }
+            Effect::Replace(effect) => effect.next.clone(),
+        }
     }
 }
 
@@ -213,8 +252,17 @@ impl Staged {
 /// # Errors
 /// The errors with which [`RaftMachineStorage`](crate::RaftMachineStorage) refuses operations.
 /// Nothing was written, and the staged snapshot files of the write are deleted.
-pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -> Result<Staged> {
-    let entries = write.entries.iter().flatten();
+pub(crate) fn stage(
+    db: &Db,
+    group: u64,
+    state: &GroupState,
+    mut write: Write<'_>,
+) -> Result<Staged> {
+    let rest = write.rest.take().map_or_else(Rest::default, |rest| *rest);
+    let entries = write
+        .entries
+        .iter()
+        .chain(rest.runs.iter().flat_map(|run| &**run));
     let bytes = entries.map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES);
     let changes_states = write.hard_state.is_some() || write.commit.is_some();
     let metas = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
@@ -230,20 +278,20 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
         new_files: Vec::new(),
         has_compressed: false,
     };
-    let has_keys = !write.application.is_empty() || !write.metadata.is_empty();
-    let puts_metadata = write.metadata.iter().any(|(_, value)| value.is_some());
+    let has_keys = !rest.application.is_empty() || !rest.metadata.is_empty();
+    let puts_metadata = rest.metadata.iter().any(|(_, value)| value.is_some());
     let must_sync = write.must_sync;
     // A caller may also assemble a `Ready` from its parts. It has a hard state only after a change.
     let old = &state.hard_state;
     let is_new =
         |new: &HardState| (new.term, new.vote) != (old.term, old.vote) || new.commit > old.commit;
     let is_deliberate =
-        write.is_ready || write.hard_state.as_ref().is_some_and(is_new) || write.truncate.is_some();
-    let installed = write
+        write.is_ready || write.hard_state.as_ref().is_some_and(is_new) || rest.truncate.is_some();
+    let installed = rest
         .install
         .as_ref()
         .map(|snapshot| (snapshot.record.index, snapshot.record.term));
-    draft.apply(write)?;
+    draft.apply(write, rest)?;
     let inconsistent = |(expected, found)| Error::Inconsistent { expected, found };
     draft.next.check().map_err(inconsistent)?;
     if !is_deliberate {
@@ -262,16 +310,18 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: Write<'_>) -
         // The cache keeps the bytes, whose memory was reserved for uncompressed data.
         draft.changes.shrink_to_fit();
     }
-    let changes = Arc::new(draft.changes.finish());
-    Ok(Staged {
-        sync,
-        appended: draft.appended,
-        changes,
+    let effect = Replacement {
         next: draft.next,
+        appended: draft.appended,
         installed: draft.installed,
-        kept_last: draft.kept_last,
         new_files: draft.new_files,
+    };
+    Ok(Staged {
+        changes: Arc::new(draft.changes.finish()),
+        sync,
         is_empty: is_empty && !has_keys,
+        kept_last: draft.kept_last,
+        effect: Effect::Replace(Box::new(effect)),
     })
 }
 
@@ -337,17 +387,17 @@ struct Draft<'a> {
 }
 
 impl Draft<'_> {
-    fn apply(&mut self, write: Write<'_>) -> Result<()> {
-        if let Some(conf_state) = write.initialize {
+    fn apply(&mut self, write: Write<'_>, rest: Rest<'_>) -> Result<()> {
+        if let Some(conf_state) = rest.initialize {
             self.initialize(*conf_state)?;
         }
-        if let Some(snapshot) = write.install {
+        if let Some(snapshot) = rest.install {
             self.install(*snapshot)?;
         }
-        if let Some(from) = write.truncate {
+        if let Some(from) = rest.truncate {
             self.truncate(from)?;
         }
-        for entries in write.entries.iter() {
+        for entries in std::iter::once(&write.entries).chain(&rest.runs) {
             self.append(entries)?;
         }
         if let Some(hard_state) = write.hard_state {
@@ -356,26 +406,26 @@ impl Draft<'_> {
         if let Some(commit) = write.commit {
             self.raise_commit(commit)?;
         }
-        if let Some((conf_state, applied)) = write.conf_state {
+        if let Some((conf_state, applied)) = rest.conf_state {
             self.set_applied(applied)?;
             if *self.next.conf_state != *conf_state {
                 self.next.conf_state = conf_state.into();
             }
         }
-        if let Some(applied) = write.applied {
+        if let Some(applied) = rest.applied {
             self.set_applied(applied)?;
         }
-        if let Some(snapshot) = write.create {
+        if let Some(snapshot) = rest.create {
             self.create(*snapshot)?;
         }
-        if let Some(compact) = write.compact {
+        if let Some(compact) = rest.compact {
             self.compact(compact)?;
         }
-        for (name, value) in write.metadata {
+        for (name, value) in rest.metadata {
             let value = value.as_deref();
             metadata::stage(self.db, &mut self.changes, self.group, &name, value)?;
         }
-        for put in write.application {
+        for put in rest.application {
             let value = put.value.as_deref();
             self.db
                 .put_application(&mut self.changes, &put.family, &put.key, value)?;

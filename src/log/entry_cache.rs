@@ -100,6 +100,7 @@ impl EntryCache {
     }
 
     /// Pins the entries from `index` on, and no others; `u64::MAX` pins none.
+    #[inline]
     pub(crate) fn pin(&mut self, index: u64) {
         self.pinned_from = index;
         self.drop_expired();
@@ -111,10 +112,11 @@ impl EntryCache {
         if chunk.places.is_empty() {
             return;
         }
-        self.truncate_from(chunk.first);
-        let last = self.chunks.back();
-        if last.is_some_and(|(last, _)| last.end() != chunk.first) {
-            self.clear();
+        if !self.leads_to(chunk.first) {
+            self.truncate_from(chunk.first);
+            if !self.leads_to(chunk.first) {
+                self.clear();
+            }
         }
         if let Some(position) = self.budget.add(chunk.cost()) {
             self.chunks.push_back((chunk, position));
@@ -125,6 +127,13 @@ impl EntryCache {
         self.chunks.push_back((chunk, 0));
         self.expired += 1;
         self.drop_expired();
+    }
+
+    /// Returns whether the cache is empty or ends before the entry `index`.
+    #[inline]
+    fn leads_to(&self, index: u64) -> bool {
+        let last = self.chunks.back();
+        last.is_none_or(|(last, _)| last.end() == index)
     }
 
     /// Drops the entries from `index` on.

@@ -93,10 +93,10 @@ impl Journal for DatabaseJournal {
     type Changes = Arc<EncodedBatch>;
     type Error = Error;
 
-    fn write(&self, changes: Vec<Arc<EncodedBatch>>) -> Result<()> {
+    fn write(&self, changes: &[Arc<EncodedBatch>]) -> Result<()> {
         self.guarded(|| {
             let start = Instant::now();
-            let written = self.db.write(&changes);
+            let written = self.db.write(changes);
             let nanos = nanos_since(start);
             average(&self.write_nanos, nanos / changes.len().max(1) as u64);
             if written.is_ok() {
@@ -319,7 +319,9 @@ fn request(changes: Option<Arc<EncodedBatch>>, sync: bool) -> Request<DatabaseJo
 }
 
 fn is_current(thread: &Option<thread::JoinHandle<()>>) -> bool {
-    let current = thread::current().id();
+    // Each write asks, and `thread::current` counts references.
+    thread_local!(static CURRENT: thread::ThreadId = thread::current().id());
+    let current = CURRENT.with(|id| *id);
     thread
         .as_ref()
         .is_some_and(|handle| handle.thread().id() == current)
@@ -404,8 +406,8 @@ mod tests {
         type Changes = &'static str;
         type Error = Infallible;
 
-        fn write(&self, changes: Vec<&'static str>) -> std::result::Result<(), Infallible> {
-            self.events.send(Event::Write(changes)).unwrap();
+        fn write(&self, changes: &[&'static str]) -> std::result::Result<(), Infallible> {
+            self.events.send(Event::Write(changes.to_vec())).unwrap();
             self.go.lock().recv().unwrap();
             Ok(())
         }

@@ -52,6 +52,13 @@ impl GroupState {
         self.hard_state.commit
     }
 
+    /// Appends entries of the last term up to the index `last`, and sets the commit index.
+    #[inline]
+    pub(crate) fn extend(&mut self, last: u64, commit: u64) {
+        self.terms.extend(last);
+        self.hard_state.commit = commit;
+    }
+
     /// Returns the index of the snapshot, or 0 if there is none.
     pub(crate) fn snapshot_index(&self) -> u64 {
         self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index)

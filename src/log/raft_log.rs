@@ -30,9 +30,11 @@ use crate::files::snapshot::{SnapshotDir, SnapshotId};
 use crate::format::keys;
 use crate::format::messages::RaftMessage;
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
-use crate::log::batch::{self, IncomingSnapshot, Staged, Sync, Write};
+use crate::format::write_batch::EncodedBatch;
+use crate::log::batch::extension::{self, Keys};
+use crate::log::batch::{self, Effect, IncomingSnapshot, Replacement, Staged, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
-use crate::log::entry_cache::{Chunk, EntryCache};
+use crate::log::entry_cache::{Chunk, EntryCache, Places};
 use crate::log::group_commit::{Committed, GroupCommit};
 use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
@@ -49,7 +51,7 @@ pub(crate) struct RaftLog {
     cache_budget: Arc<CacheBudget>,
     group: u64,
     snapshot_inline_bytes_max: usize,
-    writer: Mutex<()>,
+    writer: Mutex<Keys>,
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
     damage: Mutex<KnownDamage>,
@@ -82,15 +84,15 @@ struct Memory {
     pending: Pending,
 }
 
-/// The submitted writes that are not acknowledged yet.
+/// The submitted writes that are not acknowledged yet, by their numbers.
 #[derive(Default)]
 struct Pending {
-    /// The snapshot file that each write replaces, in order. It is deleted when the write has been
-    /// acknowledged.
-    replaced: VecDeque<Option<SnapshotFile>>,
-    /// The numbers of writes, and the first index that each of them changed. Later writes remove
+    /// The writes that replace a snapshot file, in order. It is deleted when the write has been acknowledged.
+    replaced: VecDeque<(u64, SnapshotFile)>,
+    /// The writes with the first index that each of them changed. Later writes remove
     /// those with the same or a higher index, so both values increase and the first is the lowest.
     changed: VecDeque<(u64, u64)>,
+    submitted: u64,
     acknowledged: u64,
 }
 
@@ -100,8 +102,9 @@ impl Pending {
         self.changed.front().map_or(u64::MAX, |changed| changed.1)
     }
 
-    /// Adds a write that changes the log from `changed_from` on; `u64::MAX` if it changes no entry.
-    fn push(&mut self, changed_from: u64) {
+    /// Adds a write that changes the log from `changed_from` on; `u64::MAX` if it changes no entry. Returns its number.
+    #[inline]
+    fn push(&mut self, changed_from: u64) -> u64 {
         while self
             .changed
             .back()
@@ -109,23 +112,53 @@ impl Pending {
         {
             self.changed.pop_back();
         }
-        let number = self.acknowledged + self.replaced.len() as u64;
-        self.changed.push_back((number, changed_from));
-        self.replaced.push_back(None);
+        self.submitted += 1;
+        self.changed.push_back((self.submitted, changed_from));
+        self.submitted
     }
 
     /// Removes the oldest write and returns the snapshot file that it replaces.
+    #[inline]
     fn pop(&mut self) -> Option<SnapshotFile> {
-        let replaced = self.replaced.pop_front()?;
-        if self
-            .changed
-            .front()
-            .is_some_and(|first| first.0 == self.acknowledged)
-        {
+        self.acknowledged += 1;
+        let number = self.acknowledged;
+        if self.changed.front().is_some_and(|first| first.0 == number) {
             self.changed.pop_front();
         }
-        self.acknowledged += 1;
-        replaced
+        self.replaced.front().filter(|first| first.0 == number)?;
+        self.replaced.pop_front().map(|(_, file)| file)
+    }
+}
+
+impl Memory {
+    /// Publishes any write, and returns the snapshot file that it replaces.
+    fn replace(
+        &mut self,
+        effect: Replacement,
+        kept_last: u64,
+        changes: &Arc<EncodedBatch>,
+    ) -> Option<SnapshotFile> {
+        if effect.installed {
+            self.cache.clear();
+        }
+        self.cache.truncate_from(kept_last.saturating_add(1));
+        for (first, places) in effect.appended {
+            self.cache_entries(first, places, Arc::clone(changes));
+        }
+        self.cache.compact(effect.next.first_index());
+        let old = std::mem::replace(&mut self.state, effect.next);
+        let replaced = file_of(&old).filter(|file| file_of(&self.state) != Some(file));
+        replaced.cloned()
+    }
+
+    #[inline]
+    fn cache_entries(&mut self, first: u64, places: Places, bytes: Arc<EncodedBatch>) {
+        metrics::appended(places.iter().map(Range::len));
+        self.cache.append(Chunk {
+            first,
+            places,
+            bytes,
+        });
     }
 }
 
@@ -226,12 +259,12 @@ impl RaftLog {
             snapshots,
         });
         Ok(RaftLog {
+            writer: Mutex::new(Keys::new(&db, group)),
             db,
             commits,
             cache_budget,
             group,
             snapshot_inline_bytes_max: options.snapshot_inline_bytes_max,
-            writer: Mutex::new(()),
             shared,
             destroyed: AtomicBool::new(false),
             damage: Mutex::default(),
@@ -248,6 +281,7 @@ impl RaftLog {
     }
 
     /// Passes the current state to `read` and returns the result.
+    #[inline]
     pub(crate) fn state<R>(&self, read: impl FnOnce(&GroupState) -> R) -> R {
         read(&self.shared.memory.read().state)
     }
@@ -271,8 +305,8 @@ impl RaftLog {
     /// [`GroupCommit::commit`].
     pub(crate) fn write(&self, write: Write<'_>) -> Result<()> {
         self.commits.check_thread()?;
-        let _writer = self.writer.lock();
-        let staged = self.stage(write)?;
+        let mut writer = self.writer.lock();
+        let staged = self.stage(&mut writer, write)?;
         if staged.is_empty {
             // The write repeats the current state, which may be submitted but not durable yet.
             return self.commits.barrier(staged.sync);
@@ -305,8 +339,8 @@ impl RaftLog {
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
         self.commits.check_thread()?;
-        let writer = self.writer.lock();
-        let staged = self.stage(write)?;
+        let mut writer = self.writer.lock();
+        let staged = self.stage(&mut writer, write)?;
         self.enqueue(writer, staged, false, on_durable).map(|_| ())
     }
 
@@ -316,8 +350,7 @@ impl RaftLog {
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_beside(&self, write: Write<'_>) -> Result<()> {
-        let (sender, outcome) = mpsc::channel();
-        self.submit(write, move |result| drop(sender.send(result)))?;
+        let (_, outcome) = self.write_on_this_thread(write)?;
         outcome.recv().unwrap_or_else(|_| Err(self.db.poisoned()))
     }
 
@@ -327,23 +360,29 @@ impl RaftLog {
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_unsynced(&self, write: Write<'_>) -> Result<()> {
+        match self.write_on_this_thread(write)? {
+            (true, _) => Ok(()),
+            (false, outcome) => outcome.recv().unwrap_or_else(|_| Err(self.db.poisoned())),
+        }
+    }
+
+    /// Publishes one write in memory, and writes it unless another thread does. Returns whether it is in the WAL, and the
+    /// receiver of its acknowledgement.
+    fn write_on_this_thread(&self, write: Write<'_>) -> Result<(bool, mpsc::Receiver<Result<()>>)> {
         self.commits.check_thread()?;
-        let writer = self.writer.lock();
-        let staged = self.stage(write)?;
+        let mut writer = self.writer.lock();
+        let staged = self.stage(&mut writer, write)?;
         let (sender, outcome) = mpsc::channel();
-        // After a successful write the receiver is gone.
+        // The caller may have dropped the receiver.
         let on_durable = move |result| drop(sender.send(result));
         let ticket = self.enqueue(writer, staged, true, on_durable)?;
-        if self.commits.wait_written(ticket) {
-            return Ok(());
-        }
-        outcome.recv().unwrap_or_else(|_| Err(self.db.poisoned()))
+        Ok((self.commits.wait_written(ticket), outcome))
     }
 
     /// Publishes one write in memory, queues it and returns its ticket.
     fn enqueue(
         &self,
-        writer: MutexGuard<'_, ()>,
+        writer: MutexGuard<'_, Keys>,
         staged: Staged,
         caller_writes: bool,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
@@ -388,71 +427,76 @@ impl RaftLog {
     }
 
     /// Publishes a write whose callback will [`acknowledge`] it.
+    #[inline]
     fn publish_submitted(&self, memory: &mut Memory, staged: Staged, ticket: u64) {
-        memory.pending.push(staged.kept_last.saturating_add(1));
+        let number = memory.pending.push(staged.kept_last.saturating_add(1));
         let pinned = memory.pending.pinned_from();
         memory.cache.pin(pinned);
         let committed = Committed {
             ticket,
             durable: false,
         };
-        let replaced = self.publish(memory, staged, committed);
-        if let Some(newest) = memory.pending.replaced.back_mut() {
-            *newest = replaced;
+        if let Some(file) = self.publish(memory, staged, committed) {
+            memory.pending.replaced.push_back((number, file));
         }
     }
 
     /// Validates and encodes a write, and makes its snapshot files permanent.
-    fn stage(&self, write: Write<'_>) -> Result<Staged> {
+    #[inline]
+    fn stage(&self, keys: &mut Keys, write: Write<'_>) -> Result<Staged> {
         self.check_alive()?;
         self.db.check_poison()?;
-        let old = self.shared.memory.read().state.clone();
-        let mut staged = batch::stage(&self.db, self.group, &old, write)?;
+        let mut staged = self.stage_first(keys, write)?;
         staged.keep_files();
         Ok(staged)
     }
 
+    /// Validates and encodes a write that follows the state in memory.
+    #[inline]
+    fn stage_first(&self, keys: &mut Keys, write: Write<'_>) -> Result<Staged> {
+        let (db, group, state) = (&*self.db, self.group, || self.state(Clone::clone));
+        let end = self.state(|state| extension::end_after(state, &write));
+        let Some(staged) = end.and_then(|end| extension::stage(db, keys, &write, &end)) else {
+            return batch::stage(db, group, &state(), write);
+        };
+        debug_assert!(extension::equals_general(
+            db,
+            group,
+            &state(),
+            write,
+            &staged
+        ));
+        Ok(staged)
+    }
+
     /// Publishes the state after a write in memory, and returns the snapshot file that it replaces.
+    #[inline]
     fn publish(
         &self,
         memory: &mut Memory,
         staged: Staged,
         committed: Committed,
     ) -> Option<SnapshotFile> {
-        let old = file_of(&memory.state).cloned();
-        let forced = staged.sync == Sync::Force;
+        let (kept_last, last) = (staged.kept_last, staged.last_index());
         memory.persisted = if committed.durable {
             Persisted::default()
         } else {
-            let newest = Mark {
-                ticket: committed.ticket,
-                last: staged.next.last_index(),
-            };
-            let (last, durable) = (memory.state.last_index(), self.commits.durable());
+            let ticket = committed.ticket;
+            let (old_last, durable) = (memory.state.last_index(), self.commits.durable());
             memory
                 .persisted
-                .after_write(last, staged.kept_last, newest, durable)
+                .after_write(old_last, kept_last, Mark { ticket, last }, durable)
         };
-        if staged.installed {
-            memory.cache.clear();
-        }
-        memory
-            .cache
-            .truncate_from(staged.kept_last.saturating_add(1));
-        for (first, places) in staged.appended {
-            metrics::appended(places.iter().map(Range::len));
-            let bytes = Arc::clone(&staged.changes);
-            memory.cache.append(Chunk {
-                first,
-                places,
-                bytes,
-            });
-        }
-        memory.cache.compact(staged.next.first_index());
-        memory.state = staged.next;
-        let replaced = old.filter(|file| file_of(&memory.state) != Some(file));
+        let replaced = match staged.effect {
+            Effect::Extend(places, commit) => {
+                memory.state.extend(last, commit);
+                memory.cache_entries(kept_last + 1, places, staged.changes);
+                None
+            }
+            Effect::Replace(effect) => memory.replace(*effect, kept_last, &staged.changes),
+        };
         debug_assert!(
-            replaced.is_none() || forced,
+            replaced.is_none() || staged.sync == Sync::Force,
             "a snapshot file is replaced by a synced write only"
         );
         replaced

@@ -76,6 +76,13 @@ impl TermIndex {
     pub fn push_run(&mut self, term: u64, last: u64) {
         debug_assert!(last > self.last);
         self.push(term);
+        self.extend(last);
+    }
+
+    /// Appends entries of the last term up to index `last`, inclusive.
+    #[inline]
+    pub fn extend(&mut self, last: u64) {
+        debug_assert!(last >= self.last);
         self.last = last;
     }
 

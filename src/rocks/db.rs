@@ -295,14 +295,18 @@ impl Db {
         self.put_tag.with_key(key)
     }
 
+    /// Returns whether the options say to compress the data of an entry.
+    #[inline]
+    pub(crate) fn compresses(&self, entry: &Entry) -> bool {
+        let min = self.compress_bytes_min;
+        min.is_some_and(|min| entry.data.len() >= min)
+    }
+
     /// Compresses the data of an entry, if the options say so and it helps.
     #[inline]
     pub(crate) fn compress(&self, entry: &Entry) -> Option<Vec<u8>> {
-        let min = self.compress_bytes_min?;
-        if entry.data.len() < min {
-            return None;
-        }
-        compression::compress(&entry.data)
+        let data = self.compresses(entry).then_some(&entry.data)?;
+        compression::compress(data)
     }
 
     /// Adds the deletion of a raft record to `changes`.

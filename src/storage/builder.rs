@@ -33,6 +33,7 @@ pub struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
+    #[inline]
     pub(super) fn new(
         log: &'a Arc<RaftLog>,
         payload: SnapshotPayload,
@@ -49,6 +50,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds the snapshot, the entries and the hard state of a `Ready`.
+    #[inline]
     pub fn ready(mut self, ready: &'a Ready) -> Self {
         self.write.is_ready = true;
         if !ready.snapshot().is_empty() {
@@ -63,7 +65,7 @@ impl<'a> Batch<'a> {
     /// Gives an empty group its first configuration, as
     /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
     pub fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
-        self.write.initialize = Some(Box::new((&conf_state.into()).into()));
+        self.write.rest().initialize = Some(Box::new((&conf_state.into()).into()));
         self
     }
 
@@ -86,17 +88,19 @@ impl<'a> Batch<'a> {
     /// The write fails with [`Error::Compacted`] if `index` lies before the log, and with
     /// [`Error::Inconsistent`] if it would remove a committed entry.
     pub fn truncate(mut self, index: u64) -> Self {
-        self.write.truncate = Some(index);
+        self.write.rest().truncate = Some(index);
         self
     }
 
     /// Appends entries, after those of earlier calls.
+    #[inline]
     pub fn entries(mut self, entries: &'a [Entry]) -> Self {
-        self.write.entries.push(entries);
+        self.write.push_entries(entries);
         self
     }
 
     /// Stores term, vote and commit.
+    #[inline]
     pub fn hard_state(mut self, hard_state: &HardState) -> Self {
         self.write.hard_state = Some(hard_state.into());
         self
@@ -104,11 +108,12 @@ impl<'a> Batch<'a> {
 
     /// Stores the configuration and the applied index it belongs to.
     pub fn conf_state(mut self, conf_state: &ConfState, applied: u64) -> Self {
-        self.write.conf_state = Some((Box::new(conf_state.into()), applied));
+        self.write.rest().conf_state = Some((Box::new(conf_state.into()), applied));
         self
     }
 
     /// Raises the stored commit.
+    #[inline]
     pub fn commit_index(mut self, index: u64) -> Self {
         self.write.commit = Some(index);
         self
@@ -116,7 +121,7 @@ impl<'a> Batch<'a> {
 
     /// Records the applied index.
     pub fn applied_index(mut self, index: u64) -> Self {
-        self.write.applied = Some(index);
+        self.write.rest().applied = Some(index);
         self
     }
 
@@ -127,20 +132,23 @@ impl<'a> Batch<'a> {
     /// the stored snapshot and no producer is registered.
     pub fn compact(mut self, to: u64) -> Self {
         let has_producer = self.has_producer.load(Ordering::Acquire);
-        self.write.compact = Some(Compact { to, has_producer });
+        self.write.rest().compact = Some(Compact { to, has_producer });
         self
     }
 
     /// Puts a [metadata record](crate::RaftMachineStorage::metadata) of the group, which then
     /// exists. Add [`must_sync`](Batch::must_sync) unless the log can restore the record.
     pub fn put_metadata(mut self, name: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
-        self.write.metadata.push((name.into(), Some(value.into())));
+        self.write
+            .rest()
+            .metadata
+            .push((name.into(), Some(value.into())));
         self
     }
 
     /// Deletes a metadata record of the group, if there is one.
     pub fn delete_metadata(mut self, name: impl Into<Vec<u8>>) -> Self {
-        self.write.metadata.push((name.into(), None));
+        self.write.rest().metadata.push((name.into(), None));
         self
     }
 
@@ -153,6 +161,7 @@ impl<'a> Batch<'a> {
     ) -> Self {
         let (family, key, value) = (family.into(), key.into(), Some(value.into()));
         self.write
+            .rest()
             .application
             .push(ApplicationPut { family, key, value });
         self
@@ -162,6 +171,7 @@ impl<'a> Batch<'a> {
     pub fn delete(mut self, family: impl Into<String>, key: impl Into<Vec<u8>>) -> Self {
         let (family, key, value) = (family.into(), key.into(), None);
         self.write
+            .rest()
             .application
             .push(ApplicationPut { family, key, value });
         self
@@ -169,6 +179,7 @@ impl<'a> Batch<'a> {
 
     /// Makes the write durable as the policy demands, even if Raft does not need it. Without this,
     /// application data, metadata and the applied index are not synced: the log can restore them.
+    #[inline]
     pub fn must_sync(mut self, must_sync: bool) -> Self {
         self.write.must_sync |= must_sync;
         self
@@ -204,11 +215,10 @@ impl<'a> Batch<'a> {
     /// [`Error::SyncRequired`]: the batch has an initial configuration, a snapshot, a truncation, entries, a hard
     /// state or [`must_sync`](Batch::must_sync). Otherwise as [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
-        let write = &self.write;
+        let (write, rest) = (&self.write, self.write.rest.as_deref());
         let promised = self.snapshot.is_some()
             || self.staged.is_some()
-            || write.initialize.is_some()
-            || write.truncate.is_some()
+            || rest.is_some_and(|rest| rest.initialize.is_some() || rest.truncate.is_some())
             || !write.entries.is_empty()
             || write.hard_state.is_some()
             || write.must_sync;
@@ -250,9 +260,10 @@ impl<'a> Batch<'a> {
         Ok(self.write)
     }
 
+    #[inline]
     fn prepare(&mut self) -> Result<()> {
         if let Some(snapshot) = self.snapshot.take() {
-            self.write.install = Some(Box::new(self.incoming(snapshot)?));
+            self.write.rest().install = Some(Box::new(self.incoming(snapshot)?));
         } else if let Some(staged) = &self.staged {
             return Err(staged.mismatch());
         }

@@ -47,7 +47,6 @@ pub struct StoreBatch {
     store: RaftStore,
 }
 
-#[expect(clippy::large_enum_variant, reason = "most parts are writes")]
 enum OwnedPart {
     Write(Arc<RaftLog>, Write<'static>),
     Destroy(u64),

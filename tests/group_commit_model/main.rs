@@ -62,7 +62,7 @@ impl Journal for Arc<Memory> {
     type Changes = Id;
     type Error = Failure;
 
-    fn write(&self, changes: Vec<Id>) -> Result<(), Failure> {
+    fn write(&self, changes: &[Id]) -> Result<(), Failure> {
         let mut disk = self.state.lock();
         assert!(!std::mem::replace(&mut disk.writing, true), "two writers");
         drop(disk);

@@ -1,5 +1,7 @@
 //! Tests of the records.
 
+use byteorder::{BigEndian, ByteOrder};
+
 use super::*;
 use crate::format::compression::compress;
 use crate::format::messages::RaftMessage;
@@ -166,4 +168,21 @@ fn state_records_share_the_wire_format_of_raft_rs() {
     let record = ConfState::from(&message);
     assert_same_wire_format(&record, &message);
     assert_eq!(eraftpb::ConfState::from(&record), message);
+}
+
+#[test]
+fn last_index_on_the_stack_equals_that_of_prost() {
+    let values = [0, 1, 127, 128, 1 << 35, u64::MAX];
+    for n in 0..values.len().pow(3) {
+        let [last_index, last_term, commit] = [1, 6, 36].map(|step| values[n / step % 6]);
+        let record = LastIndex {
+            last_index,
+            last_term,
+            commit,
+        };
+        assert_eq!(
+            EncodedLastIndex::new(7, &record).bytes(),
+            encode_meta(7, &record)
+        );
+    }
 }

@@ -49,7 +49,7 @@ pub(crate) trait Journal {
     type Error;
 
     /// Writes all of `changes` in order and atomically.
-    fn write(&self, changes: Vec<Self::Changes>) -> Result<(), Self::Error>;
+    fn write(&self, changes: &[Self::Changes]) -> Result<(), Self::Error>;
 
     /// Makes everything written before the call durable.
     fn sync(&self) -> Result<(), Self::Error>;
@@ -593,7 +593,7 @@ impl<J: Journal> Queue<J> {
         state.stats.inline += 1;
         drop(state);
         let written = match request.changes {
-            Some(changes) => self.journal.write(vec![changes]),
+            Some(changes) => self.journal.write(&[changes]),
             None => Ok(()),
         };
         let mut state = self.state.lock();
@@ -628,8 +628,10 @@ impl<J: Journal> Queue<J> {
         let written = if changes.is_empty() {
             Ok(())
         } else {
-            self.journal.write(changes)
+            self.journal.write(&changes)
         };
+        // Not under the lock.
+        drop(changes);
         let ticket = batch.back().map_or(0, |last| last.ticket);
         let bytes = batch.iter().map(|a| a.request.bytes).sum::<usize>();
         let mut state = self.state.lock();

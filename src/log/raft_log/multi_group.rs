@@ -17,6 +17,7 @@ use super::{Memory, RaftLog, acknowledge};
 use crate::error::{Error, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
+use crate::log::batch::extension::Keys;
 use crate::log::batch::{self, Staged, Sync, Write};
 use crate::log::group_commit::GroupCommit;
 use crate::rocks::db::Db;
@@ -45,7 +46,7 @@ pub(crate) struct MultiGroupWrite<'a> {
 /// An open group that the write changes.
 struct Member<'a> {
     log: &'a RaftLog,
-    _writer: MutexGuard<'a, ()>,
+    writer: MutexGuard<'a, Keys>,
     /// The number of its latest staged part.
     latest: Option<usize>,
     is_destroyed: bool,
@@ -77,7 +78,7 @@ impl<'a> MultiGroupWrite<'a> {
         logs.dedup_by_key(|log| rank(log));
         let lock = |log: &'a RaftLog| Member {
             log,
-            _writer: log.writer.lock(),
+            writer: log.writer.lock(),
             latest: None,
             is_destroyed: false,
         };
@@ -117,8 +118,11 @@ impl<'a> MultiGroupWrite<'a> {
             return Err(Error::GroupDestroyed { group: log.group });
         };
         let staged = match member.latest.and_then(|latest| self.staged.get(latest)) {
-            Some((_, latest)) => batch::stage(&log.db, log.group, &latest.next, write)?,
-            None => batch::stage(&log.db, log.group, &log.state(Clone::clone), write)?,
+            Some((_, latest)) => {
+                let state = log.state(|published| latest.next(published));
+                batch::stage(&log.db, log.group, &state, write)?
+            }
+            None => log.stage_first(&mut member.writer, write)?,
         };
         self.sync = self.sync.max(staged.sync);
         if !staged.is_empty {

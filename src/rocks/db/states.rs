@@ -5,7 +5,7 @@
 //! vector. RocksDB copies and sorts that for each read, so an open store keeps the records in memory.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ use super::{Db, check_len, learn_put_tag};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
-use crate::format::write_batch::{BatchEncoder, StateChange};
+use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
 use crate::rocks::format_record;
 
 /// The most records in the memtable that the scrub sorts in each of its passes.
@@ -183,13 +183,31 @@ impl Db {
         encode: impl FnOnce(&mut Vec<u8>) -> Result<()>,
     ) -> Result<()> {
         check_len("record", len)?;
+        let place = changes.put(&self.meta_key(group, meta), len, encode)?;
+        self.list_meta(changes, group, meta, place);
+        Ok(())
+    }
+
+    /// Returns the start of a put of a record. [`Db::list_meta`] has to follow the put.
+    pub(crate) fn meta_key(&self, group: u64, meta: Meta) -> PutKey {
         let states = self.states.as_ref().filter(|_| meta != Meta::Snapshot);
         let tag = states.map_or(&self.put_tag, |states| &states.put_tag);
-        let place = Some(changes.put(&tag.with_key(&keys::meta_buf(group, meta)), len, encode)?);
-        if states.is_some() {
+        tag.with_key(&keys::meta_buf(group, meta))
+    }
+
+    /// Lists the record at `place` for the copy of the states in memory.
+    #[inline]
+    pub(crate) fn list_meta(
+        &self,
+        changes: &mut BatchEncoder,
+        group: u64,
+        meta: Meta,
+        place: Range<usize>,
+    ) {
+        if self.states.is_some() && meta != Meta::Snapshot {
+            let place = Some(place);
             changes.list_state(StateChange { group, meta, place });
         }
-        Ok(())
     }
 
     pub(super) fn delete_state(

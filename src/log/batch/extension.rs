@@ -1,0 +1,132 @@
+//! The most frequent write: entries of the last term at the end of the log, perhaps with a higher commit index.
+//!
+//! An extension needs no copy of the group's state and few checks, and so takes a third of the instructions of
+//! [`stage`](super::stage).
+//!
+//! Invariants:
+//! 1. An extension refuses nothing. Any write that might be invalid is left to `stage`.
+//! 2. Its bytes and its effect equal those of `stage`. Builds with debug assertions compare them in every write.
+
+use std::sync::Arc;
+
+use super::{Effect, INDEX_MAX, Staged, Sync, Write};
+use crate::format::keys::{self, Meta};
+use crate::format::record::{self, EncodedLastIndex, LastIndex};
+use crate::format::write_batch::{BatchEncoder, PutKey};
+use crate::log::entry_cache::Places;
+use crate::log::group_state::GroupState;
+use crate::rocks::db::{Db, check_len};
+
+/// The keys of a group's extensions.
+pub(crate) struct Keys {
+    group: u64,
+    entry: PutKey,
+    last_index: PutKey,
+}
+
+impl Keys {
+    pub(crate) fn new(db: &Db, group: u64) -> Self {
+        Keys {
+            group,
+            entry: db.put_key(&keys::entry_buf(group, 0)),
+            last_index: db.meta_key(group, Meta::LastIndex),
+        }
+    }
+}
+
+/// Returns the end of the log after `write`, if that only extends it. [`stage`] checks the entries between the first and
+/// the last one.
+#[inline]
+pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LastIndex> {
+    let (first, last) = write.entries.first().zip(write.entries.last())?;
+    let old = &state.hard_state;
+    let new = write.hard_state.as_ref().unwrap_or(old);
+    let end = LastIndex {
+        last_index: last.index,
+        last_term: state.terms.last_term(),
+        commit: old.commit.max(new.commit).max(write.commit.unwrap_or(0)),
+    };
+    // A last term above 0 also proves that the group has its other records.
+    let extends = write.rest.is_none()
+        && (new.term, new.vote) == (old.term, old.vote)
+        && first.index == state.last_index() + 1
+        && end.last_term != 0
+        && (end.commit..=INDEX_MAX).contains(&end.last_index);
+    extends.then_some(end)
+}
+
+/// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of another term, or to be
+/// compressed.
+#[inline]
+pub(crate) fn stage(
+    db: &Db,
+    keys: &mut Keys,
+    write: &Write<'_>,
+    end: &LastIndex,
+) -> Option<Staged> {
+    let (group, entries) = (keys.group, &*write.entries);
+    let last_index = EncodedLastIndex::new(group, end);
+    let last_index = last_index.bytes();
+    let kept_last = entries.first()?.index - 1;
+    let (mut index, mut bytes) = (kept_last, keys.last_index.put_len(last_index.len()));
+    for entry in entries {
+        let len = record::entry_len(entry, None);
+        index = index.checked_add(1)?;
+        if (entry.index, entry.term) != (index, end.last_term) || db.compresses(entry) {
+            return None;
+        }
+        check_len("record", len).ok()?;
+        bytes += keys.entry.put_len(len);
+    }
+    // Without spare capacity, the batch takes the buffer over without another allocation.
+    let mut changes = BatchEncoder::with_capacity(bytes);
+    let mut places = Places::with_capacity(entries.len());
+    for entry in entries {
+        keys.entry.set_index(entry.index);
+        let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
+        let len = record::entry_len(entry, None);
+        places.push(changes.put(&keys.entry, len, encode).ok()?);
+    }
+    let copy = |out: &mut Vec<u8>| {
+        out.extend_from_slice(last_index);
+        Ok(())
+    };
+    let place = changes.put(&keys.last_index, last_index.len(), copy).ok()?;
+    db.list_meta(&mut changes, group, Meta::LastIndex, place);
+    Some(Staged {
+        changes: Arc::new(changes.finish()),
+        sync: Sync::ByPolicy,
+        is_empty: false,
+        kept_last,
+        effect: Effect::Extend(places, end.commit),
+    })
+}
+
+/// Returns whether invariant 2 holds for `staged`, the extension of `state` by `write`.
+pub(crate) fn equals_general(
+    db: &Db,
+    group: u64,
+    state: &GroupState,
+    write: Write<'_>,
+    staged: &Staged,
+) -> bool {
+    let Ok(general) = super::stage(db, group, state, write) else {
+        return false;
+    };
+    let (Effect::Extend(places, _), Effect::Replace(effect)) = (&staged.effect, &general.effect)
+    else {
+        return false;
+    };
+    let summary = |of: &Staged| {
+        (
+            of.changes.bytes().clone(),
+            of.sync,
+            of.is_empty,
+            of.kept_last,
+            of.next(state),
+        )
+    };
+    summary(staged) == summary(&general)
+        && staged.changes.states().eq(general.changes.states())
+        && effect.appended.as_slice() == [(staged.kept_last + 1, places.clone())]
+}
