@@ -633,11 +633,48 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
     let one = files();
     let release = hold_up(&storage);
     let (callback, reports) = report();
+    let (sender, seen) = mpsc::channel();
+    let path = dir.path().to_owned();
+    let count = move |_| sender.send(common::snapshot_files(&path).len()).unwrap();
+    storage
+        .batch()
+        .entries(&entries(4..5, 1))
+        .submit(count)
+        .unwrap();
     let newer = common::snapshot(9, 2, &[1, 2], "new");
     storage.batch().snapshot(&newer).submit(callback).unwrap();
     assert_eq!(storage.log_range(), 10..10);
     assert_eq!(files(), one + 1, "old and new");
     drop(release);
+    assert_eq!(seen.recv().unwrap(), 2, "after the earlier write");
     reports.recv().unwrap().unwrap();
     assert_eq!(files(), one);
+}
+
+/// Each of these writes differs in one respect from those that take the short path.
+#[test]
+fn append_with_one_invalid_part_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let (log, next, voted) = (entries(1..3, 2), entries(3..6, 2), hard_state(2, 1, 0));
+    let first = storage.batch().entries(&log).hard_state(&voted);
+    first.write().unwrap();
+    let append = || storage.batch().entries(&next);
+    let with_middle =
+        |index, term| storage.append(&[next[0].clone(), entry(index, term, ""), next[2].clone()]);
+    let refusals = [
+        append().commit_index(6).write(),
+        append().hard_state(&hard_state(2, 1, 6)).write(),
+        append().hard_state(&hard_state(2, 3, 0)).write(),
+        append().hard_state(&hard_state(1, 1, 0)).write(),
+        storage.append(&next[1..]),
+        with_middle(5, 2),
+        with_middle(4, 1),
+    ];
+    assert!(refusals.iter().all(Result::is_err), "{refusals:?}");
+    append().commit_index(5).write().unwrap();
+    assert_eq!(
+        (storage.log_range(), storage.hard_state().commit),
+        (1..6, 5)
+    );
 }
