@@ -417,8 +417,8 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
     append_envelope(kind_of(R::META), group, record, out);
 }
 
-/// The bytes of [`append_meta`] for a last index, on the stack. Every append needs them, and `prost` takes three times
-/// as long.
+/// The bytes of [`append_meta`] for a last index, on the stack. Every append needs them, and `prost` checks the
+/// room for each byte.
 pub(crate) struct EncodedLastIndex {
     /// A field has a tag of one byte and at most ten more.
     bytes: [u8; ENVELOPE_LEN + 3 * 11],

@@ -1,6 +1,6 @@
 //! The most frequent write: entries of the last term at the end of the log, perhaps with a higher commit index.
 //!
-//! An extension needs no copy of the group's state and few checks, and so takes a third of the instructions of
+//! An extension needs no copy of the group's state and few checks, and so takes fewer instructions than
 //! [`stage`](super::stage).
 //!
 //! Invariants:
