@@ -1,18 +1,35 @@
 //! Checks before a node starts.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
 use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep};
 
 use crate::config::Settings;
 
+/// How long a start waits for a port that is in use.
+const BIND_TIMEOUT: Duration = Duration::from_secs(3);
+const BIND_PAUSE: Duration = Duration::from_millis(20);
+
+/// Listens on `address`. A closed listener keeps its port while a child process that has inherited it is starting,
+/// and so does that of a killed process for a moment.
 pub(super) async fn bind(address: &str, flag: &str) -> anyhow::Result<TcpListener> {
-    let bound = TcpListener::bind(address).await;
+    let deadline = Instant::now() + BIND_TIMEOUT;
+    let bound = loop {
+        match TcpListener::bind(address).await {
+            Err(e) if e.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                sleep(BIND_PAUSE).await;
+            }
+            bound => break bound,
+        }
+    };
     bound.with_context(|| {
         format!("{flag} {address}: cannot listen; give a free HOST:PORT of this machine")
     })
@@ -117,4 +134,19 @@ pub(super) fn create_private(dir: &Path) -> anyhow::Result<()> {
         .mode(0o700)
         .create(dir);
     created.with_context(|| format!("--dir {}: cannot create it", dir.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A restart failed if another thread was starting a program at that moment.
+    #[tokio::test]
+    async fn bind_waits_for_a_port_that_is_released_soon() {
+        let address = raft_rocks_testkit::free_address().unwrap().to_string();
+        let inherited = TcpListener::bind(&address).await.unwrap();
+        let release = async { drop(inherited) };
+        let (bound, ()) = tokio::join!(biased; bind(&address, "--listen"), release);
+        bound.unwrap();
+    }
 }
