@@ -1,5 +1,6 @@
 //! The handle of a running node.
 
+pub(crate) mod lifecycle;
 mod members;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -9,16 +10,18 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
-use super::apply_queue::Task;
-use super::mailbox::{Event, Permit};
-use super::membership::{Membership, contains};
-use super::peer::{Consistency, RaftStatus};
-use super::request::{Applied, Proposal, Request, RequestError, RequestResult, Response, Session};
-use super::routes::Responder;
-use super::runtime::Running;
-use super::shared::{Leadership, Shared};
-use super::state_machine::StateMachine;
-use super::transport_handle::TransportHandle;
+use crate::consensus::peer::{Consistency, RaftStatus};
+use crate::host::apply_queue::Task;
+use crate::host::mailbox::{Event, Permit};
+use crate::host::routes::Responder;
+use crate::host::runtime::Running;
+use crate::host::shared::{Leadership, Shared};
+use crate::host::transport_handle::TransportHandle;
+use crate::model::membership::{Membership, contains};
+use crate::model::request::{
+    Applied, Proposal, Request, RequestError, RequestResult, Response, Session,
+};
+use crate::model::state_machine::StateMachine;
 
 /// The limit of redirections to another leader.
 const REDIRECTIONS_MAX: usize = 4;
@@ -52,7 +55,7 @@ pub struct NodeStatus {
 ///
 /// The drop of the last handle stops the node at once, like a crash, and waits up to ten seconds
 /// for its threads; on a thread of a node, or in the context of
-/// [`NodeOptions::runtime`](super::NodeOptions::runtime), it does not wait. Asynchronous code
+/// [`NodeOptions::runtime`](crate::NodeOptions::runtime), it does not wait. Asynchronous code
 /// should use [`halt`](Node::halt) instead, which does not block.
 ///
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.

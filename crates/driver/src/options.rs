@@ -5,9 +5,9 @@ use std::time::Duration;
 use raft_rocks::{DamageCallback, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
-use super::log_store::DRIVER_FAMILY;
-use super::membership::{ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX};
-use super::peer::PeerOptions;
+use crate::consensus::peer::PeerOptions;
+use crate::model::log_store::DRIVER_FAMILY;
+use crate::model::membership::{ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX};
 
 /// The options of a node; see [`NodeOptions::new`].
 #[derive(Clone, Debug)]
@@ -24,10 +24,10 @@ pub struct NodeOptions {
     /// The options of the raft core. The node sets `id` and `incarnation`.
     pub peer: PeerOptions,
     /// Whether requests for the leader are forwarded to it. Otherwise they fail with
-    /// [`RequestError::NotLeader`](super::RequestError::NotLeader). Default: yes.
+    /// [`RequestError::NotLeader`](crate::RequestError::NotLeader). Default: yes.
     pub forward_requests: bool,
     /// Applied entries between two snapshots. Default: 10,000. With
-    /// [`Durability::Shared`](super::Durability::Shared): between two compactions of the log.
+    /// [`Durability::Shared`](crate::Durability::Shared): between two compactions of the log.
     pub snapshot_entries: u64,
     /// The same in bytes of applied entries, if reached earlier. Default: 256 MiB.
     pub snapshot_bytes: u64,
@@ -56,13 +56,13 @@ pub struct NodeOptions {
     pub apply_bytes_max: usize,
     /// The time without progress after which a snapshot stream fails. Default: 30 s.
     pub snapshot_timeout: Duration,
-    /// The time after which [`join`](super::Builder::join) fails. Default: 30 s.
+    /// The time after which [`join`](crate::Builder::join) fails. Default: 30 s.
     pub join_timeout: Duration,
     /// Applied entries after which the nodes compare digests of them and of their results; 0: never. The same
     /// on all nodes. A node with another digest than a majority of the voters stops with
-    /// [`Error::StateDiverged`](super::Error::StateDiverged), and can
-    /// [replace](super::JoinOptions::replaces) its store. Any other difference is only reported
-    /// ([`NodeStatus::differing_members`](super::NodeStatus::differing_members)). At most one node a day
+    /// [`Error::StateDiverged`](crate::Error::StateDiverged), and can
+    /// [replace](crate::JoinOptions::replaces) its store. Any other difference is only reported
+    /// ([`NodeStatus::differing_members`](crate::NodeStatus::differing_members)). At most one node a day
     /// stops so. The machine must be deterministic in its outputs too. Default: 0.
     pub digest_entries: u64,
     /// The version of the application, different for all versions whose machines may have different outputs.
@@ -74,7 +74,7 @@ pub struct NodeOptions {
     /// The runtime on which raft runs; `None`: a thread of its own. On the runtime of the transport
     /// a request takes fewer thread switches, but a task that blocks there also delays heartbeats.
     /// The runtime needs timers, and must run until the node has stopped. In its context the drop
-    /// of the last [`Node`](super::Node) does not wait; use [`halt`](super::Node::halt). Default:
+    /// of the last [`Node`](crate::Node) does not wait; use [`halt`](crate::Node::halt). Default:
     /// `None`.
     pub runtime: Option<Handle>,
 }

@@ -5,8 +5,8 @@ use std::io;
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use tempfile::TempDir;
 
+use crate::model::state_machine::StateMachine;
 use crate::options::store_options;
-use crate::state_machine::StateMachine;
 
 /// A column family for state machines.
 pub const MACHINE_FAMILY: &str = "machine";

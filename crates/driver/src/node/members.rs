@@ -6,13 +6,13 @@ use raft::eraftpb::ConfState;
 use raft_rocks::RaftMessage;
 
 use super::Node;
-use crate::mailbox::Event;
-use crate::membership::{
+use crate::consensus::peer::Consistency;
+use crate::host::mailbox::Event;
+use crate::model::membership::{
     CONDITIONAL_CHANGES, MemberChange, MembershipChange, MembershipError, NodeInfo, encode_changes,
 };
-use crate::peer::Consistency;
-use crate::request::{Request, RequestError};
-use crate::state_machine::StateMachine;
+use crate::model::request::{Request, RequestError};
+use crate::model::state_machine::StateMachine;
 
 impl<M: StateMachine> Node<M> {
     /// Tells all members the address of this node, for instance because it has moved and hears of no leader.

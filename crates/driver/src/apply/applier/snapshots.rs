@@ -1,0 +1,160 @@
+//! Snapshots of the state machine: made, restored, and the first one of a cluster.
+
+use std::io::{self, Write};
+
+use raft::StorageError;
+use raft::eraftpb::ConfState;
+
+use super::{Applier, put_session, session_key};
+use crate::model::destruction;
+use crate::model::error::{Error, Result};
+use crate::model::log_store::{LogStore, METADATA, Writes};
+use crate::model::membership::Membership;
+use crate::model::sessions::Sessions;
+use crate::model::snapshot_data;
+use crate::model::state_machine::{Durability, SnapshotSource, StateMachine};
+
+/// A snapshot that is to be written on another thread.
+pub struct SnapshotJob {
+    index: u64,
+    term: u64,
+    conf_state: ConfState,
+    header: Vec<u8>,
+    source: SnapshotSource,
+}
+
+impl SnapshotJob {
+    /// Returns the index of the snapshot.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Writes and stores the snapshot, unless a newer one arrives. An error changes nothing.
+    pub fn run<S: LogStore>(self, store: &S) -> Result<()> {
+        let staged = self.stage(store)?;
+        match store.create_snapshot(staged) {
+            Err(raft_rocks::Error::SnapshotOutOfDate { .. }) => Ok(()),
+            stored => Ok(stored?),
+        }
+    }
+
+    fn stage<S: LogStore>(self, store: &S) -> Result<S::Staged> {
+        let mut writer = store.stage_snapshot(self.index, self.term, &self.conf_state)?;
+        let written = writer
+            .write_all(&self.header)
+            .and_then(|()| (self.source)(&mut writer));
+        written.map_err(Error::machine("write a snapshot"))?;
+        Ok(store.finish_snapshot(writer)?)
+    }
+}
+
+impl<S: LogStore, M: StateMachine> Applier<S, M> {
+    /// Restores the machine from the stored snapshot if that is newer than the machine.
+    pub fn restore(&mut self) -> Result<()> {
+        let Some((index, mut reader)) = self.store.open_snapshot()? else {
+            return Ok(());
+        };
+        self.overtaken = false;
+        if index <= self.applied {
+            return Ok(());
+        }
+        self.digester.skip_interval();
+        let mut header = snapshot_data::read_header(&mut reader)?;
+        if header.index != index {
+            let found = format!("index {} in the snapshot at {index}", header.index);
+            return Err(Error::format("snapshot header", found));
+        }
+        let sessions = snapshot_data::read_sessions(&mut reader)?;
+        if self.applied == 0 && self.machine.durability() == Durability::Shared {
+            destruction::mark_machine_data(&self.store)?;
+        }
+        if index > self.skip_to {
+            let restored = self.machine.restore_from(&mut reader);
+            restored.map_err(Error::machine("restore a snapshot"))?;
+            // The reader verifies the checksum at the end of the data.
+            io::copy(&mut reader, &mut io::sink()).map_err(Error::machine("read a snapshot"))?;
+        }
+        // The next interval begins without these reads.
+        self.machine.take_read_checksum();
+        self.usage = header.usage.take().unwrap_or_default();
+        self.usage.advance(index, self.store.first_index()?);
+        let restored = (header.conf_state()?, header.into_membership());
+        let sessions = Sessions::from_records(sessions);
+        let old = std::mem::replace(&mut self.sessions, sessions);
+        if self.machine.durability() == Durability::Shared {
+            let mut writes = Writes::default();
+            for record in old.records() {
+                writes.delete(METADATA, session_key(record.client));
+            }
+            for record in self.sessions.records() {
+                put_session(&record, &mut writes);
+            }
+            // If a newer snapshot was stored meanwhile, its restore comes next.
+            self.write_applied(index, Some(&restored), writes)?;
+        }
+        (self.conf_state, self.membership) = restored;
+        self.applied = index;
+        Ok(())
+    }
+
+    /// Freezes the state for a snapshot. Returns `None` while the state has no index in the log:
+    /// a machine with its own storage is ahead after a restart, and an overtaken one is about
+    /// to be restored. After an error the machine continues without a snapshot.
+    pub fn snapshot(&mut self) -> Result<Option<SnapshotJob>> {
+        let index = self.applied;
+        if index < self.skip_to.max(1) || self.overtaken {
+            return Ok(None);
+        }
+        let term = match self.store.term(index) {
+            Ok(term) => term,
+            Err(raft::Error::Store(StorageError::Compacted)) => return Ok(None),
+            Err(e) => return Err(e.into()),
+        };
+        self.freeze(index, term).map(Some)
+    }
+
+    fn freeze(&self, index: u64, term: u64) -> Result<SnapshotJob> {
+        let (conf_state, membership) = (self.conf_state.clone(), self.membership.clone());
+        let (usage, sessions) = (self.usage.clone(), self.sessions.records());
+        let source = self.machine.snapshot_source();
+        Ok(SnapshotJob {
+            index,
+            term,
+            header: snapshot_data::encode(index, &conf_state, membership, usage, sessions)?,
+            conf_state,
+            source: source.map_err(Error::machine("make a snapshot"))?,
+        })
+    }
+
+    /// Stores the first snapshot of a cluster, at index 1. Later nodes learn the initial
+    /// configuration from it, which no entry contains.
+    pub fn begin(&mut self, conf_state: &ConfState, membership: Membership) -> Result<()> {
+        (self.conf_state, self.membership) = (conf_state.clone(), membership);
+        let staged = self.freeze(1, 1)?.stage(&self.store)?;
+        self.store.begin_with(staged)?;
+        self.restore()
+    }
+
+    /// Makes the current state the beginning of another cluster, with a snapshot that has its
+    /// configuration and membership.
+    pub(crate) fn begin_anew(
+        &mut self,
+        conf_state: &ConfState,
+        membership: Membership,
+    ) -> Result<()> {
+        (self.conf_state, self.membership) = (conf_state.clone(), membership);
+        let Some(job) = self.snapshot()? else {
+            let found = format!("ahead of the log, which ends at {}", self.applied);
+            return Err(Error::format("state of the machine", found));
+        };
+        job.run(&self.store)?;
+        let mut writes = Writes::default();
+        if self.machine.durability() == Durability::Shared {
+            self.put_records(self.applied, Some(&self.membership), &mut writes);
+        }
+        let conf_state = Some(&self.conf_state);
+        self.store
+            .record_applied(self.applied, conf_state, &writes)?;
+        Ok(self.store.sync()?)
+    }
+}

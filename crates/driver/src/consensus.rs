@@ -1,0 +1,5 @@
+//! One `RawNode` and the order of its Readies.
+
+pub(crate) mod peer;
+pub(crate) mod proposals;
+pub(crate) mod reads;

@@ -1,0 +1,294 @@
+//! Configuration changes: proposed, and followed once they are committed.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use raft::ProgressState;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
+
+use super::Peer;
+use super::output::ChangeResult;
+use crate::model::log_store::LogStore;
+use crate::model::membership::{
+    self, ChangeContext, MemberChange, MembershipError, NodeInfo, REPLACEMENTS, encode_changes,
+    is_same_configuration, node_number,
+};
+use crate::model::request::{RequestError, RequestId};
+
+/// Election timeouts without a message after which a node counts as lost, if another one claims to
+/// replace it.
+const SILENT_ELECTIONS: u64 = 2;
+
+impl<S: LogStore> Peer<S> {
+    /// Proposes a change of the membership; an empty one leaves a joint configuration. The result
+    /// is in [`Output::finished`](super::Output::finished).
+    pub fn propose_change(&mut self, id: RequestId, changes: Vec<MemberChange>) {
+        let (change, nodes) = encode_changes(changes);
+        self.propose_conf_change(id, &change, nodes, None);
+    }
+
+    /// Proposes a change in raft's form; `nodes` describes the nodes that it adds. With `seen`, the
+    /// configuration must still be that one.
+    pub(crate) fn propose_conf_change(
+        &mut self,
+        id: RequestId,
+        change: &ConfChangeV2,
+        nodes: Vec<NodeInfo>,
+        seen: Option<&ConfState>,
+    ) {
+        if let Err(error) = self.try_propose(id, change, nodes, seen) {
+            self.finish(id, Err(error));
+        }
+    }
+
+    /// Adds the removals of nodes that are replacing removed members.
+    pub(crate) fn remove_replacements(&self, mut change: ConfChangeV2) -> ConfChangeV2 {
+        let mut singles = change.get_changes().to_vec();
+        let is_removed = |id| membership::changes(&change, id, ConfChangeType::RemoveNode);
+        for node in &self.membership.nodes {
+            let mut replaced = self.membership.replaced_by(node).into_iter();
+            if !is_removed(node.id) && replaced.any(is_removed) {
+                let mut single = ConfChangeSingle::default();
+                single.set_change_type(ConfChangeType::RemoveNode);
+                single.node_id = node.id;
+                singles.push(single);
+            }
+        }
+        change.set_changes(singles.into());
+        change
+    }
+
+    fn try_propose(
+        &mut self,
+        id: RequestId,
+        change: &ConfChangeV2,
+        nodes: Vec<NodeInfo>,
+        seen: Option<&ConfState>,
+    ) -> Result<(), RequestError> {
+        if !self.is_leader() {
+            return Err(self.not_leader());
+        }
+        if !self.raw.raft.apply_to_current_term() {
+            // A new leader may not have applied an earlier change yet.
+            return Err(RequestError::Dropped);
+        }
+        if seen.is_some_and(|seen| !is_same_configuration(seen, &self.conf_state)) {
+            return Err(MembershipError::ConfigurationChanged.into());
+        }
+        self.membership.check(change, &nodes)?;
+        // raft-rs would silently replace the change by an empty entry.
+        let is_joint = !self.conf_state.get_voters_outgoing().is_empty();
+        let leaves_joint = change.get_changes().is_empty();
+        if self.raw.raft.has_pending_conf() || is_joint != leaves_joint {
+            return Err(RequestError::ChangeInProgress);
+        }
+        self.membership.check_addresses(change, &nodes)?;
+        // Earlier versions publish their addresses without a condition.
+        let may_move = seen.is_some() || self.membership.level < membership::CONDITIONAL_MOVES;
+        let nodes = nodes
+            .into_iter()
+            .map(|node| self.merged(change, node, may_move))
+            .collect();
+        let context = ChangeContext { nodes, level: 0 };
+        let proposed = self.pass_change(&context, change.clone());
+        proposed.map_err(|_| RequestError::Dropped)?;
+        self.proposed(id);
+        Ok(())
+    }
+
+    /// Returns the description to store for a node. The caller's one of a member may be outdated,
+    /// so a change alters either the role or the addresses, and never causes a later promotion.
+    fn merged(&self, change: &ConfChangeV2, node: NodeInfo, may_move: bool) -> NodeInfo {
+        let Some(mut known) = self.membership.node(node.id).cloned() else {
+            return node;
+        };
+        let is_learner = self.conf_state.get_learners().contains(&node.id);
+        let as_learner = membership::changes(change, node.id, ConfChangeType::AddLearnerNode);
+        if may_move && is_learner == as_learner {
+            (known.address, known.context) = (node.address, node.context);
+        }
+        known.promote &= is_learner && node.promote;
+        known
+    }
+
+    /// Passes a change to raft-rs, which counts it as pending even if it refuses it, until another
+    /// entry is applied. In an idle cluster no later change would be accepted.
+    fn pass_change(&mut self, context: &ChangeContext, change: ConfChangeV2) -> raft::Result<()> {
+        let pending = self.raw.raft.pending_conf_index;
+        let context = context.encode_to_vec();
+        let proposed = self.raw.propose_conf_change(context, change);
+        if proposed.is_err() {
+            self.raw.raft.pending_conf_index = pending;
+        }
+        proposed
+    }
+
+    pub(super) fn apply_change(
+        &mut self,
+        change: &ConfChangeV2,
+        context: ChangeContext,
+    ) -> ChangeResult {
+        self.membership.check(change, &context.nodes)?;
+        let conf_state = self.raw.apply_conf_change(change);
+        let conf_state = conf_state.map_err(|e| MembershipError::Raft(e.to_string()))?;
+        self.membership.follow(&conf_state, context);
+        let id = self.options.id;
+        self.out.removed |=
+            membership::contains(&self.conf_state, id) && !membership::contains(&conf_state, id);
+        let votes = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
+        if !votes.iter().any(|voters| voters.contains(&id)) {
+            self.step_down();
+        }
+        self.conf_state = conf_state.clone();
+        self.assign_commit_zones();
+        Ok((conf_state, self.membership.clone()))
+    }
+
+    /// Replaces the zones of [`PeerOptions::commit_zones`](super::PeerOptions::commit_zones).
+    pub fn set_commit_zones(&mut self, zones: BTreeMap<u64, u64>) {
+        self.options.commit_zones = zones;
+        self.assign_commit_zones();
+    }
+
+    /// Passes the zones to raft-rs, which knows none for new members and after a snapshot.
+    pub(super) fn assign_commit_zones(&mut self) {
+        let zones = &self.options.commit_zones;
+        let raft = &mut self.raw.raft;
+        let nodes = raft.prs().iter().map(|(id, _)| *id);
+        let assigned = nodes.filter_map(|id| {
+            let zone = zones.get(&id).or_else(|| zones.get(&node_number(id)))?;
+            // raft-rs has no zone 0.
+            Some((id, zone.saturating_add(1)))
+        });
+        let assigned: Vec<(u64, u64)> = assigned.collect();
+        raft.clear_commit_group();
+        raft.assign_commit_groups(&assigned);
+        raft.enable_group_commit(!zones.is_empty());
+    }
+
+    /// Ends the leadership of a node that lost its vote. raft-rs lets it continue: a removed leader
+    /// panics at the next acknowledgement (`Raft::maybe_commit` needs its own progress), and a
+    /// learner that leads a single voter answers reads alone.
+    fn step_down(&mut self) {
+        if self.is_leader() {
+            // Tells the others that the change is committed.
+            self.raw.ping();
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, raft::INVALID_ID);
+        }
+    }
+
+    /// Completes the description of a node that has lost its store and was the member
+    /// `node.replaces`: it gets a new id, because it has forgotten its votes, and the role of that
+    /// member.
+    ///
+    /// # Errors
+    /// [`MembershipError::StoreMismatch`]: the member is running.
+    /// [`MembershipError::RetiredId`], [`MembershipError::UnknownNode`]: it is none.
+    /// [`MembershipError::MixedVersions`]: a later leader might not remove it.
+    pub fn replacement(&self, mut node: NodeInfo) -> Result<NodeInfo, MembershipError> {
+        let lost = node.replaces;
+        let membership = &self.membership;
+        // The node may not know that it was replaced before, and has lost that store too.
+        let is_lost = |member: &&NodeInfo| {
+            let is_later = member.replaces >= lost && node_number(member.id) == node_number(lost);
+            member.id == lost || is_later
+        };
+        let Some(member) = membership.nodes.iter().rev().find(is_lost) else {
+            return Err(match membership.is_retired(lost) {
+                true => MembershipError::RetiredId(lost),
+                false => MembershipError::UnknownNode(lost),
+            });
+        };
+        if self.may_be_running(member.id) {
+            return Err(MembershipError::StoreMismatch(member.id));
+        }
+        if membership.level < REPLACEMENTS {
+            return Err(MembershipError::MixedVersions);
+        }
+        node.id = membership.next_id_of(member.id);
+        node.replaces = member.id;
+        node.promote = member.promote || !self.conf_state.get_learners().contains(&member.id);
+        Ok(node)
+    }
+
+    /// Returns whether a node may be running. raft-rs's `recent_active` does not tell: it is false for a
+    /// moment in every election timeout.
+    fn may_be_running(&self, id: u64) -> bool {
+        // A new leader has heard of few others before.
+        let heard = self.heard.get(&id).copied().unwrap_or(0);
+        let silent_since = heard.max(self.followed_at);
+        let silent_ticks = SILENT_ELECTIONS * self.options.election_ticks as u64;
+        id == self.options.id || self.ticks < silent_since + silent_ticks
+    }
+
+    /// Returns whether this leader can begin a change on its own initiative.
+    pub(super) fn can_change(&self) -> bool {
+        let raft = &self.raw.raft;
+        self.is_leader()
+            && !raft.has_pending_conf()
+            && raft.apply_to_current_term()
+            && raft.lead_transferee.is_none()
+            && self.conf_state.get_voters_outgoing().is_empty()
+    }
+
+    /// Puts the highest protocol level in force that all members support. `level_of` returns the level
+    /// that another member has reported.
+    pub fn raise_level(&mut self, level_of: impl Fn(u64) -> u32) {
+        let own = self.options.level;
+        if own <= self.membership.level || !self.can_change() {
+            return;
+        }
+        let others = self.membership.nodes.iter().map(|node| node.id);
+        let levels = others.filter(|id| *id != self.options.id).map(level_of);
+        let level = levels.fold(own, u32::min);
+        if level > self.membership.level {
+            // It changes nothing in the configuration.
+            let (change, _) = encode_changes(vec![MemberChange::Promote(self.options.id)]);
+            let context = ChangeContext {
+                level,
+                ..ChangeContext::default()
+            };
+            // A dropped proposal is repeated.
+            let _ = self.pass_change(&context, change);
+        }
+    }
+
+    /// Promotes a learner that has caught up, and removes the members that it replaces.
+    pub(super) fn promote_learner(&mut self) {
+        if !self.can_change() {
+            return;
+        }
+        let raft = &self.raw.raft;
+        let last = raft.raft_log.last_index();
+        let lag_max = self.options.promote_lag_max;
+        let has_caught_up = |id| {
+            let progress = raft.prs().get(id);
+            // A learner with all entries stays in the probing state until the next one.
+            progress.is_some_and(|progress| {
+                let is_replicating = progress.state == ProgressState::Replicate;
+                let lag_max = if is_replicating { lag_max } else { 0 };
+                progress.recent_active && progress.matched + lag_max >= last
+            })
+        };
+        let changes = self.membership.nodes.iter().find_map(|node| {
+            let is_learner = self.conf_state.get_learners().contains(&node.id);
+            let promoted = (node.promote && is_learner).then_some(MemberChange::Promote(node.id));
+            let replaced = match self.options.level {
+                ..REPLACEMENTS => Vec::new(),
+                _ => self.membership.replaced_by(node),
+            };
+            // A member that is running was not lost.
+            let is_due = (promoted.is_some() || !replaced.is_empty())
+                && has_caught_up(node.id)
+                && !replaced.iter().any(|id| self.may_be_running(*id));
+            let removed = replaced.into_iter().map(MemberChange::Remove);
+            is_due.then(|| promoted.into_iter().chain(removed).collect())
+        });
+        if let Some(changes) = changes {
+            let (change, _) = encode_changes(changes);
+            // A dropped proposal is repeated.
+            let _ = self.pass_change(&ChangeContext::default(), change);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Leaders with a damaged store that no intact voter can relieve; `priority.rs` has the handover.
+//!
+//! A follower that needs a damaged entry cannot catch up, and so cannot take over. If another node is down, the group
+//! commits nothing meanwhile. The leader therefore sends its state in place of the entry.
+//!
+//! Invariants:
+//! 1. The log is compacted for this only if a live follower's next entries are unreadable: other members may need the
+//!    intact ones for their own repair.
+//! 2. No snapshot can replace an entry that is not committed. The leader then stops with the error of the read.
+
+use raft::{GetEntriesContext, StorageError};
+
+use super::Peer;
+use crate::model::log_store::LogStore;
+
+impl<S: LogStore> Peer<S> {
+    /// Takes the next step for followers that wait for damaged data. Runs once in an election timeout.
+    pub(super) fn lead_despite_damage(&mut self, is_damaged: bool) {
+        if !is_damaged || !self.is_leader() {
+            self.compaction.has_renewed = false;
+            return;
+        }
+        let mut streams = self.compaction.streams.values();
+        if streams.any(|stream| stream.failures > 0) && !self.compaction.has_renewed {
+            // The stored snapshot may be the damaged part.
+            (self.compaction.is_needed, self.compaction.has_renewed) = (true, true);
+        }
+        let followers = self.raw.raft.prs().iter();
+        let live =
+            followers.filter(|(id, _)| **id != self.options.id && self.is_recent_active(**id));
+        let unreadable =
+            live.filter_map(|(_, of)| Some((of.next_idx, self.read_error(of.next_idx)?)));
+        let Some((next, error)) = unreadable.min_by_key(|(next, _)| *next) else {
+            return;
+        };
+        let (id, stored) = (self.options.id, self.snapshot_index());
+        if next <= stored {
+            log::warn!(
+                "node {id} sends a snapshot in place of the entries from {next} on: {error}"
+            );
+            self.out.compact = Some(stored + 1);
+        } else if next <= self.commit() {
+            self.compaction.is_needed = true;
+        } else {
+            self.unreadable = Some(error);
+        }
+    }
+
+    /// Returns the error at the entries of a message that begins with `next`.
+    fn read_error(&self, next: u64) -> Option<raft::Error> {
+        let end = self.store().last_index().ok()? + 1;
+        let (bytes_max, context) = (
+            self.options.message_bytes_max,
+            GetEntriesContext::empty(false),
+        );
+        let error = self
+            .store()
+            .entries(next.min(end), end, bytes_max, context)
+            .err()?;
+        matches!(error, raft::Error::Store(StorageError::Other(_))).then_some(error)
+    }
+}

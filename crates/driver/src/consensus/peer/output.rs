@@ -1,0 +1,211 @@
+//! The inputs and outputs of a peer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raft::StateRole;
+use raft::eraftpb::{ConfState, Entry, Message, MessageType};
+
+use crate::model::error::Result;
+use crate::model::membership::{Membership, MembershipError};
+use crate::model::request::{Applied, RequestError, RequestId, RequestKey};
+use crate::model::retention::ENTRY_OVERHEAD_BYTES;
+use crate::model::sessions::CommandResult;
+
+/// A point between two steps of a Ready, for injected faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum FaultPoint {
+    /// A Ready is taken but not submitted.
+    BeforePersist,
+    /// It is submitted but not known to be durable.
+    AfterSubmit,
+    /// It is durable, but of its messages only acknowledgements may have been sent.
+    BeforePersistedMessages,
+    /// The committed entries are output.
+    AfterCommitted,
+}
+
+/// Called at every fault point; an error stops the node there.
+pub type FaultHook = Box<dyn FnMut(FaultPoint) -> Result<()> + Send>;
+
+/// Called with the number of a Ready when it is durable or has failed. It has to send the messages,
+/// which acknowledge the entries, and to cause a call of
+/// [`Peer::on_persisted`](super::Peer::on_persisted). It must not block: it runs on the thread that
+/// syncs the log store.
+pub type PersistedHook = Arc<dyn Fn(u64, raft_rocks::Result<Vec<Message>>) + Send + Sync>;
+
+/// How recent the state of a read must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Consistency {
+    /// The state of this node, which may be old.
+    Stale,
+    /// The state of this node if it is the leader; another node may have replaced it unnoticed.
+    Leader,
+    /// Linearizable as long as the nodes' clocks run at about the same rate: while no other leader
+    /// is possible the leader serves the read alone. Otherwise as [`Consistency::Linearizable`].
+    Lease,
+    /// Linearizable: confirmed by a quorum. Works on every node that knows a leader.
+    Linearizable,
+}
+
+/// The configuration and membership after a change, or the reason why nothing has changed.
+pub type ChangeResult = Result<(ConfState, Membership), MembershipError>;
+
+/// Committed entries for the state machine.
+#[derive(Clone, Debug, Default)]
+pub struct Committed {
+    /// The entries, contiguous.
+    pub entries: Vec<Entry>,
+    /// The results of the configuration changes among them, by index.
+    pub changes: BTreeMap<u64, ChangeResult>,
+    /// The requests of this node that wait for one of them, by index. The caller may end them as
+    /// soon as their entry is applied; otherwise [`Peer::on_applied`](super::Peer::on_applied) does.
+    pub requests: Vec<(u64, RequestId)>,
+}
+
+impl Committed {
+    /// Returns the memory that the entries need, approximately.
+    pub(crate) fn bytes(&self) -> usize {
+        let bytes =
+            |entry: &Entry| entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES as usize;
+        self.entries.iter().map(bytes).sum()
+    }
+
+    /// Adds the entries that directly follow.
+    pub(crate) fn append(&mut self, next: Committed) {
+        self.entries.extend(next.entries);
+        self.changes.extend(next.changes);
+        self.requests.extend(next.requests);
+    }
+}
+
+/// Inputs that have no effect now, but only on the effects of later ones. A caller may delay them,
+/// because a turn costs more than handling them. Valid until the next input.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CanWait {
+    /// [`Peer::on_applied`](super::Peer::on_applied), if the caller has ended the
+    /// [`requests`](Committed::requests).
+    pub applied: bool,
+    /// [`Peer::on_persisted`](super::Peer::on_persisted) without an error.
+    pub persisted: bool,
+    /// The index up to which acknowledgements of other nodes can wait.
+    pub acknowledged: u64,
+}
+
+impl CanWait {
+    /// Returns whether this message can wait.
+    pub fn includes(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgAppendResponse
+            && !message.reject
+            // A node in a later term responds with index 0.
+            && (1..=self.acknowledged).contains(&message.index)
+    }
+}
+
+/// An entry that the state machine has applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedEntry {
+    /// Its index in the log.
+    pub index: u64,
+    /// The key of a command that was forwarded.
+    pub key: Option<RequestKey>,
+    /// The output of a command, if it is kept, or the reason why the entry had no effect.
+    pub result: CommandResult,
+}
+
+/// The end of an attempt to make a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotOutcome {
+    /// The store has it, or a newer one.
+    Stored,
+    /// The machine's state has no index in the log now.
+    Skipped,
+    /// The machine or the disk failed.
+    Failed,
+}
+
+/// Work for the caller of [`Peer::drain`](super::Peer::drain); `restore` comes before `committed`.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// Messages to send, in order per receiver.
+    pub messages: Vec<Message>,
+    /// Snapshots to stream, each with a
+    /// [`Peer::report_snapshot`](super::Peer::report_snapshot) at its end.
+    pub snapshots: Vec<Message>,
+    /// Whether to restore the machine from the stored snapshot.
+    pub restore: bool,
+    /// Entries to apply, in order.
+    pub committed: Vec<Committed>,
+    /// The results of requests.
+    pub finished: Vec<(RequestId, Result<Applied, RequestError>)>,
+    /// The index before which to remove the entries of the log.
+    pub compact: Option<u64>,
+    /// Whether to make a snapshot, with a [`Peer::on_snapshot`](super::Peer::on_snapshot) at its end.
+    pub snapshot_wanted: bool,
+    /// Whether this node was removed from the cluster.
+    pub removed: bool,
+}
+
+/// The state of a node's raft core.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RaftStatus {
+    /// The node's id.
+    pub id: u64,
+    /// Its role.
+    pub role: StateRole,
+    /// Its term.
+    pub term: u64,
+    /// The leader's id, 0 if unknown.
+    pub leader: u64,
+    /// The highest index known to be committed.
+    pub commit: u64,
+    /// The highest index that the state machine has applied.
+    pub applied: u64,
+    /// The first index of the log.
+    pub first_index: u64,
+    /// The last index of the log.
+    pub last_index: u64,
+    /// The index of the stored snapshot, or 0.
+    pub snapshot_index: u64,
+    /// Attempts in a row that failed to make a snapshot or to send it, for instance on a full disk.
+    /// The pauses between them grow from 2 to 64 election timeouts.
+    pub snapshot_failures: u32,
+    /// Proposals in progress.
+    pub proposals: usize,
+    /// Reads in progress.
+    pub reads: usize,
+    /// Ticks for which the oldest write that is not durable has been waiting.
+    pub stalled_ticks: u64,
+    /// The configuration in force.
+    pub conf_state: ConfState,
+    /// The members.
+    pub membership: Membership,
+    /// On the leader, the replication progress of each node.
+    pub progress: Vec<PeerProgress>,
+}
+
+impl RaftStatus {
+    /// Returns the live voter with the longest log, other than this leader.
+    pub(crate) fn successor(&self) -> Option<u64> {
+        let voters = self.conf_state.get_voters();
+        let others = self.progress.iter().filter(|progress| {
+            progress.id != self.id && progress.recent_active && voters.contains(&progress.id)
+        });
+        let successor = others.max_by_key(|progress| progress.matched);
+        successor.map(|progress| progress.id)
+    }
+}
+
+/// The replication progress of a node, as its leader sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerProgress {
+    /// The node's id.
+    pub id: u64,
+    /// The highest index that is durable there.
+    pub matched: u64,
+    /// Whether it has responded within an election timeout.
+    pub recent_active: bool,
+    /// The index of the snapshot that it is receiving, or 0.
+    pub pending_snapshot: u64,
+}

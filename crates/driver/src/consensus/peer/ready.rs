@@ -1,0 +1,205 @@
+//! The order of a Ready.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raft::Ready;
+use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
+
+use super::output::{Committed, FaultPoint};
+use super::{Peer, Unpersisted};
+use crate::model::error::{Error, Result};
+use crate::model::log_store::LogStore;
+use crate::model::membership::decode_change;
+use crate::model::request::RequestError;
+use crate::model::snapshot_data;
+
+impl<S: LogStore> Peer<S> {
+    pub(super) fn handle_readies(&mut self) -> Result<()> {
+        if self.failed {
+            return Err(Error::Store(raft_rocks::Error::Poisoned {
+                cause: "an earlier step of this node failed".into(),
+            }));
+        }
+        loop {
+            self.release_persisted()?;
+            self.check_level()?;
+            if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
+                self.campaign();
+            }
+            let bytes: usize = self.out.committed.iter().map(Committed::bytes).sum();
+            self.has_more = self.raw.has_ready();
+            let is_full = bytes as u64 > self.options.committed_bytes_max && self.is_replaying();
+            if !self.has_more || is_full {
+                return Ok(());
+            }
+            self.handle_ready()?;
+        }
+    }
+
+    /// Returns whether [`drain`](Peer::drain) has more work without another input. One output has
+    /// about [`committed_bytes_max`](super::PeerOptions::committed_bytes_max) of entries.
+    pub fn has_more(&self) -> bool {
+        self.has_more
+    }
+
+    /// Returns whether committed entries are left from the start or from the last output.
+    pub(super) fn is_replaying(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        self.has_more && log.has_next_entries_since(log.applied)
+    }
+
+    fn handle_ready(&mut self) -> Result<()> {
+        #[cfg(feature = "unreleased-raft")]
+        if self.is_leader() {
+            // raft-rs aafb07c resets the limit in `become_follower`, also at its start. It adds the limit to an
+            // index, so the sum must fit.
+            let limit = self.options.apply_unpersisted_max.min(u32::MAX.into());
+            self.raw.raft.set_max_apply_unpersisted_log_limit(limit);
+        }
+        let mut ready = self.raw.ready();
+        self.fault(FaultPoint::BeforePersist)?;
+        let mut messages = ready.take_messages();
+        let mut held = ready.take_persisted_messages();
+        if self.raw.raft.term > self.durable_term {
+            held.append(&mut messages);
+        }
+        let read_states = ready.take_read_states();
+        let committed = ready.take_committed_entries();
+        self.submit(&ready, held)?;
+        self.fault(FaultPoint::AfterSubmit)?;
+        self.raw.advance_append_async(ready);
+        // raft must not change before this point.
+        self.send(messages);
+        for state in read_states {
+            self.confirm_reads(state.index, &state.request_ctx);
+        }
+        self.output_committed(committed)?;
+        self.fault(FaultPoint::AfterCommitted)
+    }
+
+    fn submit(&mut self, ready: &Ready, mut messages: Vec<Message>) -> Result<()> {
+        let number = ready.number();
+        let snapshot = ready.snapshot().get_metadata().clone();
+        let staged = self.staged.take_if(|(index, _)| *index == snapshot.index);
+        let staged = staged.map(|(_, staged)| staged);
+        let must_sync = ready.must_sync();
+        // These leave from the thread that syncs; the others need their order.
+        let is_acknowledgement =
+            |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse;
+        let acknowledgements = if must_sync && messages.iter().all(is_acknowledgement) {
+            std::mem::take(&mut messages)
+        } else {
+            Vec::new()
+        };
+        if let Some(hard_state) = ready.hs() {
+            self.ready_commit = hard_state.commit;
+        }
+        // A commit alone is written with the next entries, or with an applied index.
+        if must_sync {
+            let on_persisted = Arc::clone(&self.on_persisted);
+            let on_durable = move |result: raft_rocks::Result<()>| {
+                on_persisted(number, result.map(|()| acknowledgements));
+            };
+            let commit = self.ready_commit;
+            self.store()
+                .submit_ready(ready, commit, staged, on_durable)?;
+        }
+        if !must_sync
+            && let Some(waiting) = self.unpersisted.back_mut()
+            && waiting.is_durable
+        {
+            // Behind a slow disk a queue of heartbeat responses would grow without bound.
+            waiting.number = number;
+            messages
+                .into_iter()
+                .for_each(|message| waiting.add(message));
+            return Ok(());
+        }
+        let bytes = |entry: &Entry| (entry.data.len() + entry.context.len()) as u64;
+        self.unpersisted.push_back(Unpersisted {
+            number,
+            tick: self.ticks,
+            last: ready.entries().last().map_or(0, |entry| entry.index),
+            bytes: ready.entries().iter().map(bytes).sum(),
+            is_durable: !must_sync,
+            messages,
+            term: ready.hs().map_or(0, |hard_state| hard_state.term),
+            snapshot,
+        });
+        Ok(())
+    }
+
+    /// Releases the messages of each Ready that is durable together with all before it.
+    fn release_persisted(&mut self) -> Result<()> {
+        while self
+            .unpersisted
+            .front()
+            .is_some_and(|ready| ready.is_durable)
+            && let Some(ready) = self.unpersisted.pop_front()
+        {
+            self.fault(FaultPoint::BeforePersistedMessages)?;
+            self.durable_term = self.durable_term.max(ready.term);
+            self.raw.on_persist_ready(ready.number);
+            self.send(ready.messages);
+            if ready.snapshot.index != 0 {
+                self.follow_snapshot(&ready.snapshot)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adopts the configuration and membership of a stored snapshot.
+    fn follow_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
+        self.raw.advance_apply_to(metadata.index);
+        self.conf_state = metadata.get_conf_state().clone();
+        if let Some((_, mut reader)) = self.store().open_snapshot()? {
+            self.membership = snapshot_data::read_header(&mut reader)?.into_membership();
+        }
+        self.assign_commit_zones();
+        self.out.restore = true;
+        Ok(())
+    }
+
+    fn send(&mut self, messages: Vec<Message>) {
+        for mut message in messages {
+            self.priorities.send(&mut message, self.options.priority);
+            if message.get_msg_type() == MessageType::MsgAppend {
+                self.shared_commits.insert(message.to, message.commit);
+            }
+            if message.get_msg_type() == MessageType::MsgSnapshot {
+                self.send_snapshot(message);
+            } else {
+                self.out.messages.push(message);
+            }
+        }
+    }
+
+    fn output_committed(&mut self, entries: Vec<Entry>) -> Result<()> {
+        let Some(last) = entries.last().map(|entry| entry.index) else {
+            return Ok(());
+        };
+        let mut changes = BTreeMap::new();
+        for entry in &entries {
+            if let Some((change, context)) = decode_change(entry)? {
+                changes.insert(entry.index, self.apply_change(&change, context));
+            }
+        }
+        // For raft an entry is applied once its configuration change is; the machine may lag.
+        self.raw.advance_apply_to(last);
+        let (requests, dropped) = self.proposals.commit(&entries);
+        for id in dropped {
+            self.finish(id, Err(RequestError::Dropped));
+        }
+        self.out.committed.push(Committed {
+            entries,
+            changes,
+            requests,
+        });
+        Ok(())
+    }
+
+    fn fault(&mut self, point: FaultPoint) -> Result<()> {
+        self.fault_hook.as_mut().map_or(Ok(()), |hook| hook(point))
+    }
+}

@@ -1,0 +1,67 @@
+//! Leaders whose disk hangs. Nobody else notices: heartbeats need no disk, and the other nodes
+//! commit entries that this leader never applies.
+//!
+//! Invariants:
+//! 1. A node hands over only if the others have committed what it could not store: then they can
+//!    elect a leader without its vote, which would wait for the disk too. If all disks are equally
+//!    slow, they have not.
+//! 2. A node hands over at most once in [`PAUSE`] election timeouts, so that leadership does not
+//!    wander between slow disks. Within a term it may repeat an attempt that failed.
+
+use super::{Handover, Peer, Unpersisted};
+use crate::model::log_store::LogStore;
+
+/// Election timeouts between two handovers.
+const PAUSE: u64 = 10;
+
+impl<S: LogStore> Peer<S> {
+    /// Returns for how many whole ticks the oldest write that is not durable has been waiting.
+    pub fn stalled_ticks(&self) -> u64 {
+        let waited = |ready: &Unpersisted| self.ticks - ready.tick;
+        // It began during a tick.
+        self.oldest_write().map_or(0, waited).saturating_sub(1)
+    }
+
+    /// Returns the oldest write that is not durable.
+    fn oldest_write(&self) -> Option<&Unpersisted> {
+        self.unpersisted.iter().find(|ready| !ready.is_durable)
+    }
+
+    /// Returns whether this node has handed over so recently that it would not do so again.
+    pub(super) fn has_left_stalled_disk(&self) -> bool {
+        let pause = PAUSE * self.options.election_ticks as u64;
+        self.handover
+            .is_some_and(|last| self.ticks < last.tick + pause)
+    }
+
+    /// Hands leadership over if this node's disk hangs and another one's does not.
+    pub(super) fn leave_stalled_disk(&mut self) {
+        let limit = self.options.stall_ticks;
+        if !self.is_leader() || limit == 0 || self.stalled_ticks() < limit {
+            return;
+        }
+        let election_ticks = self.options.election_ticks as u64;
+        let term = self.term();
+        let is_recent = self.handover.is_some_and(|last| {
+            let pause = if last.term == term { 1 } else { PAUSE };
+            self.ticks < last.tick + pause * election_ticks
+        });
+        if is_recent || self.raw.raft.lead_transferee.is_some() {
+            return;
+        }
+        let last = self.oldest_write().map_or(0, |ready| ready.last);
+        if !(1..=self.commit()).contains(&last) {
+            return;
+        }
+        let ticks = self.stalled_ticks();
+        if let Some(to) = self.status().successor() {
+            let tick = self.ticks;
+            self.handover = Some(Handover { tick, term });
+            self.transfer_leader(to);
+            let id = self.options.id;
+            log::warn!(
+                "node {id}: a write has waited for the disk for {ticks} ticks; node {to} leads"
+            );
+        }
+    }
+}

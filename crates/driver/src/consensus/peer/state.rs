@@ -1,0 +1,50 @@
+//! The state that `compaction.rs` and `priority.rs` keep in a peer; they list its invariants.
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::model::retention::Checkpoint;
+
+#[derive(Default)]
+pub(super) struct Compaction {
+    pub checkpoint: Checkpoint,
+    /// Whether a checkpoint or a snapshot is newer than the last compaction.
+    pub is_due: bool,
+    /// Whether the application has asked for a snapshot.
+    pub is_requested: bool,
+    /// Whether a follower was found in this turn that needs a newer snapshot.
+    pub is_needed: bool,
+    /// Whether a leader with a damaged store has asked for a snapshot in place of the stored one.
+    pub has_renewed: bool,
+    pub is_making: bool,
+    pub making: Backoff,
+    /// By receiver.
+    pub streams: HashMap<u64, Backoff>,
+    /// The last snapshot sent to followers that have not caught up since.
+    pub sent: HashMap<u64, u64>,
+}
+
+/// Failures in a row, and the first tick of the next attempt.
+#[derive(Default)]
+pub(super) struct Backoff {
+    pub failures: u32,
+    pub until: u64,
+    /// Whether the last stream has ended without an error.
+    pub is_delivered: bool,
+}
+
+/// The observations of a node, in rounds of one election timeout.
+#[derive(Default)]
+pub(super) struct Priorities {
+    /// The commit at the start of this round.
+    pub commit: u64,
+    /// Whether this node kept up in the last round.
+    pub is_healthy: bool,
+    /// The priorities that followers have reported in this round.
+    pub reported: BTreeMap<u64, i64>,
+    /// The rounds for which each of the preferred followers has been healthy.
+    pub healthy_rounds: BTreeMap<u64, u64>,
+    pub attempts: u32,
+    /// The target of the last attempt, and the rounds for which it has led since.
+    pub target: u64,
+    pub led_rounds: u64,
+}

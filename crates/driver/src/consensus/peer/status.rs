@@ -1,0 +1,49 @@
+//! The status of a peer.
+
+use super::Peer;
+use super::output::{PeerProgress, RaftStatus};
+use crate::model::log_store::LogStore;
+
+impl<S: LogStore> Peer<S> {
+    /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
+    /// tell: it is false for a moment in every election timeout.
+    pub(super) fn is_recent_active(&self, id: u64) -> bool {
+        let responded = self.responded.get(&id).copied().unwrap_or(0);
+        // A new leader has no responses yet.
+        let last = responded.max(self.followed_at);
+        id == self.options.id || self.ticks <= last + self.options.election_ticks as u64
+    }
+
+    /// Returns the status of this node.
+    pub fn status(&self) -> RaftStatus {
+        let raft = &self.raw.raft;
+        let mut progress = Vec::new();
+        if self.is_leader() {
+            progress.extend(raft.prs().iter().map(|(id, progress)| PeerProgress {
+                id: *id,
+                matched: progress.matched,
+                recent_active: self.is_recent_active(*id),
+                pending_snapshot: progress.pending_snapshot,
+            }));
+            progress.sort_unstable_by_key(|progress| progress.id);
+        }
+        RaftStatus {
+            id: self.options.id,
+            role: raft.state,
+            term: raft.term,
+            leader: self.leader(),
+            commit: raft.raft_log.committed,
+            applied: self.applied,
+            first_index: raft.raft_log.first_index(),
+            last_index: raft.raft_log.last_index(),
+            snapshot_index: self.snapshot_index(),
+            snapshot_failures: self.snapshot_failures(),
+            proposals: self.proposals.len(),
+            reads: self.reads.len(),
+            stalled_ticks: self.stalled_ticks(),
+            conf_state: self.conf_state.clone(),
+            membership: self.membership.clone(),
+            progress,
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! Tests of a single peer.
+
+use std::sync::Arc;
+
+use raft_rocks::RaftMachineStorage;
+
+use super::*;
+use crate::apply::applier::Applier;
+use crate::model::membership::MemberChange;
+use crate::scratch::{Count, Scratch};
+
+/// Starts one of three nodes.
+fn started(scratch: &Scratch, lease: Option<Duration>) -> Peer<RaftMachineStorage> {
+    let store = scratch.store.clone();
+    let mut applier = Applier::open(store.clone(), Count(0)).unwrap();
+    let conf_state = ConfState::from((vec![1, 2, 3], vec![]));
+    applier.begin(&conf_state, Membership::default()).unwrap();
+    let mut options = PeerOptions::new(1);
+    options.lease = lease;
+    let (applied, membership) = (applier.applied(), applier.membership().clone());
+    Peer::new(options, store, applied, membership, Arc::new(|_, _| {})).unwrap()
+}
+
+/// Returns the number of votes that it requests when it campaigns after this many ticks.
+fn requested_votes(lease: Option<Duration>, ticks: u64) -> usize {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, lease);
+    for tick in 0..ticks {
+        peer.tick(Duration::from_millis(tick));
+    }
+    peer.drain().unwrap();
+    peer.campaign();
+    let messages = peer.drain().unwrap().messages;
+    let is_vote = |message: &&Message| message.get_msg_type() == MessageType::MsgRequestPreVote;
+    messages.iter().filter(is_vote).count()
+}
+
+/// A restarted follower had forgotten that it confirmed a lease. Asked to campaign, it won with
+/// the vote of a third node that had missed the leader for a while, and the old leader still
+/// served reads alone. Found by the simulator: seed 1005149.
+#[test]
+fn restarted_node_does_not_campaign_against_a_lease() {
+    let lease = Some(Duration::from_millis(500));
+    assert_eq!(requested_votes(lease, 0), 0);
+    assert_eq!(requested_votes(lease, 9), 0);
+    assert_eq!(requested_votes(lease, 10), 2);
+    assert_eq!(requested_votes(None, 0), 2);
+}
+
+#[test]
+fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
+    let scratch = Scratch::new();
+    // Its writes are never reported as durable.
+    let mut peer = started(&scratch, None);
+    let message = |of: MessageType| {
+        let mut message = Message::default();
+        message.set_msg_type(of);
+        (message.from, message.to, message.term) = (2, 1, 2);
+        message
+    };
+    let mut append = message(MessageType::MsgAppend);
+    (append.index, append.log_term) = (1, 1);
+    let mut entry = raft::eraftpb::Entry::default();
+    (entry.index, entry.term) = (2, 2);
+    append.set_entries(vec![entry].into());
+    peer.step(append);
+    for _ in 0..100 {
+        peer.drain().unwrap();
+        peer.step(message(MessageType::MsgHeartbeat));
+    }
+    assert!(peer.drain().unwrap().messages.is_empty());
+    let waiting = peer.unpersisted.iter();
+    let messages = waiting.map(|ready| ready.messages.len());
+    assert_eq!(messages.collect::<Vec<_>>(), [0, 1]);
+}
+
+/// A node without others.
+struct Alone {
+    peer: Peer<RaftMachineStorage>,
+    persisted: std::sync::mpsc::Receiver<u64>,
+}
+
+impl Alone {
+    /// Starts the node, which becomes the leader.
+    fn lead(scratch: &Scratch, options: PeerOptions) -> Self {
+        let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
+        let conf_state = ConfState::from((vec![1], vec![]));
+        applier.begin(&conf_state, Membership::default()).unwrap();
+        let (reports, persisted) = std::sync::mpsc::channel();
+        let on_persisted = Arc::new(move |number, _| reports.send(number).unwrap());
+        let (applied, membership) = (applier.applied(), applier.membership().clone());
+        let store = scratch.store.clone();
+        let peer = Peer::new(options, store, applied, membership, on_persisted).unwrap();
+        let mut alone = Alone { peer, persisted };
+        alone.peer.campaign();
+        alone.settle();
+        assert!(alone.peer.is_leader());
+        alone
+    }
+
+    /// Returns the results when everything is durable.
+    fn settle(&mut self) -> Vec<(RequestId, Result<Applied, RequestError>)> {
+        let mut results = self.peer.drain().unwrap().finished;
+        while self.peer.unpersisted.iter().any(|ready| !ready.is_durable) {
+            let number = self.persisted.recv().unwrap();
+            self.peer.on_persisted(number, Ok(())).unwrap();
+            results.extend(self.peer.drain().unwrap().finished);
+        }
+        results
+    }
+}
+
+/// A change was refused because too many proposals were in progress, and then every later one
+/// because of it.
+#[test]
+fn refused_change_does_not_block_the_next() {
+    let scratch = Scratch::new();
+    let mut options = PeerOptions::new(1);
+    (options.message_bytes_max, options.uncommitted_bytes_max) = (10, 11);
+    let mut alone = Alone::lead(&scratch, options);
+    let change = |alone: &mut Alone, id| {
+        let node = NodeInfo {
+            id: 2,
+            address: "b".to_owned(),
+            store_id: vec![2; 16],
+            ..NodeInfo::default()
+        };
+        let change = vec![MemberChange::Learner(node)];
+        alone.peer.propose_change(id, change);
+    };
+    alone.peer.propose(1, Proposal::new(None, vec![0; 100]));
+    change(&mut alone, 2);
+    assert_eq!(alone.settle(), [(2, Err(RequestError::Dropped))]);
+    change(&mut alone, 3);
+    alone.settle();
+    assert_eq!(alone.peer.conf_state().get_learners(), [2]);
+}
+
+/// The replacement of a lost node has another id. Without a zone, it would make commits wait for all voters.
+#[test]
+fn new_members_and_replacements_get_their_commit_zones() {
+    let scratch = Scratch::new();
+    let mut options = PeerOptions::new(1);
+    options.commit_zones = [(1, 7), (2, 8)].into();
+    let mut alone = Alone::lead(&scratch, options);
+    let added = [2, 1_000_000_002, 3].map(|id| {
+        MemberChange::Learner(NodeInfo {
+            id,
+            address: id.to_string(),
+            store_id: vec![id as u8; 16],
+            ..NodeInfo::default()
+        })
+    });
+    for (id, change) in (1..).zip(added) {
+        alone.peer.propose_change(id, vec![change]);
+        alone.settle();
+    }
+    let progress = alone.peer.raw.raft.prs().iter();
+    let mut zones: Vec<_> = progress.map(|(id, of)| (*id, of.commit_group_id)).collect();
+    zones.sort_unstable();
+    assert_eq!(zones, [(1, 8), (2, 9), (3, 0), (1_000_000_002, 9)]);
+}
+
+/// Otherwise its sender could take it for dropped, and repeat it.
+#[test]
+fn forwarded_command_of_another_term_is_refused() {
+    let scratch = Scratch::new();
+    let mut alone = Alone::lead(&scratch, PeerOptions::new(1));
+    let now = alone.peer.term();
+    for (term, is_accepted) in [(now - 1, false), (now, true), (0, true)] {
+        let proposal = Proposal {
+            term,
+            ..Proposal::new(None, vec![1])
+        };
+        alone.peer.propose(term, proposal);
+        assert_eq!(alone.settle().is_empty(), is_accepted, "term {term}");
+    }
+}
+
+/// After a restart, one output had all committed entries of the log.
+#[test]
+fn unapplied_entries_are_output_in_bounded_parts() {
+    let scratch = Scratch::new();
+    let mut options = PeerOptions::new(1);
+    options.committed_bytes_max = 4000;
+    let mut alone = Alone::lead(&scratch, options.clone());
+    for id in 0..250 {
+        alone.peer.propose(id, Proposal::new(None, vec![0; 1000]));
+        alone.settle();
+    }
+    let (store, hook) = (scratch.store.clone(), Arc::new(|_, _| {}));
+    let mut peer = Peer::new(options, store, 1, Membership::default(), hook).unwrap();
+    // raft-rs would read all of them at once for it.
+    peer.campaign();
+    let mut entries = 0;
+    while entries < 250 {
+        let was_leader = peer.is_leader();
+        let committed = peer.drain().unwrap().committed;
+        let part: usize = committed.iter().map(|part| part.entries.len()).sum();
+        assert!((1..=8).contains(&part), "{part} entries");
+        assert!(!was_leader);
+        entries += part;
+    }
+    peer.drain().unwrap();
+    assert!(peer.is_leader());
+}
+
+#[test]
+fn pauses_between_failed_snapshots_grow() {
+    let scratch = Scratch::new();
+    let mut peer = Alone::lead(&scratch, PeerOptions::new(1)).peer;
+    let mut checkpoint = crate::model::retention::Checkpoint::default();
+    (checkpoint.index, checkpoint.needs_snapshot) = (2, true);
+    peer.on_checkpoint(checkpoint);
+    let mut attempts = Vec::new();
+    for tick in 0..2000 {
+        if peer.drain().unwrap().snapshot_wanted {
+            attempts.push(tick);
+            peer.on_snapshot(SnapshotOutcome::Failed);
+        }
+        peer.tick(Duration::ZERO);
+    }
+    assert_eq!(attempts, [0, 20, 60, 140, 300, 620, 1260, 1900]);
+    assert_eq!(peer.status().snapshot_failures, 8);
+}
+
+/// Returns the ticks at which streams begin, if raft-rs wants one at each tick and they end with `status`.
+fn stream_ticks(status: raft::SnapshotStatus) -> Vec<u64> {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    let mut message = Message::default();
+    message.to = 2;
+    message.set_snapshot(raft::Storage::snapshot(&scratch.store, 0, 2).unwrap());
+    let mut attempts = Vec::new();
+    for tick in 0..250 {
+        peer.send_snapshot(message.clone());
+        if !peer.drain().unwrap().snapshots.is_empty() {
+            attempts.push(tick);
+            peer.report_snapshot(2, status);
+        }
+        peer.tick_quietly(Duration::ZERO);
+    }
+    attempts
+}
+
+#[test]
+fn pauses_between_failed_streams_grow() {
+    let ticks = stream_ticks(raft::SnapshotStatus::Failure);
+    assert_eq!(ticks, [0, 1, 2, 22, 62, 142]);
+}
+
+/// A stream that took longer than `keep_entries_max` writes was repeated forever, without an alarm.
+#[test]
+fn pauses_grow_between_streams_that_do_not_help() {
+    let ticks = stream_ticks(raft::SnapshotStatus::Finish);
+    assert_eq!(ticks, [0, 1, 2, 23, 64, 145]);
+}
+
+/// Returns whether a leader hands over to the preferred node 2 while node 3 has the log up to `matched`.
+fn hands_over(matched: u64, is_joint: bool, is_damaged: bool) -> bool {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    if is_joint {
+        peer.conf_state.set_voters(vec![1, 3]);
+        peer.conf_state.set_voters_outgoing(vec![1, 2, 3]);
+    }
+    peer.membership.level = crate::model::membership::LEVEL;
+    let raft = &mut peer.raw.raft;
+    raft.become_candidate();
+    raft.become_leader();
+    (raft.raft_log.committed, raft.raft_log.applied) = (2, 2);
+    raft.mut_prs().get_mut(3).unwrap().matched = matched;
+    raft.mut_prs().get_mut(2).unwrap().matched = 2;
+    for _ in 0..10 {
+        peer.priorities.reported.insert(2, 1);
+        peer.prefer_priority(is_damaged);
+    }
+    peer.priorities.target == 2
+}
+
+/// Leadership returned to a preferred node whose disk was too full for the snapshot.
+#[test]
+fn leader_does_not_hand_over_while_a_member_waits_for_its_snapshot() {
+    assert!(hands_over(1, false, false));
+    assert!(!hands_over(0, false, false));
+}
+
+#[test]
+fn damaged_leader_waits_for_no_snapshot_and_no_change() {
+    assert!(hands_over(0, false, true));
+    assert!(hands_over(1, true, true));
+    assert!(!hands_over(1, true, false));
+}
+
+fn granted_votes(quiet_ticks: usize) -> usize {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    for _ in 0..quiet_ticks {
+        peer.tick_quietly(Duration::ZERO);
+    }
+    let mut vote = Message::default();
+    vote.set_msg_type(MessageType::MsgRequestPreVote);
+    (vote.from, vote.to, vote.term) = (2, 1, 2);
+    peer.step(vote);
+    peer.drain().unwrap().messages.len()
+}
+
+/// One of two nodes removed itself, and the other missed the commit, so that it needed the vote
+/// of the removed one. That one's clock had stopped: it refused as after a start.
+#[test]
+fn removed_node_still_votes() {
+    let options = PeerOptions::new(1);
+    assert_eq!(granted_votes(options.election_ticks - 1), 0);
+    assert_eq!(granted_votes(options.election_ticks), 1);
+}
+
+#[test]
+fn damaged_follower_reports_the_lowest_priority() {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    let reported = [false, true].map(|is_damaged| {
+        peer.prefer_priority(is_damaged);
+        let mut response = Message::default();
+        response.set_msg_type(MessageType::MsgHeartbeatResponse);
+        peer.priorities.send(&mut response, 5);
+        response.priority
+    });
+    assert_eq!(reported, [5, i64::MIN]);
+}

@@ -1,0 +1,89 @@
+//! The identity of a node, the first record in its group.
+
+use prost::Message;
+
+use crate::model::error::{Error, Result};
+use crate::model::log_store::{DRIVER_FAMILY, LogStore, METADATA, METADATA_PREFIX, Writes};
+use crate::model::membership::NodeInfo;
+
+const IDENTITY_KEY: &[u8] = b"identity";
+
+/// The identity of the node that a store belongs to.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Identity {
+    /// The node's id.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The node's cluster.
+    #[prost(bytes = "vec", tag = "2")]
+    pub cluster_id: Vec<u8>,
+    /// The [store id](LogStore::store_id) when this was written; a restored copy has another one.
+    #[prost(bytes = "vec", tag = "3")]
+    pub store_id: Vec<u8>,
+    /// The initial members of the cluster, or the members that this node knew when it joined.
+    #[prost(message, repeated, tag = "4")]
+    pub members: Vec<NodeInfo>,
+    /// Whether the node is an initial member, whose log begins with the initial membership.
+    #[prost(bool, tag = "5")]
+    pub is_initial_member: bool,
+    /// Whether the node was removed from the cluster.
+    #[prost(bool, tag = "6")]
+    pub removed: bool,
+    /// Whether a new cluster is being forced: until then the node is in neither.
+    #[prost(bool, tag = "7")]
+    pub forcing: bool,
+    /// The last entry that a leader counted on this node, although the log ended before: the store
+    /// may lack votes too, and must not be opened again.
+    #[prost(uint64, tag = "8")]
+    pub lost: u64,
+    /// The entry up to which a majority of the voters have other results, or 0: the store must not be opened
+    /// again.
+    #[prost(uint64, tag = "9")]
+    pub diverged: u64,
+}
+
+impl Identity {
+    /// Reads the identity of a group's node in a closed store, if there is one. `metadata` returns a
+    /// metadata record of the group, and `get` the value of a key in a column family.
+    ///
+    /// # Errors
+    /// The errors of these functions, or the record cannot be decoded.
+    pub fn read(
+        group: u64,
+        metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
+        get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
+    ) -> Result<Option<Identity>> {
+        if let Some(identity) = decode(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
+            return Ok(Some(identity));
+        }
+        // The node has not started since the upgrade to format 4.
+        let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
+        decode(get(DRIVER_FAMILY, &key)?)
+    }
+}
+
+fn decode(bytes: Option<Vec<u8>>) -> Result<Option<Identity>> {
+    let identity = bytes.map(|bytes| Identity::decode(&bytes[..])).transpose();
+    identity.map_err(|e| Error::format("identity of the node", e))
+}
+
+/// Reads the identity, if the store has one.
+pub fn load<S: LogStore>(store: &S) -> Result<Option<Identity>> {
+    decode(store.get(METADATA, IDENTITY_KEY)?)
+}
+
+/// Writes the identity, synced.
+pub fn save<S: LogStore>(store: &S, identity: &Identity) -> Result<()> {
+    let mut writes = Writes::default();
+    writes.put(METADATA, IDENTITY_KEY, identity.encode_to_vec());
+    Ok(store.write(&writes)?)
+}
+
+/// Changes the stored identity.
+pub(crate) fn update<S: LogStore>(store: &S, change: impl FnOnce(&mut Identity)) -> Result<()> {
+    if let Some(mut identity) = load(store)? {
+        change(&mut identity);
+        save(store, &identity)?;
+    }
+    Ok(())
+}

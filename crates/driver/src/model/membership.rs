@@ -1,0 +1,551 @@
+//! The membership of a cluster: its nodes with their addresses, and the ids of former ones.
+//!
+//! Invariants:
+//! 1. It is a function of the committed log, so equal on every node at the same applied index.
+//!    It travels in the context of configuration changes, is stored with the applied index, and is
+//!    part of every snapshot.
+//! 2. It contains exactly the nodes of its configuration.
+//! 3. An id names one store forever: a node that lost its disk has forgotten its votes and would
+//!    vote twice under its old id. Ids of removed nodes are kept and never assigned again.
+//! 4. Every member supports the protocol level in force. It never falls, and nodes that do not support
+//!    it can neither join nor restart.
+
+use std::collections::BTreeSet;
+use std::iter::successors;
+
+use prost::Message;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType};
+use raft_rocks::RaftMessage;
+
+use crate::model::error::{Error, Result};
+
+/// A node, as the others know it.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct NodeInfo {
+    /// The node's raft id, never 0.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The address for other nodes. Only the transport interprets it.
+    #[prost(string, tag = "2")]
+    pub address: String,
+    /// The [id of its storage](crate::LogStore::store_id), 16 random bytes.
+    #[prost(bytes = "vec", tag = "3")]
+    pub store_id: Vec<u8>,
+    /// Data of the application about this node, such as the address for clients.
+    #[prost(bytes = "vec", tag = "4")]
+    pub context: Vec<u8>,
+    /// Whether the leader promotes this learner to a voter once it has caught up.
+    #[prost(bool, tag = "5")]
+    pub promote: bool,
+    /// The id under which this node was a member before it lost its store, or 0. The leader removes
+    /// that member once this one has caught up.
+    #[prost(uint64, tag = "6")]
+    pub replaces: u64,
+}
+
+/// The protocol level of this version. An earlier version may lead at any time during an upgrade, so a
+/// feature that all members must support gets a level, and is used once that is in force.
+pub(crate) const LEVEL: u32 = EXPIRING_SESSIONS;
+/// The level at which the leader removes a member whose [replacement](NodeInfo::replaces) has caught up.
+pub(crate) const REPLACEMENTS: u32 = 1;
+/// The level at which `raft-rocks-server` supports transactions.
+pub const TRANSACTIONS: u32 = 2;
+/// The level at which a leader marks forwarded commands, so that the sender finds them in its log.
+pub const TRACED_COMMANDS: u32 = 3;
+/// The level at which a leader checks [`MembershipChange::seen`].
+pub(crate) const CONDITIONAL_CHANGES: u32 = 4;
+/// The level at which the commands of forgotten sessions are refused.
+pub(crate) const EXPIRING_SESSIONS: u32 = 5;
+/// The level at which only conditional changes alter the address of a member.
+pub(crate) const CONDITIONAL_MOVES: u32 = 5;
+/// The level at which followers report their priorities.
+pub(crate) const REPORTED_PRIORITIES: u32 = 5;
+
+/// The ids of a node that has lost its store differ by multiples of this number.
+const REPLACEMENT: u64 = 1_000_000_000;
+
+/// Returns the number that a node keeps when it replaces a lost store: the last nine digits of its
+/// id. Certificates contain this number.
+pub fn node_number(id: u64) -> u64 {
+    id % REPLACEMENT
+}
+
+/// Leaves room for more ids than a cluster ever assigns.
+const ID_MAX: u64 = u64::MAX / 2;
+
+// The whole membership must fit a packet together with a message.
+const NODES_MAX: usize = 256;
+pub(crate) const ADDRESS_BYTES_MAX: usize = 1 << 10;
+pub(crate) const CONTEXT_BYTES_MAX: usize = 16 << 10;
+const CHANGES_MAX: usize = 64;
+
+/// The members of a cluster.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Membership {
+    /// The cluster's id, 16 random bytes. Packets of other clusters are refused.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster_id: Vec<u8>,
+    /// The nodes of the configuration, by ascending id.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<NodeInfo>,
+    /// The ids of removed nodes, ascending.
+    #[prost(uint64, repeated, tag = "3")]
+    pub retired: Vec<u64>,
+    /// The protocol level in force.
+    #[prost(uint32, tag = "4")]
+    pub level: u32,
+}
+
+/// The reason why a membership change is invalid, the same on every node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MembershipError {
+    /// The id belonged to a node that was removed.
+    #[error("node id {0} belonged to a removed node; join with a new id")]
+    RetiredId(u64),
+    /// The id belongs to a member with another store.
+    #[error(
+        "node id {0} belongs to a member with another store; remove that member and join with a \
+         new id"
+    )]
+    StoreMismatch(u64),
+    /// The address of a new node belongs to this member.
+    #[error("the address belongs to member {0}; replace or remove it, or use another address")]
+    AddressInUse(u64),
+    /// The node is not a member, and the change does not describe it.
+    #[error("node {0} is not a member; to add it, include its NodeInfo")]
+    UnknownNode(u64),
+    /// No node can have this id.
+    #[error("invalid node id {0}; use an id from 1 to 2^63 - 1")]
+    InvalidId(u64),
+    /// The change describes this node twice, or does not add it.
+    #[error("unexpected NodeInfo of node {0}; include exactly one for each new node")]
+    UnexpectedNode(u64),
+    /// The change would not fit a packet.
+    #[error(
+        "membership change too large; limits: address 1024 bytes, context 16384 bytes, store id \
+         16 bytes, 64 changes, 256 nodes"
+    )]
+    TooLarge,
+    /// The new node's version does not support the protocol level in force.
+    #[error("this node runs an earlier version than the cluster allows; upgrade it")]
+    EarlierVersion,
+    /// Another member's version does not support the change.
+    #[error(
+        "a member runs an earlier version, or is down; upgrade and start all members, then retry"
+    )]
+    MixedVersions,
+    /// The configuration differs from the one that the caller has seen.
+    #[error("the configuration has changed since it was read; read it again")]
+    ConfigurationChanged,
+    /// raft-rs rejected the change.
+    #[error("rejected by raft: {0}")]
+    Raft(String),
+}
+
+/// A part of a membership change. A member keeps its stored address and context, unless a
+/// [conditional change](crate::Node::change_membership_from) repeats its role, as
+/// [`publish_address`](crate::Node::publish_address) does.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum MemberChange {
+    /// Adds a node that replicates the log without a vote, or demotes a voter, which then stays a
+    /// learner until it is promoted on request.
+    Learner(NodeInfo),
+    /// Adds a node with a vote.
+    Voter(NodeInfo),
+    /// Makes a learner a voter.
+    Promote(u64),
+    /// Removes a node; its id is never assigned again.
+    Remove(u64),
+}
+
+/// An encoded membership change.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct MembershipChange {
+    /// raft's `ConfChangeV2`; several parts become one joint change.
+    #[prost(bytes = "vec", tag = "1")]
+    pub change: Vec<u8>,
+    /// The nodes that it adds.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<NodeInfo>,
+    /// The only configuration, raft's `ConfState`, in which it may be proposed; empty for any.
+    #[prost(bytes = "vec", tag = "3")]
+    pub seen: Vec<u8>,
+}
+
+/// The context of a configuration change.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct ChangeContext {
+    /// The nodes that it adds.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: Vec<NodeInfo>,
+    /// The protocol level that it puts in force, or 0.
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
+}
+
+impl Membership {
+    /// Returns the membership of a new cluster, whose nodes all run this version.
+    pub fn new(cluster_id: impl Into<Vec<u8>>, nodes: impl IntoIterator<Item = NodeInfo>) -> Self {
+        let mut membership = Membership {
+            cluster_id: cluster_id.into(),
+            level: LEVEL,
+            ..Membership::default()
+        };
+        for node in nodes {
+            membership.put(node);
+        }
+        membership
+    }
+
+    /// Returns the node with this id.
+    pub fn node(&self, id: u64) -> Option<&NodeInfo> {
+        let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
+        self.nodes.get(at)
+    }
+
+    /// Returns whether a node with this id was removed.
+    pub fn is_retired(&self, id: u64) -> bool {
+        self.retired.binary_search(&id).is_ok()
+    }
+
+    /// Returns whether the node with this id was removed, under this or another of its ids. A new
+    /// replacement may not be known here yet, but then the member that it replaces is.
+    pub(crate) fn is_removed(&self, id: u64) -> bool {
+        let is_same = |other: u64| node_number(other) == node_number(id);
+        self.is_retired(id)
+            || (self.retired.iter().any(|other| is_same(*other))
+                && !self.nodes.iter().any(|node| is_same(node.id)))
+    }
+
+    /// Returns an id that no node has had.
+    pub fn next_id(&self) -> u64 {
+        let ids = self.nodes.iter().map(|node| node.id);
+        let numbers = ids.chain(self.retired.iter().copied()).map(node_number);
+        self.unused(numbers.max().unwrap_or(0) + 1, 1)
+    }
+
+    /// Returns an id that no node has had, for a node that has lost its store.
+    pub(crate) fn next_id_of(&self, lost: u64) -> u64 {
+        self.unused(lost.saturating_add(REPLACEMENT), REPLACEMENT)
+    }
+
+    fn unused(&self, from: u64, step: u64) -> u64 {
+        let is_used = |id: u64| self.node(id).is_some() || self.is_retired(id);
+        let mut id = from;
+        while is_used(id) {
+            id = id.saturating_add(step);
+        }
+        id
+    }
+
+    /// Returns the members that `node` replaces: its last id, and earlier ones if it has lost its
+    /// store again meanwhile.
+    pub(crate) fn replaced_by(&self, node: &NodeInfo) -> Vec<u64> {
+        let earlier = |node: &NodeInfo| {
+            // Ids rise with each replacement. Without this check, invalid data could form a circle.
+            let earlier = (node.replaces < node.id).then_some(node.replaces)?;
+            self.node(earlier)
+        };
+        let replaced = successors(earlier(node), |node| earlier(node));
+        replaced.map(|node| node.id).collect()
+    }
+
+    /// Checks whether `change` may be carried out; `added` describes its new nodes.
+    ///
+    /// # Errors
+    /// The reason why not.
+    pub fn check(&self, change: &ConfChangeV2, added: &[NodeInfo]) -> Result<(), MembershipError> {
+        let is_added = |id: u64| {
+            let mut singles = change.get_changes().iter();
+            singles.any(|of| of.node_id == id && of.get_change_type() != ConfChangeType::RemoveNode)
+        };
+        let fits = |node: &NodeInfo| {
+            node.address.len() <= ADDRESS_BYTES_MAX
+                && node.context.len() <= CONTEXT_BYTES_MAX
+                && node.store_id.len() <= 16
+        };
+        let parts = added.len().max(change.get_changes().len());
+        let new = added.iter().filter(|node| self.node(node.id).is_none());
+        if parts > CHANGES_MAX
+            || !added.iter().all(fits)
+            || self.nodes.len() + new.count() > NODES_MAX
+        {
+            return Err(MembershipError::TooLarge);
+        }
+        for (at, node) in added.iter().enumerate() {
+            let repeated = added.iter().take(at).any(|other| other.id == node.id);
+            if repeated || !is_added(node.id) {
+                return Err(MembershipError::UnexpectedNode(node.id));
+            }
+        }
+        for single in change.get_changes() {
+            let id = single.node_id;
+            if !(1..=ID_MAX).contains(&id) {
+                // raft-rs silently ignores changes of id 0.
+                return Err(MembershipError::InvalidId(id));
+            }
+            if single.get_change_type() == ConfChangeType::RemoveNode {
+                continue;
+            }
+            let added = added.iter().find(|node| node.id == id);
+            match (self.node(id), added) {
+                (Some(known), Some(added)) if known.store_id != added.store_id => {
+                    return Err(MembershipError::StoreMismatch(id));
+                }
+                (None, _) if self.is_retired(id) => return Err(MembershipError::RetiredId(id)),
+                (None, None) => return Err(MembershipError::UnknownNode(id)),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses new nodes at the address of a member that stays: that member would count for the
+    /// quorum but never respond. Only the leader checks this, because older logs have such changes.
+    pub(crate) fn check_addresses(
+        &self,
+        change: &ConfChangeV2,
+        added: &[NodeInfo],
+    ) -> Result<(), MembershipError> {
+        for new in added.iter().filter(|node| self.node(node.id).is_none()) {
+            // A replacement adds no member, and may get the address that another one has left.
+            if !self.replaced_by(new).is_empty() {
+                continue;
+            }
+            let holder = self.nodes.iter().chain(added).rfind(|other| {
+                let is_removed = changes(change, other.id, ConfChangeType::RemoveNode);
+                other.id != new.id && other.address == new.address && !is_removed
+            });
+            if let Some(holder) = holder {
+                return Err(MembershipError::AddressInUse(holder.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows a change that led to `conf_state`. A node stays until it is in neither half of a
+    /// joint configuration.
+    pub(crate) fn follow(&mut self, conf_state: &ConfState, context: ChangeContext) {
+        self.level = self.level.max(context.level);
+        for node in context.nodes {
+            if contains(conf_state, node.id) {
+                self.put(node);
+            }
+        }
+        let removed = self
+            .nodes
+            .extract_if(.., |node| !contains(conf_state, node.id));
+        self.retired.extend(removed.map(|node| node.id));
+        self.retired.sort_unstable();
+    }
+
+    fn put(&mut self, node: NodeInfo) {
+        self.nodes.retain(|known| known.id != node.id);
+        let at = self.nodes.partition_point(|known| known.id < node.id);
+        self.nodes.insert(at, node);
+    }
+}
+
+/// Returns whether a node is in any part of a configuration.
+pub(crate) fn contains(conf_state: &ConfState, id: u64) -> bool {
+    [
+        conf_state.get_voters(),
+        conf_state.get_learners(),
+        conf_state.get_voters_outgoing(),
+        conf_state.get_learners_next(),
+    ]
+    .iter()
+    .any(|part| part.contains(&id))
+}
+
+/// Returns whether a change has a part of this kind for a node.
+pub(crate) fn changes(change: &ConfChangeV2, id: u64, kind: ConfChangeType) -> bool {
+    let mut parts = change.get_changes().iter();
+    parts.any(|part| part.node_id == id && part.get_change_type() == kind)
+}
+
+/// Returns raft's form of a change; several parts become one joint change.
+fn conf_change(parts: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
+    let singles = parts.iter().map(|(kind, id)| {
+        let mut single = ConfChangeSingle::default();
+        single.set_change_type(*kind);
+        single.node_id = *id;
+        single
+    });
+    let mut change = ConfChangeV2::default();
+    change.set_changes(singles.collect::<Vec<_>>().into());
+    change
+}
+
+/// Returns raft's form of a change, and the nodes that it adds.
+pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<NodeInfo>) {
+    let mut nodes = Vec::new();
+    let mut parts = Vec::new();
+    for change in changes {
+        let (kind, id, node) = match change {
+            MemberChange::Learner(node) => (ConfChangeType::AddLearnerNode, node.id, Some(node)),
+            MemberChange::Voter(node) => (ConfChangeType::AddNode, node.id, Some(node)),
+            MemberChange::Promote(id) => (ConfChangeType::AddNode, id, None),
+            MemberChange::Remove(id) => (ConfChangeType::RemoveNode, id, None),
+        };
+        parts.push((kind, id));
+        nodes.extend(node);
+    }
+    (conf_change(&parts), nodes)
+}
+
+pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2> {
+    ConfChangeV2::from_bytes(bytes).map_err(|e| Error::format("membership change", e))
+}
+
+/// Returns a configuration, `None` for no bytes.
+pub(crate) fn decode_conf_state(bytes: &[u8]) -> Result<Option<ConfState>> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    let conf_state = ConfState::from_bytes(bytes);
+    conf_state
+        .map(Some)
+        .map_err(|e| Error::format("configuration", e))
+}
+
+/// Returns whether two configurations have the same nodes in each part, whose order is undefined.
+pub(crate) fn is_same_configuration(one: &ConfState, other: &ConfState) -> bool {
+    let parts = |of: &ConfState| {
+        let parts = [
+            of.get_voters(),
+            of.get_learners(),
+            of.get_voters_outgoing(),
+            of.get_learners_next(),
+        ];
+        parts.map(|part| BTreeSet::from_iter(part.to_vec()))
+    };
+    parts(one) == parts(other)
+}
+
+/// Returns the configuration change in an entry with its context.
+pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, ChangeContext)>> {
+    if entry.get_entry_type() == EntryType::EntryNormal {
+        return Ok(None);
+    }
+    // The driver proposes no changes of the first version.
+    let change = decode_conf_change(&entry.data)?;
+    let context = ChangeContext::decode(&entry.context[..]);
+    let context = context.map_err(|e| Error::format("membership change", e))?;
+    Ok(Some((change, context)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(id: u64, store: u8) -> NodeInfo {
+        NodeInfo {
+            id,
+            address: format!("node-{id}"),
+            store_id: vec![store; 16],
+            ..NodeInfo::default()
+        }
+    }
+
+    fn adding<const N: usize>(nodes: [NodeInfo; N]) -> ChangeContext {
+        ChangeContext {
+            nodes: nodes.into(),
+            ..ChangeContext::default()
+        }
+    }
+
+    const VOTER: ConfChangeType = ConfChangeType::AddNode;
+    const LEARNER: ConfChangeType = ConfChangeType::AddLearnerNode;
+    const REMOVED: ConfChangeType = ConfChangeType::RemoveNode;
+
+    #[test]
+    fn changes_of_later_versions_are_refused() {
+        assert!(decode_conf_change(&[0x08, 99]).is_err());
+        assert!(decode_conf_change(&[0x12, 2, 0x08, 99]).is_err());
+        assert!(decode_conf_change(&[0x08, 2, 0x12, 2, 0x08, 2]).is_ok());
+    }
+
+    #[test]
+    fn node_id_is_assigned_once() {
+        let mut membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
+        assert_eq!(membership.next_id(), 3);
+        membership.follow(&ConfState::from((vec![1], vec![])), adding([]));
+        assert!(membership.is_retired(2));
+        assert_eq!(membership.next_id(), 3);
+        let refused = membership.check(&conf_change(&[(LEARNER, 2)]), &[node(2, 2)]);
+        assert_eq!(refused, Err(MembershipError::RetiredId(2)));
+    }
+
+    #[test]
+    fn check_refuses_id_without_successor() {
+        let mut membership = Membership::new([7; 16], [node(1, 1)]);
+        for id in [0, ID_MAX + 1, u64::MAX] {
+            let refused = membership.check(&conf_change(&[(LEARNER, id)]), &[node(id, 2)]);
+            assert_eq!(refused, Err(MembershipError::InvalidId(id)));
+        }
+        let highest = conf_change(&[(LEARNER, ID_MAX)]);
+        membership.check(&highest, &[node(ID_MAX, 2)]).unwrap();
+        let conf_state = ConfState::from((vec![1], vec![ID_MAX]));
+        membership.follow(&conf_state, adding([node(ID_MAX, 2)]));
+        assert_eq!(membership.next_id(), node_number(ID_MAX) + 1);
+    }
+
+    #[test]
+    fn member_changes_address_but_not_store() {
+        let mut membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
+        let same = conf_change(&[(VOTER, 2)]);
+        let refused = membership.check(&same, &[node(2, 9)]);
+        assert_eq!(refused, Err(MembershipError::StoreMismatch(2)));
+        let mut moved = node(2, 2);
+        moved.address = "elsewhere".to_owned();
+        membership.check(&same, &[moved.clone()]).unwrap();
+        membership.follow(
+            &ConfState::from((vec![1, 2], vec![])),
+            adding([moved.clone()]),
+        );
+        assert_eq!(membership.node(2), Some(&moved));
+    }
+
+    /// An entry that no packet holds stopped the cluster: it was sent again indefinitely.
+    #[test]
+    fn check_refuses_change_that_exceeds_a_packet() {
+        let membership = Membership::new([7; 16], [node(1, 1)]);
+        let (mut large, mut far) = (node(2, 2), node(2, 2));
+        large.context = vec![0; CONTEXT_BYTES_MAX + 1];
+        far.address = "x".repeat(ADDRESS_BYTES_MAX + 1);
+        let full = Membership::new([7; 16], (1..=NODES_MAX as u64).map(|id| node(id, 1)));
+        let many = (2..=CHANGES_MAX as u64 + 2).map(|id| node(id, 2));
+        for (membership, added) in [
+            (&membership, vec![large]),
+            (&membership, vec![far]),
+            (&membership, many.collect()),
+            (&full, vec![node(full.next_id(), 2)]),
+        ] {
+            let parts: Vec<_> = added.iter().map(|node| (LEARNER, node.id)).collect();
+            let refused = membership.check(&conf_change(&parts), &added);
+            assert_eq!(refused, Err(MembershipError::TooLarge));
+        }
+    }
+
+    /// Nodes that a change described without adding them were accepted unchecked, so any change
+    /// could replace a member's store.
+    #[test]
+    fn check_refuses_nodes_that_the_change_does_not_add() {
+        let membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
+        for (parts, added, refused) in [
+            (vec![(LEARNER, 3)], vec![node(3, 3), node(2, 9)], 2),
+            (vec![(REMOVED, 2)], vec![node(2, 9)], 2),
+            (vec![(VOTER, 2)], vec![node(2, 2), node(2, 9)], 2),
+            (vec![], vec![node(1, 9)], 1),
+        ] {
+            let found = membership.check(&conf_change(&parts), &added);
+            assert_eq!(found, Err(MembershipError::UnexpectedNode(refused)));
+        }
+        let unknown = membership.check(&conf_change(&[(LEARNER, 3)]), &[]);
+        assert_eq!(unknown, Err(MembershipError::UnknownNode(3)));
+        let replaced = conf_change(&[(REMOVED, 2), (LEARNER, 3)]);
+        membership.check(&replaced, &[node(3, 3)]).unwrap();
+    }
+}

@@ -1,0 +1,229 @@
+//! Requests to a cluster and their results: the one vocabulary of handles, transport and core.
+
+use std::sync::Arc;
+
+use prost::Message;
+
+use crate::model::membership::{Membership, MembershipChange, MembershipError, NodeInfo};
+
+/// Identifies a request within one start of a node.
+pub type RequestId = u64;
+
+/// Identifies a command, so that a repetition of it is applied once. Get the first one from
+/// [`Node::open_session`](crate::Node::open_session).
+///
+/// A cluster remembers the 10,000 sessions that were used last. Commands of the others fail with
+/// [`RequestError::SessionExpired`].
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Session {
+    /// The client, unique in the cluster and new for each session: a random number, for instance.
+    #[prost(uint64, tag = "1")]
+    pub client: u64,
+    /// Ascending per client; a repetition carries the same number.
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    /// A recent index that was committed before the command was first sent; a repetition carries
+    /// the same one. It tells a new session from a forgotten one. With 0, new sessions count as
+    /// expired once there are 10,000.
+    #[prost(uint64, tag = "3")]
+    pub since: u64,
+}
+
+/// Identifies a forwarded request over restarts and nodes, so that a response never meets another
+/// request.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
+pub struct RequestKey {
+    /// A random number per start of the node.
+    #[prost(fixed64, tag = "1")]
+    pub incarnation: u64,
+    /// Counts the requests of that start.
+    #[prost(uint64, tag = "2")]
+    pub counter: u64,
+}
+
+/// A command for the state machine.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Proposal {
+    /// Set if a repetition must not be applied again.
+    #[prost(message, optional, tag = "1")]
+    pub session: Option<Session>,
+    /// The command.
+    #[prost(bytes = "vec", tag = "2")]
+    pub command: Vec<u8>,
+    /// Set if the command was forwarded by a node that looks for it in its log.
+    #[prost(message, optional, tag = "3")]
+    pub key: Option<RequestKey>,
+    /// The only term in which it may be proposed; 0 for any.
+    #[prost(uint64, tag = "4")]
+    pub term: u64,
+}
+
+impl Proposal {
+    /// Returns a command of this node.
+    pub fn new(session: Option<Session>, command: Vec<u8>) -> Self {
+        Proposal {
+            session,
+            command,
+            ..Proposal::default()
+        }
+    }
+}
+
+/// A request that only the leader carries out. Other nodes forward it, or name the leader.
+#[derive(Clone, PartialEq, prost::Oneof)]
+pub(crate) enum Request {
+    #[prost(message, tag = "4")]
+    Propose(Proposal),
+    #[prost(message, tag = "5")]
+    ChangeMembership(MembershipChange),
+    /// Adds this node as a learner. With id 0 the leader assigns one.
+    #[prost(message, tag = "6")]
+    Join(NodeInfo),
+    /// Transfers leadership to this voter.
+    #[prost(uint64, tag = "7")]
+    TransferLeader(u64),
+    /// As `Join`, for a member that has lost its store. Earlier versions ignore this request; with
+    /// `Join` they would keep the lost member.
+    #[prost(message, tag = "8")]
+    Replace(NodeInfo),
+}
+
+impl Request {
+    /// Returns the node that asks to become a member.
+    pub(crate) fn joining(&self) -> Option<&NodeInfo> {
+        match self {
+            Request::Join(node) | Request::Replace(node) => Some(node),
+            _ => None,
+        }
+    }
+
+    /// Returns its size, for the bounds of queues.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Request::Propose(proposal) => proposal.command.len(),
+            other => other.encoded_len(),
+        }
+    }
+}
+
+/// The result of a request that the state machine has applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Applied {
+    /// The index of its entry in the log. For a read, an index that the machine has applied.
+    pub index: u64,
+    /// The state machine's output. `None` for a read, a membership change, a repeated command whose
+    /// first output is not kept, and a forwarded command with more than 7 MiB of output.
+    pub output: Option<Vec<u8>>,
+}
+
+/// The response to a request that was carried out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Response {
+    Applied(Applied),
+    /// The node has joined with this id; the membership includes it.
+    Joined {
+        id: u64,
+        membership: Membership,
+    },
+    LeaderTransferred,
+}
+
+/// Larger outputs would not fit a packet.
+const OUTPUT_BYTES_MAX: usize = 7 << 20;
+
+impl Response {
+    /// Drops an output that is too large to be sent; the rest of the response is still useful.
+    pub(crate) fn fit_to_send(mut self) -> Self {
+        if let Response::Applied(Applied { output, .. }) = &mut self {
+            output.take_if(|output| output.len() > OUTPUT_BYTES_MAX);
+        }
+        self
+    }
+}
+
+/// The reason why a request was not carried out, or why its outcome is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// Nothing has happened: this node is not the leader.
+    #[error("not the leader; {}", where_to_retry(leader.as_deref()))]
+    NotLeader {
+        /// The leader, if known.
+        leader: Option<Box<NodeInfo>>,
+    },
+    /// Nothing has happened and nothing will.
+    #[error("request dropped without effect; retry it")]
+    Dropped,
+    /// The request may have taken effect, or may still do so.
+    #[error("outcome unknown: the request may still take effect; repeat it only if that is safe")]
+    OutcomeUnknown,
+    /// Nothing has happened: the queue of requests is full.
+    #[error("request queue full; retry later")]
+    Busy,
+    /// Nothing has happened: another membership change is in progress.
+    #[error("another membership change is in progress; retry when it is done")]
+    ChangeInProgress,
+    /// Nothing has happened: the membership change is invalid.
+    #[error("invalid membership change: {0}")]
+    InvalidChange(#[from] MembershipError),
+    /// Nothing has happened: the state machine's preprocessor rejected the command.
+    #[error("command rejected by the state machine: {0}")]
+    Rejected(String),
+    /// The command was not applied: a later one of the same client was.
+    #[error(
+        "stale sequence number: a later command of this client is applied; use increasing numbers"
+    )]
+    StaleSequence,
+    /// This request had no effect, but an earlier one with the same command may have had.
+    #[error(
+        "session expired: the outcome of earlier attempts is unknown; open a new session, and \
+         repeat the command only if that is safe"
+    )]
+    SessionExpired,
+    /// Nothing has happened: the command is too large.
+    #[error("command too large: {bytes} bytes, at most {max} allowed; split it")]
+    TooLarge {
+        /// Its size.
+        bytes: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// Nothing has happened: this node is no longer a member.
+    #[error("node removed from the cluster; ask another node, or join again with a new id")]
+    Removed,
+    /// Nothing has happened: the node has stopped.
+    #[error("node has stopped: {cause}; open it again")]
+    Stopped {
+        /// Why.
+        cause: Arc<str>,
+    },
+}
+
+fn where_to_retry(leader: Option<&NodeInfo>) -> String {
+    match leader {
+        Some(node) => format!("ask node {} at {}", node.id, node.address),
+        None => "no leader is known, retry after an election".to_owned(),
+    }
+}
+
+impl RequestError {
+    /// Returns whether nothing has happened and the same request may succeed on a retry.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            RequestError::NotLeader { .. }
+            | RequestError::Dropped
+            | RequestError::Busy
+            | RequestError::ChangeInProgress => true,
+            RequestError::OutcomeUnknown
+            | RequestError::InvalidChange(_)
+            | RequestError::Rejected(_)
+            | RequestError::StaleSequence
+            | RequestError::SessionExpired
+            | RequestError::TooLarge { .. }
+            | RequestError::Removed
+            | RequestError::Stopped { .. } => false,
+        }
+    }
+}
+
+pub(crate) type RequestResult = Result<Response, RequestError>;

@@ -1,0 +1,183 @@
+//! Client sessions: a repeated command is applied once.
+//!
+//! A client that numbers its commands may repeat one whose outcome is unknown. The last number of
+//! each client and the output of that command are part of the replicated state.
+//!
+//! Invariants:
+//! 1. The sessions are a function of the applied entries; so is the choice of those to forget.
+//! 2. A client has one command at a time: a number below its last one is stale and not applied.
+//! 3. The last command of a forgotten session precedes those of all remembered ones. So a command
+//!    that was first sent after the oldest of them cannot belong to a forgotten session. Other
+//!    commands of unknown clients are refused, except in entries of earlier versions (`since` 0).
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, HashMap};
+
+use prost::Message;
+
+use crate::model::request::{Proposal, RequestError, RequestKey, Session};
+
+/// The least recently used session beyond this number is forgotten.
+pub(crate) const SESSIONS_MAX: usize = 10_000;
+
+/// The context of a command's entry, empty for most. An entry with neither data nor context is a
+/// new leader's and does not reach the machine.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct CommandContext {
+    #[prost(message, optional, tag = "1")]
+    pub session: Option<Session>,
+    /// Set for an empty command without a session or key.
+    #[prost(bool, tag = "2")]
+    pub empty: bool,
+    /// Set if the node that forwarded the command looks for it in its log.
+    #[prost(message, optional, tag = "3")]
+    pub key: Option<RequestKey>,
+}
+
+impl CommandContext {
+    pub(crate) fn of(proposal: &Proposal) -> Self {
+        let Proposal {
+            session,
+            key,
+            ref command,
+            ..
+        } = *proposal;
+        CommandContext {
+            session,
+            empty: session.is_none() && key.is_none() && command.is_empty(),
+            key,
+        }
+    }
+}
+
+/// The output of a command, if it is kept, or the reason why the command was not applied.
+pub(crate) type CommandResult = Result<Option<Vec<u8>>, RequestError>;
+
+/// The last command of a client.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct SessionRecord {
+    #[prost(uint64, tag = "1")]
+    pub client: u64,
+    #[prost(uint64, tag = "2")]
+    pub sequence: u64,
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    /// Absent when the machine had applied the command before a restart.
+    #[prost(bytes = "vec", optional, tag = "4")]
+    pub output: Option<Vec<u8>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sessions {
+    by_client: HashMap<u64, SessionRecord>,
+    /// Clients by the index of their last command.
+    by_age: BTreeMap<u64, u64>,
+}
+
+impl Sessions {
+    pub(crate) fn from_records(records: impl IntoIterator<Item = SessionRecord>) -> Self {
+        let mut sessions = Sessions::default();
+        for record in records {
+            sessions.record(record);
+        }
+        sessions
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_client.len()
+    }
+
+    /// Returns the sessions by age, so that equal states have equal bytes.
+    pub(crate) fn records(&self) -> Vec<SessionRecord> {
+        let by_age = self.by_age.values();
+        by_age
+            .filter_map(|client| self.by_client.get(client).cloned())
+            .collect()
+    }
+
+    /// Returns the result of a command that may have been applied, or `None` for a new one.
+    pub(crate) fn earlier_result(&self, session: &Session) -> Option<CommandResult> {
+        if self.may_expire(session, 0) {
+            return Some(Err(RequestError::SessionExpired));
+        }
+        let last = self.by_client.get(&session.client)?;
+        match last.sequence.cmp(&session.sequence) {
+            Ordering::Less => None,
+            Ordering::Equal => Some(Ok(last.output.clone())),
+            Ordering::Greater => Some(Err(RequestError::StaleSequence)),
+        }
+    }
+
+    /// Returns whether an unknown session may count as expired after `n` more commands of others.
+    pub(crate) fn may_expire(&self, session: &Session, n: usize) -> bool {
+        let may_precede = |oldest: &u64| session.since.saturating_add(1) < *oldest;
+        session.since != 0
+            && self.len() + n >= SESSIONS_MAX
+            && !self.by_client.contains_key(&session.client)
+            && self.by_age.keys().nth(n).is_none_or(may_precede)
+    }
+
+    /// Returns whether this client's session is among the `n` to be forgotten first.
+    pub(crate) fn is_among_oldest(&self, client: u64, n: usize) -> bool {
+        self.by_client.contains_key(&client)
+            && self.by_age.values().take(n).any(|oldest| *oldest == client)
+    }
+
+    /// Records a command and returns the client that is forgotten for it.
+    pub(crate) fn record(&mut self, record: SessionRecord) -> Option<u64> {
+        let (client, index) = (record.client, record.index);
+        if let Some(old) = self.by_client.insert(client, record) {
+            self.by_age.remove(&old.index);
+        }
+        self.by_age.insert(index, client);
+        if self.by_client.len() <= SESSIONS_MAX {
+            return None;
+        }
+        let (_, oldest) = self.by_age.pop_first()?;
+        self.by_client.remove(&oldest);
+        Some(oldest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(client: u64, sequence: u64, index: u64) -> SessionRecord {
+        SessionRecord {
+            client,
+            sequence,
+            index,
+            output: Some(vec![1]),
+        }
+    }
+
+    #[test]
+    fn repeated_command_gets_its_first_output() {
+        let mut sessions = Sessions::default();
+        sessions.record(record(7, 2, 10));
+        let seen = |sequence| {
+            sessions.earlier_result(&Session {
+                client: 7,
+                sequence,
+                since: 1,
+            })
+        };
+        assert_eq!(seen(2), Some(Ok(Some(vec![1]))));
+        assert_eq!(seen(3), None);
+        assert_eq!(seen(1), Some(Err(RequestError::StaleSequence)));
+    }
+
+    #[test]
+    fn least_recently_used_session_is_forgotten() {
+        let mut sessions = Sessions::default();
+        for client in 0..SESSIONS_MAX as u64 {
+            assert_eq!(sessions.record(record(client, 1, client + 1)), None);
+        }
+        sessions.record(record(0, 2, 20_000));
+        assert_eq!(sessions.record(record(77_777, 1, 20_001)), Some(1));
+        assert_eq!(sessions.records().len(), SESSIONS_MAX);
+        let again = Sessions::from_records(sessions.records());
+        assert_eq!(again, sessions);
+    }
+}

@@ -1,0 +1,109 @@
+//! The driver's part of a snapshot, in front of the machine's data: index, configuration,
+//! membership and sessions.
+//!
+//! ```text
+//! magic (8) | length (4) | header | length (4) | sessions | data of the state machine
+//! ```
+
+use std::io::Read;
+
+use prost::Message;
+use raft::eraftpb::ConfState;
+use raft_rocks::RaftMessage;
+
+use crate::model::error::{Error, Result};
+use crate::model::membership::Membership;
+use crate::model::retention::LogUsage;
+use crate::model::sessions::SessionRecord;
+
+const HEADER: &str = "snapshot header";
+const MAGIC: &[u8; 8] = b"RRDRIV\0\x01";
+/// More than a valid part has: the maximum of sessions with their outputs.
+const PART_BYTES_MAX: u32 = 128 << 20;
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct SnapshotHeader {
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// An encoded `ConfState`.
+    #[prost(bytes = "vec", tag = "2")]
+    conf_state: Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    membership: Option<Membership>,
+    #[prost(message, optional, tag = "4")]
+    pub usage: Option<LogUsage>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct SessionRecords {
+    #[prost(message, repeated, tag = "1")]
+    sessions: Vec<SessionRecord>,
+}
+
+impl SnapshotHeader {
+    pub(crate) fn conf_state(&self) -> Result<ConfState> {
+        let conf_state = ConfState::from_bytes(&self.conf_state);
+        conf_state.map_err(|e| Error::format("configuration in a snapshot", e))
+    }
+
+    pub(crate) fn into_membership(self) -> Membership {
+        self.membership.unwrap_or_default()
+    }
+}
+
+/// Encodes everything in front of the machine's data.
+pub(crate) fn encode(
+    index: u64,
+    conf_state: &ConfState,
+    membership: Membership,
+    usage: LogUsage,
+    sessions: Vec<SessionRecord>,
+) -> Result<Vec<u8>> {
+    let header = SnapshotHeader {
+        index,
+        conf_state: conf_state
+            .to_bytes()
+            .map_err(|e| Error::format(HEADER, e))?,
+        membership: Some(membership),
+        usage: Some(usage),
+    };
+    let sessions = SessionRecords { sessions };
+    let parts = [header.encode_to_vec(), sessions.encode_to_vec()];
+    let mut encoded = MAGIC.to_vec();
+    for part in parts {
+        let len = u32::try_from(part.len()).map_err(|e| Error::format(HEADER, e))?;
+        encoded.extend(len.to_be_bytes());
+        encoded.extend(part);
+    }
+    Ok(encoded)
+}
+
+/// Reads the header. The sessions follow it.
+pub(crate) fn read_header(reader: &mut impl Read) -> Result<SnapshotHeader> {
+    let mut magic = [0; 8];
+    let read = reader.read_exact(&mut magic);
+    read.map_err(|e| Error::format(HEADER, e))?;
+    if magic != *MAGIC {
+        return Err(Error::format(HEADER, format!("magic {magic:02x?}")));
+    }
+    read_part(reader)
+}
+
+/// Reads the sessions. The machine's data follows them.
+pub(crate) fn read_sessions(reader: &mut impl Read) -> Result<Vec<SessionRecord>> {
+    Ok(read_part::<SessionRecords>(reader)?.sessions)
+}
+
+fn read_part<T: Message + Default>(reader: &mut impl Read) -> Result<T> {
+    let mut len = [0; 4];
+    let read = reader.read_exact(&mut len);
+    read.map_err(|e| Error::format(HEADER, e))?;
+    let len = u32::from_be_bytes(len);
+    if len > PART_BYTES_MAX {
+        return Err(Error::format(HEADER, format!("length {len}")));
+    }
+    let mut part = Vec::new();
+    let read = reader.take(u64::from(len)).read_to_end(&mut part);
+    read.map_err(|e| Error::format(HEADER, e))?;
+    T::decode(&part[..]).map_err(|e| Error::format(HEADER, e))
+}

@@ -1,0 +1,144 @@
+//! The replicated state machine, provided by the application.
+
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use crate::model::log_store::Writes;
+use crate::model::request::RequestError;
+
+/// Where the state of a machine survives a restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Durability {
+    /// In snapshots alone: after a restart the machine is restored from the stored snapshot, and
+    /// later entries are applied again.
+    Memory,
+    /// In storage of the machine's own, up to [`StateMachine::applied_index`].
+    Own,
+    /// In column families of the store that holds the log. Commands write through the [`Writes`]
+    /// of [`StateMachine::apply_batch`], in one batch with the applied index. A restore writes
+    /// through the machine's own handle, in any number of batches. Snapshots are made only for
+    /// followers whose next entries are no longer in the log.
+    Shared,
+}
+
+/// A command to be applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Command<'a> {
+    /// Its index in the log.
+    pub index: u64,
+    /// The proposed bytes.
+    pub data: &'a [u8],
+}
+
+/// Writes the data of a snapshot on another thread, while the machine continues.
+pub type SnapshotSource = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+
+/// Called on the leader before a command is proposed, to change or reject it: for instance to
+/// add a timestamp on which all nodes then agree. The proposer gets the error:
+/// [`RequestError::Rejected`] for an invalid command, [`RequestError::Dropped`] if a retry may succeed.
+/// It runs in a task and must not block.
+pub type Preprocessor = Arc<dyn Fn(Vec<u8>) -> Result<Vec<u8>, RequestError> + Send + Sync>;
+
+/// A deterministic state machine: its state depends only on the commands and their order. Three
+/// methods are required.
+///
+/// ```
+/// use raft_rocks_driver::StateMachine;
+///
+/// #[derive(Default)]
+/// struct Sum(u64);
+///
+/// impl StateMachine for Sum {
+///     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+///         self.0 += command.len() as u64;
+///         self.0.to_be_bytes().to_vec()
+///     }
+///
+///     fn snapshot(&self) -> Vec<u8> {
+///         self.0.to_be_bytes().to_vec()
+///     }
+///
+///     fn restore(&mut self, snapshot: &[u8]) -> std::io::Result<()> {
+///         let bytes = snapshot.try_into().map_err(std::io::Error::other)?;
+///         self.0 = u64::from_be_bytes(bytes);
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait StateMachine: Send + 'static {
+    /// Applies one command and returns its output for the proposer. It cannot fail: an invalid
+    /// command gives the same output on every node.
+    fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8>;
+
+    /// Returns the whole state.
+    fn snapshot(&self) -> Vec<u8>;
+
+    /// Replaces the whole state.
+    ///
+    /// # Errors
+    /// The snapshot is invalid; the node stops.
+    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()>;
+
+    /// Applies several commands and returns one output each, in order. A machine of
+    /// [`Durability::Shared`] adds its changes to `writes`.
+    ///
+    /// # Errors
+    /// The machine's storage failed; the node stops without responding.
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        writes: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        let _ = writes;
+        let apply = |command: &Command<'_>| self.apply(command.index, command.data);
+        Ok(commands.iter().map(apply).collect())
+    }
+
+    /// Freezes the state and returns a function that writes it on another thread: for a state
+    /// that is larger than memory, or slow to write.
+    ///
+    /// # Errors
+    /// A snapshot is impossible now; the driver tries again later.
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let data = self.snapshot();
+        Ok(Box::new(move |out| out.write_all(&data)))
+    }
+
+    /// Replaces the whole state by the data of a reader. An interrupted restore of a durable
+    /// machine is repeated after the restart, so it must leave a state that allows that.
+    ///
+    /// # Errors
+    /// As [`restore`](StateMachine::restore).
+    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+        let mut data = Vec::new();
+        source.read_to_end(&mut data)?;
+        self.restore(&data)
+    }
+
+    /// Returns the applied index of a machine with its own durable storage; entries up to this
+    /// index are not applied again.
+    fn applied_index(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns where the state survives a restart.
+    fn durability(&self) -> Durability {
+        match self.applied_index() {
+            Some(_) => Durability::Own,
+            None => Durability::Memory,
+        }
+    }
+
+    /// Returns a checksum of what the commands since the last call have read from the state, and starts a new
+    /// one. With [`NodeOptions::digest_entries`](crate::NodeOptions::digest_entries) the nodes compare it, to
+    /// find a value that has changed on one of them. It must be the same on every node, however the commands
+    /// were batched. Default: 0; then the nodes compare only the outputs.
+    fn take_read_checksum(&mut self) -> u32 {
+        0
+    }
+
+    /// Returns the preprocessor of commands; called once, when the node starts.
+    fn preprocessor(&self) -> Option<Preprocessor> {
+        None
+    }
+}

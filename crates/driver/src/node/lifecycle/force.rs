@@ -1,0 +1,112 @@
+//! A new cluster from the last survivor of an old one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raft::GetEntriesContext;
+use raft::eraftpb::ConfState;
+
+use super::{Builder, StartError, load, random};
+use crate::apply::applier::Applier;
+use crate::consensus::peer::Committed;
+use crate::host::apply_thread::READ_BYTES;
+use crate::host::runtime;
+use crate::model::error::Error;
+use crate::model::identity::{self, Identity};
+use crate::model::log_store::LogStore;
+use crate::model::membership::{Membership, NodeInfo, decode_change};
+use crate::model::state_machine::StateMachine;
+use crate::node::Node;
+
+impl<S: LogStore, M: StateMachine> Builder<S, M> {
+    /// Starts a new cluster of this node alone with all entries in its log, committed or not: for
+    /// the survivor of a cluster that lost its majority forever. No other node of the old cluster
+    /// may ever run again. Entries that only the lost nodes had are lost, and uncommitted ones may
+    /// take effect.
+    ///
+    /// # Errors
+    /// [`StartError::NoIdentity`] and [`StartError::NoState`]: nothing has happened. After a failure
+    /// of the store or the machine, [`open`](Builder::open) requires a repetition of this call.
+    pub fn force_new_cluster(self) -> Result<Node<M>, StartError> {
+        let mut old = self.identity()?.ok_or(StartError::NoIdentity)?;
+        let (id, info) = (old.node_id, self.node_info(old.node_id)?);
+        if self.is_empty()? && !old.is_initial_member {
+            // Its cluster may still run.
+            return Err(StartError::NoState);
+        }
+        log::warn!(
+            "node {id} starts a new cluster with all entries in its log, committed or not; no \
+             other node of the old cluster may ever run again"
+        );
+        old.forcing = true;
+        identity::save(&self.store, &old)?;
+        let mut applier = load(
+            self.store,
+            self.machine,
+            &old,
+            self.shared.options.peer.level,
+        )?;
+        let added = apply_all(&mut applier)?;
+        if applier.applied() == 0 {
+            return Err(StartError::NoState);
+        }
+        let membership = sole_member(applier.membership(), info, added)?;
+        let identity = Identity {
+            node_id: id,
+            cluster_id: membership.cluster_id.clone(),
+            store_id: applier.store().store_id()?.to_vec(),
+            members: membership.nodes.clone(),
+            ..Identity::default()
+        };
+        let conf_state = ConfState::from((vec![id], vec![]));
+        applier.begin_anew(&conf_state, membership)?;
+        identity::save(applier.store(), &identity)?;
+        let running = Arc::new(runtime::start(&self.shared, identity, applier)?);
+        Ok(Node {
+            always_forwards: false,
+            running,
+        })
+    }
+}
+
+/// Applies all entries in the log. Returns the ids of the nodes that they add.
+fn apply_all<S: LogStore, M: StateMachine>(applier: &mut Applier<S, M>) -> Result<Vec<u64>, Error> {
+    let last = applier.store().last_index()?;
+    let mut added = Vec::new();
+    while applier.applied() < last {
+        let context = GetEntriesContext::empty(false);
+        let (low, high) = (applier.applied() + 1, last + 1);
+        let entries = applier.store().entries(low, high, READ_BYTES, context)?;
+        let mut changes = BTreeMap::new();
+        for entry in &entries {
+            if let Some((_, context)) = decode_change(entry)? {
+                added.extend(context.nodes.iter().map(|node| node.id));
+                // The change has no effect: this node becomes the only member.
+                let unchanged = (applier.conf_state().clone(), applier.membership().clone());
+                changes.insert(entry.index, Ok(unchanged));
+            }
+        }
+        applier.apply(&Committed {
+            entries,
+            changes,
+            ..Committed::default()
+        })?;
+    }
+    Ok(added)
+}
+
+/// Returns the membership of a new cluster, in which all other nodes are removed ones.
+fn sole_member(
+    old: &Membership,
+    info: NodeInfo,
+    added: Vec<u64>,
+) -> Result<Membership, StartError> {
+    let id = info.id;
+    let mut membership = Membership::new(random::<16>()?, [info]);
+    let nodes = old.nodes.iter().map(|node| node.id);
+    let retired = old.retired.iter().copied().chain(nodes).chain(added);
+    membership.retired = retired.filter(|retired| *retired != id).collect();
+    membership.retired.sort_unstable();
+    membership.retired.dedup();
+    Ok(membership)
+}

@@ -1,0 +1,6 @@
+//! The packets between nodes, and the protocols that consist of several.
+
+pub(crate) mod forwarding;
+pub(crate) mod snapshot_stream;
+pub(crate) mod transport;
+pub(crate) mod wire;
