@@ -14,13 +14,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::certs::{self, CertsArgs};
-use crate::config::{self, Config, LogFormat, Settings};
 use crate::departure::{damaged_and_spare, older_copy};
 use crate::disk_stall;
 use crate::healing::{heal, is_intact};
 use crate::instance::Instance;
-use crate::reload;
 use crate::replacement::set_store_aside;
+use crate::settings::config::{self, Config, LogFormat, Settings};
+use crate::settings::reload;
 
 /// Node of a replicated key-value store for Redis clients. Without options it starts a single-node
 /// cluster.

@@ -17,12 +17,12 @@ use raft_rocks_grpc::{ClusterClient, Tls};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::config::Settings;
 use crate::instance::Instance;
 use crate::kv::Machine;
 use crate::replacement::{
     check_allowed, check_membership, check_replaceable, replaced_by_later_store,
 };
+use crate::settings::config::Settings;
 
 /// How often the other members are asked.
 const INTERVAL: Duration = Duration::from_secs(1);

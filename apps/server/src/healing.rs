@@ -12,8 +12,8 @@ use raft_rocks_driver::Identity;
 use raft_rocks_grpc::fetch_entries;
 use tokio::task::spawn_blocking;
 
-use crate::config::{Backend, OnDamage, Settings};
 use crate::replacement::{Record, check_replaceable, forget_cached_pages, is_damage};
+use crate::settings::config::{Backend, OnDamage, Settings};
 use crate::store::open_store;
 
 /// The group of the server's log.

@@ -21,16 +21,18 @@ use tokio::task::{JoinError, JoinHandle};
 use self::checks::{
     advertised, bind, check_directory, check_exposure, create_private, resolve_id, warn_if_exposed,
 };
-use crate::address::PublishedAddresses;
 use crate::address_change::Published;
-use crate::clock_comparison::ClockComparison;
-use crate::config::{Backend, Config, Redirect, Settings};
-use crate::frontend::Frontend;
 use crate::kv::{Machine, MemoryRows, NextPurge, RocksRows};
 use crate::replacement::{Record, is_damage};
 use crate::scrub::ScrubMonitor;
+use crate::service::address::PublishedAddresses;
+use crate::service::clock_comparison::ClockComparison;
+use crate::service::expiry;
+use crate::service::frontend::Frontend;
+use crate::settings::config::{Backend, Config, Redirect, Settings};
 use crate::store::open_store;
-use crate::{address_change, disk_usage, expiry, healing, http, metrics, replacement, resp, start};
+use crate::telemetry::{disk_usage, metrics};
+use crate::{address_change, healing, http, replacement, resp, start};
 
 /// Size of the largest request of a client with the encoding around it.
 const COMMAND_BYTES_MAX: usize = 3 << 20;

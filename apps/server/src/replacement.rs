@@ -30,9 +30,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, interval, sleep};
 
-use crate::config::{OnDamage, Settings};
 use crate::hex::to_hex;
 use crate::kv::Machine;
+use crate::settings::config::{OnDamage, Settings};
 
 /// The record's file in the data directory.
 const FILE: &str = "member.toml";

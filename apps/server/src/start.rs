@@ -11,10 +11,10 @@ use raft_rocks_driver::{
 };
 use raft_rocks_grpc::{Invitation, Invitations};
 
-use crate::config::Config;
 use crate::hex::to_hex;
 use crate::kv::Machine;
 use crate::replacement::{Record, Replaced, record_path};
+use crate::settings::config::Config;
 
 type NodeBuilder = Builder<RaftMachineStorage, Machine>;
 

@@ -4,8 +4,8 @@ use anyhow::Context as _;
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::store_options;
 
-use crate::config::Settings;
 use crate::kv::FAMILY;
+use crate::settings::config::Settings;
 
 /// Opens the store of the data directory.
 ///

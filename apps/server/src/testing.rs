@@ -8,9 +8,9 @@ use raft_rocks_driver::{Node, store_options};
 use raft_rocks_testkit::{Member, Nodes, free_address, until};
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::config::{Config, Durability, Settings};
 use crate::instance::Instance;
 use crate::kv::{FAMILY, Machine};
+use crate::settings::config::{Config, Durability, Settings};
 
 impl Member for Instance {
     type Machine = Machine;

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use common::Cluster;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_server::client_tls::ClientTls;
+use raft_rocks_server::settings::client_tls::ClientTls;
 use raft_rocks_testkit::environment::skip;
 
 /// Returns the output of a program; `None` if it is not installed.
@@ -353,7 +353,7 @@ async fn curl_keeps_its_token_at_a_redirect() {
     let (mut cluster, with_tokens) = (Cluster::default(), tokens.configure());
     cluster.configure = Box::new(move |settings| {
         with_tokens(settings);
-        settings.config.redirect = raft_rocks_server::config::Redirect::Try;
+        settings.config.redirect = raft_rocks_server::settings::config::Redirect::Try;
     });
     cluster.start_all(2).await;
     common::until("a write after one redirect", || async {

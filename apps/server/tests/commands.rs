@@ -10,7 +10,7 @@ mod common;
 use std::collections::{BTreeMap, BTreeSet};
 
 use common::{Client, Cluster, Connect, TokenFile, until};
-use raft_rocks_server::config::Backend;
+use raft_rocks_server::settings::config::Backend;
 use redis::Value;
 
 type Text = Option<String>;

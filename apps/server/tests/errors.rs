@@ -12,10 +12,10 @@ use std::io;
 use common::{Cluster, Connect};
 use expect_test::expect_file;
 use raft_rocks_driver::{NodeInfo, RequestError};
-use raft_rocks_server::admin::AdminError;
-use raft_rocks_server::frontend::FrontendError;
 use raft_rocks_server::kv::{CommandError, Machine, MemoryRows};
 use raft_rocks_server::resp::FramingError;
+use raft_rocks_server::service::admin::AdminError;
+use raft_rocks_server::service::frontend::FrontendError;
 use reqwest::{Client, Method};
 
 #[test]

@@ -16,8 +16,8 @@ use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{VerifyOnOpen, keys};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, SupplyError, Tls, fetch_entries};
-use raft_rocks_server::config::Backend;
 use raft_rocks_server::instance::Instance;
+use raft_rocks_server::settings::config::Backend;
 
 /// Waits until a node has recorded both others.
 async fn recorded(dir: &Path) {

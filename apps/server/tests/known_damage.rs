@@ -17,7 +17,7 @@ use raft_rocks::tools::{Change, Locked};
 use raft_rocks_grpc::ClusterClient;
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_server::cli::{Stop, run_until};
-use raft_rocks_server::config::Settings;
+use raft_rocks_server::settings::config::Settings;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

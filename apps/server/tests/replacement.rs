@@ -18,8 +18,8 @@ use common::{Cluster, Connect, until};
 use raft_rocks_driver::StartError;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
-use raft_rocks_server::config::OnDamage;
 use raft_rocks_server::instance::Instance;
+use raft_rocks_server::settings::config::OnDamage;
 use raft_rocks_server::testing::change_value;
 
 type Text = Option<String>;

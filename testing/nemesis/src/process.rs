@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use raft_rocks_server::cli::{Stop, run_until};
-use raft_rocks_server::config::Settings;
+use raft_rocks_server::settings::config::Settings;
 use raft_rocks_testkit::Signal;
 use tokio::sync::{oneshot, watch};
 

@@ -12,7 +12,7 @@ use super::backup::NAME;
 use super::error::{ApiError, Failures};
 use super::extract::{Binary, Body, Id, WholeNumber};
 use super::state::Started;
-use crate::admin;
+use crate::service::admin;
 
 /// A node to be added.
 #[derive(Debug, Deserialize, ToSchema)]

@@ -14,9 +14,9 @@ use super::error::{ApiError, Failures};
 use super::extract::QueryParams;
 use super::history::{INTERVAL, Sample};
 use super::state::{ServedNode, Started};
-use crate::address::{PublishedAddresses, client_address};
 use crate::hex::to_hex;
-use crate::leader_view::LeaderView;
+use crate::service::address::{PublishedAddresses, client_address};
+use crate::service::leader_view::LeaderView;
 
 /// Role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]

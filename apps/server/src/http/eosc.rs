@@ -13,9 +13,9 @@ use super::conditions::execute;
 use super::error::{ApiError, Problem};
 use super::extract::{Body, WholeNumber};
 use super::state::Started;
-use crate::address::client_address;
-use crate::admin;
 use crate::kv::{Expiry, OnlyIf, Operation, OperationResult};
+use crate::service::address::client_address;
+use crate::service::admin;
 
 const SUCCESS: &str = "000000";
 /// The request is invalid.

@@ -8,9 +8,9 @@ use raft_rocks_driver::RequestError;
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
 
-use crate::address::PublishedAddresses;
-use crate::admin::AdminError;
-use crate::frontend::FrontendError;
+use crate::service::address::PublishedAddresses;
+use crate::service::admin::AdminError;
+use crate::service::frontend::FrontendError;
 
 /// Most elections take less than this.
 const RETRY_AFTER_SECONDS: u32 = 1;

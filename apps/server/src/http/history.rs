@@ -10,10 +10,10 @@ use serde::Serialize;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use utoipa::ToSchema;
 
-use crate::frontend::Frontend;
 use crate::kv::{Machine, now};
-use crate::latency::IntervalReader;
-use crate::metrics;
+use crate::service::frontend::Frontend;
+use crate::telemetry::latency::IntervalReader;
+use crate::telemetry::metrics;
 
 pub const INTERVAL: Duration = Duration::from_secs(1);
 /// Five minutes.

@@ -13,8 +13,8 @@ use utoipa::IntoParams;
 use super::error::{ApiError, Failures, Problem};
 use super::extract::QueryParams;
 use super::state::{AppState, ServedNode, Started};
-use crate::leader_view::LeaderView;
-use crate::metrics::{NodeMetrics, render};
+use crate::service::leader_view::LeaderView;
+use crate::telemetry::metrics::{NodeMetrics, render};
 
 /// Entries that a ready node may lag behind.
 const LAG_MAX: u64 = 1_000;
@@ -177,7 +177,7 @@ mod tests {
     use raft_rocks_driver::Membership;
 
     use super::*;
-    use crate::leader_view::NodeProgress;
+    use crate::service::leader_view::NodeProgress;
 
     /// A follower that has applied its whole log.
     fn follower(applied: u64) -> RaftStatus {

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::error::{ApiError, LeaderAddress};
 use super::state::AppState;
 use super::{admin, cluster, eosc, kv, node, openapi, txn};
-use crate::tokens::Rights;
+use crate::settings::tokens::Rights;
 
 /// Timeout of a request, including its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -23,9 +23,9 @@ use tokio_io_timeout::TimeoutStream;
 
 use super::routes::router;
 use super::state::{AppState, NodeSlot};
-use crate::accept::{ClientStream, ConnectionLimit};
-use crate::client_tls::ClientTls;
-use crate::config::Settings;
+use crate::service::accept::{ClientStream, ConnectionLimit};
+use crate::settings::client_tls::ClientTls;
+use crate::settings::config::Settings;
 
 /// Timeout for the headers of the next request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);

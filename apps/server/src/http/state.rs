@@ -11,9 +11,9 @@ use tokio::sync::Semaphore;
 use super::backup::Backups;
 use super::error::ApiError;
 use super::history::History;
-use crate::config::Settings;
-use crate::frontend::Frontend;
 use crate::resp::ClientContext;
+use crate::service::frontend::Frontend;
+use crate::settings::config::Settings;
 
 /// Concurrent requests for keys and values, each of which needs some MiB of memory.
 const VALUE_REQUESTS_MAX: usize = 64;

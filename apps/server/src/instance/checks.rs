@@ -12,7 +12,7 @@ use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use crate::config::Settings;
+use crate::settings::config::Settings;
 
 /// How long a start waits for a port that is in use.
 const BIND_TIMEOUT: Duration = Duration::from_secs(3);

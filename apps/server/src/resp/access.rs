@@ -2,7 +2,7 @@
 
 use super::command::{Arguments, escape};
 use super::reply::Reply;
-use crate::tokens::{Login, Rights};
+use crate::settings::tokens::{Login, Rights};
 
 /// Flags of COMMAND INFO, and the rights that a client needs; `None`: none, and it may send the command before it
 /// authenticates.

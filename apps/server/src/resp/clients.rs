@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::reply::Protocol;
-use crate::tokens::{Token, name_of};
+use crate::settings::tokens::{Token, name_of};
 
 /// Which replies a client does not get.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

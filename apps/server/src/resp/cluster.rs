@@ -12,9 +12,9 @@ use super::command::ClusterCommand;
 use super::data::{frontend_error, request_error};
 use super::reply::Reply;
 use super::session::ClientContext;
-use crate::address::client_address;
-use crate::admin::{self, AdminError};
-use crate::frontend::Frontend;
+use crate::service::address::client_address;
+use crate::service::admin::{self, AdminError};
+use crate::service::frontend::Frontend;
 
 /// Clients of a Redis cluster map keys to slots; here every node serves all of them.
 const SLOT_LAST: i64 = 16_383;

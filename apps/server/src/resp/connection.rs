@@ -27,9 +27,9 @@ use super::session::{ClientContext, Session};
 use super::table::parse;
 use super::transaction::Transaction;
 use super::{cluster, control, data, transaction};
-use crate::config::ClientLimits;
 use crate::kv::{Operation, OperationResult};
-use crate::tokens::Login;
+use crate::settings::config::ClientLimits;
+use crate::settings::tokens::Login;
 
 /// Timeout for the rest of a request after its first byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,8 +17,8 @@ use super::reference;
 use super::reply::{Protocol, Reply};
 use super::session::{ClientContext, NAME_BYTES_MAX, Session};
 use super::table::{Spec, TABLE, find, keys_of};
-use crate::accept::affordable;
-use crate::tokens::DEFAULT_NAME;
+use crate::service::accept::affordable;
+use crate::settings::tokens::DEFAULT_NAME;
 
 /// Reported version; clients derive the supported features from it.
 const REDIS_VERSION: &str = "7.2.0";

@@ -14,9 +14,9 @@ use super::cursors::{Cursors, cursor_of};
 use super::glob;
 use super::reply::Reply;
 use super::session::ClientContext;
-use crate::address::PublishedAddresses;
-use crate::frontend::FrontendError;
 use crate::kv::{Entry, Machine, Operation, OperationResult, VALUE_BYTES_MAX};
+use crate::service::address::PublishedAddresses;
+use crate::service::frontend::FrontendError;
 
 /// The error of a node that knows no leader; the command was not executed.
 pub const LEADER_UNKNOWN: &str = "leader not known";

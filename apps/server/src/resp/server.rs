@@ -9,8 +9,8 @@ use tokio::net::TcpListener;
 use super::clients::Client;
 use super::connection::Connection;
 use super::session::ClientContext;
-use crate::accept::ConnectionLimit;
-use crate::frontend::Frontend;
+use crate::service::accept::ConnectionLimit;
+use crate::service::frontend::Frontend;
 
 /// Serves Redis clients of one node.
 pub struct Server {

@@ -10,8 +10,8 @@ use super::clients::{Client, Clients, Silence};
 use super::cursors::Cursors;
 use super::framing::Limits;
 use super::reply::Protocol;
-use crate::frontend::Frontend;
-use crate::tokens::Login;
+use crate::service::frontend::Frontend;
+use crate::settings::tokens::Login;
 
 /// Length limit of client names, which are stored.
 pub const NAME_BYTES_MAX: usize = 256;

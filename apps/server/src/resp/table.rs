@@ -14,7 +14,7 @@ use super::parsers::{
 };
 use super::reply::Reply;
 use crate::kv::{Expiry, OnlyIf, Operation, View};
-use crate::tokens::{Login, Rights};
+use crate::settings::tokens::{Login, Rights};
 
 /// A command as COMMAND INFO describes it, with its parser.
 pub struct Spec {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use raft_rocks_driver::{NodeInfo, RaftStatus, RequestError, node_number};
 use raft_rocks_grpc::{AddError, Newcomer, add_member};
 
-use crate::address::client_address;
-use crate::frontend::{Frontend, FrontendError};
+use crate::service::address::client_address;
+use crate::service::frontend::{Frontend, FrontendError};
 
 /// Time for a new node to join and catch up. Shorter than the timeout of an HTTP request.
 const ADD_TIMEOUT: Duration = Duration::from_secs(25);

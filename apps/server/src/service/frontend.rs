@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use raft_rocks_driver::{Consistency, Node, NodeInfo, RaftStatus, RequestError, TRANSACTIONS};
 use tokio::time::timeout_at;
 
-use crate::config::{ReadConsistency, Redirect, Settings};
 use crate::kv::{
     ClusterClock, Condition, DueKeys, Machine, Operation, OperationResult, decode_results, encode,
     encode_transaction,
 };
-use crate::leader_view::{LeaderClient, LeaderView};
-use crate::metrics::Proposals;
+use crate::service::leader_view::{LeaderClient, LeaderView};
+use crate::settings::config::{ReadConsistency, Redirect, Settings};
+use crate::telemetry::metrics::Proposals;
 
 /// Time for the last attempt after the timeout of a request. A refusal takes much less.
 const GRACE: Duration = Duration::from_millis(250);
@@ -348,7 +348,7 @@ fn without_effect(error: FrontendError) -> FrontendError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClientLimits;
+    use crate::settings::config::ClientLimits;
 
     /// redis-py sends a command again after 5 seconds without a reply, so that it could be applied twice.
     #[test]

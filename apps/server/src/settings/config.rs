@@ -17,9 +17,9 @@ use raft_rocks::{FsyncPolicy, StoreOptions};
 use raft_rocks_grpc::Tls;
 use tracing::level_filters::LevelFilter;
 
-use crate::client_tls::ClientTls;
 use crate::hex::from_hex;
-use crate::tokens::Tokens;
+use crate::settings::client_tls::ClientTls;
+use crate::settings::tokens::Tokens;
 
 /// When an acknowledged write survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -7,7 +7,7 @@ use raft_rocks_grpc::Tls;
 use tokio::signal::unix::Signal;
 use tokio::time::timeout;
 
-use crate::config::Settings;
+use crate::settings::config::Settings;
 
 /// How often the files are checked.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);

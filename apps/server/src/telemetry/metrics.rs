@@ -15,7 +15,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use metrics_util::layers::FanoutBuilder;
 use raft_rocks_driver::NodeStatus;
 
-use crate::latency::Latencies;
+use crate::telemetry::latency::Latencies;
 
 /// The store's metric of sync latencies.
 const STORE_SYNC: &str = "raft_rocks_sync_seconds";

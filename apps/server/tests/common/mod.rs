@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_server::config::Settings;
+use raft_rocks_server::settings::config::Settings;
+use raft_rocks_server::settings::tokens::Tokens;
 pub use raft_rocks_server::testing::Cluster;
-use raft_rocks_server::tokens::Tokens;
 pub use raft_rocks_testkit::{DEADLINE, Server, Servers, until, until_blocking};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisResult};

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use raft::Storage;
 use raft_rocks::{RaftMachineStorage, StoreOptions, tools};
 use raft_rocks_driver::store_options;
-use raft_rocks_server::config::Backend;
 use raft_rocks_server::kv::{FAMILY, Machine, RocksRows};
+use raft_rocks_server::settings::config::Backend;
 use reqwest::StatusCode;
 use tokio_stream::StreamExt;
 

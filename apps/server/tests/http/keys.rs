@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_rocks_server::config::Redirect;
+use raft_rocks_server::settings::config::Redirect;
 use reqwest::{Body, Client, Method, Response, StatusCode};
 use serde_json::json;
 

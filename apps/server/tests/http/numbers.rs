@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_rocks_server::config::Durability;
+use raft_rocks_server::settings::config::Durability;
 use serde_json::Value;
 
 use crate::common::{Cluster, Connect, until};
