@@ -23,6 +23,19 @@ const LEVELS: [&str; 11] = [
     "tools",
 ];
 
+/// The same for the driver and the server.
+const ROOMS: [(&str, &str); 2] = [
+    (
+        "crates/driver/src",
+        "model consensus options apply protocol host node",
+    ),
+    (
+        "apps/server/src",
+        "hex kv settings telemetry service resp http store replacement scrub healing address_change start \
+         instance departure disk_stall certs cli testing",
+    ),
+];
+
 /// (path prefix, the only files that may name it, reason)
 const RESERVED: [(&str, &[&str], &str); 2] = [
     (
@@ -122,32 +135,43 @@ fn describe_circles(imports: &Imports) -> Vec<String> {
     circles(imports).into_iter().map(describe).collect()
 }
 
-/// Returns the level of a file of the engine: `files/reserve.rs` belongs to `files`.
-fn level(file: &Path) -> Option<usize> {
+/// Returns the level of a file: `files/reserve.rs` belongs to `files`.
+fn level(levels: &[&str], file: &Path) -> Option<usize> {
     let top = file.components().next()?.as_os_str().to_str()?;
     let name = top.strip_suffix(".rs").unwrap_or(top);
-    LEVELS.iter().position(|known| *known == name)
+    levels.iter().position(|known| *known == name)
 }
 
-/// Checks the engine's own rules. Its `root`, lib.rs, may name everything.
-fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
-    let modules = Modules::read(root, text_of);
+/// Checks that the files of a crate import only from their own level and from lower ones. Its `root`, lib.rs,
+/// may name everything.
+fn upward_imports(modules: &Modules, root: &Path, levels: &[&str]) -> Vec<String> {
     let source = root.parent().unwrap();
     let mut found = Vec::new();
     for ((from, to), lines) in modules.imports() {
         let (from, to) = (from.strip_prefix(source), to.strip_prefix(source));
         let (from, to) = (from.unwrap(), to.unwrap());
-        if from != Path::new("lib.rs") && level(from) < level(to) {
+        if from != Path::new("lib.rs") && level(levels, from) < level(levels, to) {
             let (from, line, to) = (from.display(), lines[0], to.display());
             found.push(format!("{from}:{line}: imports {to}, which lies above it"));
         }
     }
     for module in modules.iter().filter(|module| module.file != root) {
         let file = module.file.strip_prefix(source).unwrap();
-        let place = |line: usize| format!("{}:{line}", file.display());
-        if level(file).is_none() {
+        if level(levels, file).is_none() {
             found.push(format!("{}: unknown module", file.display()));
         }
+    }
+    found
+}
+
+/// Checks the engine's own rules.
+fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
+    let modules = Modules::read(root, text_of);
+    let source = root.parent().unwrap();
+    let mut found = upward_imports(&modules, root, &LEVELS);
+    for module in modules.iter().filter(|module| module.file != root) {
+        let file = module.file.strip_prefix(source).unwrap();
+        let place = |line: usize| format!("{}:{line}", file.display());
         for name in module.source.paths() {
             let (path, place) = (name.path.join("::"), place(name.line));
             let is_in = |prefix: &str| format!("{path}::").starts_with(&format!("{prefix}::"));
@@ -179,6 +203,16 @@ fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
 fn engine_modules_import_downwards() {
     let found = breaches(&workspace().join("src/lib.rs"), &text_of);
     assert!(found.is_empty(), "\n{}", found.join("\n"));
+}
+
+#[test]
+fn driver_and_server_import_downwards() {
+    for (source, rooms) in ROOMS {
+        let root = workspace().join(source).join("lib.rs");
+        let rooms: Vec<&str> = rooms.split(' ').collect();
+        let found = upward_imports(&Modules::read(&root, &text_of), &root, &rooms);
+        assert!(found.is_empty(), "in {source}:\n{}", found.join("\n"));
+    }
 }
 
 #[test]
@@ -299,10 +333,10 @@ fn each_kind_of_breach_is_found() {
         breaches(Path::new("lib.rs"), &files),
         [
             "format/keys.rs:2: imports log.rs, which lies above it",
+            "strange.rs: unknown module",
             "format/keys.rs:3: names std::fs; codecs and indexes are pure",
             "log.rs:3: names rocksdb::DB; only rocks/, error.rs and memory.rs name rocksdb",
             "log.rs:2: only storage/reads.rs implements raft's trait",
-            "strange.rs: unknown module",
         ]
     );
 }
