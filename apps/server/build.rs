@@ -13,7 +13,11 @@ fn main() -> io::Result<()> {
     let manifest = fs::read_to_string("Cargo.toml")?;
     let pinned = manifest.lines().filter(|line| line.contains("\"="));
     pinned.for_each(|line| line.hash(&mut hasher));
-    for sources in ["src/kv", "../../crates/driver/src"] {
+    for sources in [
+        "src/kv",
+        "../../crates/driver/src/apply",
+        "../../crates/driver/src/model/sessions.rs",
+    ] {
         println!("cargo:rerun-if-changed={sources}");
         add(Path::new(sources), &mut hasher)?;
     }
@@ -21,16 +25,19 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
-fn add(dir: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
-    let entries = fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
+fn add(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
+    if !path.is_dir() {
+        // Comments and indentation have no effect on results.
+        let text = fs::read_to_string(path)?;
+        let code = text
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with("//"));
+        code.for_each(|line| line.hash(hasher));
+        return Ok(());
+    }
+    let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
     let mut paths = entries.collect::<io::Result<Vec<PathBuf>>>()?;
     paths.sort();
-    for path in paths {
-        if path.is_dir() {
-            add(&path, hasher)?;
-        } else {
-            fs::read(&path)?.hash(hasher);
-        }
-    }
-    Ok(())
+    paths.iter().try_for_each(|path| add(path, hasher))
 }

@@ -36,8 +36,14 @@ fuzz_target!(|bytes: &[u8]| {
     }
     let applied = at_once.apply_batch(&commands, &mut Writes::default());
     assert_eq!(applied.unwrap(), outputs);
-    assert_eq!(at_once.snapshot(), one_by_one.snapshot());
+    assert_eq!(snapshot(&at_once), snapshot(&one_by_one));
 });
+
+fn snapshot(machine: &Machine) -> Vec<u8> {
+    let mut data = Vec::new();
+    machine.snapshot_source().unwrap()(&mut data).unwrap();
+    data
+}
 
 fn machine() -> Machine {
     Machine::open(MemoryRows::default()).unwrap()

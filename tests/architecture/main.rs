@@ -27,11 +27,11 @@ const LEVELS: [&str; 11] = [
 const ROOMS: [(&str, &str); 2] = [
     (
         "crates/driver/src",
-        "model consensus options apply protocol host node",
+        "model consensus options apply protocol replica host node",
     ),
     (
         "apps/server/src",
-        "hex kv settings telemetry service resp http store replacement scrub healing address_change start \
+        "hex kv settings telemetry service resp http store replacement scrub healing start \
          instance departure disk_stall certs cli testing",
     ),
 ];

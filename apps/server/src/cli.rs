@@ -177,11 +177,7 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
                 };
             }
         };
-        let mut stopped = instance.node().watch_stopped();
-        let stopped = async {
-            let cause = stopped.wait_for(Option::is_some).await;
-            cause.ok().and_then(|cause| cause.clone())
-        };
+        let stopped = async { Some(instance.node().stopped().await.to_string().into()) };
         let mut is_older_copy = false;
         let (cause, is_voluntary) = tokio::select! {
             how = &mut stop => {
@@ -205,8 +201,9 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
         let suspects_damage = instance.suspects_damage();
         instance.shutdown().await?;
         // Another thread of the node may have found the damage.
-        let is_damaged = is_voluntary || suspects_damage || node.is_damaged();
-        let needs_new_store = is_older_copy || node.needs_new_store();
+        let error = node.stopped().await;
+        let is_damaged = is_voluntary || suspects_damage || error.is_damage();
+        let needs_new_store = is_older_copy || error.needs_new_store();
         drop(node);
         let Some(cause) = cause else {
             return Ok(());

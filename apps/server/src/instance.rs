@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raft_rocks::tools::describe;
 use raft_rocks::{RaftMachineStorage, tools};
-use raft_rocks_driver::{Builder, Node, NodeOptions};
+use raft_rocks_driver::{Host, HostOptions, Node, NodeOptions};
 use raft_rocks_grpc::{GrpcTransport, Invitations, TransportOptions};
 use tokio::net::TcpListener;
 use tokio::runtime::{EnterGuard, Handle, Runtime};
@@ -21,7 +21,6 @@ use tokio::task::{JoinError, JoinHandle};
 use self::checks::{
     advertised, bind, check_directory, check_exposure, create_private, resolve_id, warn_if_exposed,
 };
-use crate::address_change::Published;
 use crate::kv::{Machine, MemoryRows, NextPurge, RocksRows};
 use crate::replacement::{Record, is_damage};
 use crate::scrub::ScrubMonitor;
@@ -32,7 +31,7 @@ use crate::service::frontend::Frontend;
 use crate::settings::config::{Backend, Config, Redirect, Settings};
 use crate::store::open_store;
 use crate::telemetry::{disk_usage, metrics};
-use crate::{address_change, healing, http, replacement, resp, start};
+use crate::{healing, http, replacement, resp, start};
 
 /// Size of the largest request of a client with the encoding around it.
 const COMMAND_BYTES_MAX: usize = 3 << 20;
@@ -118,10 +117,6 @@ impl Instance {
             addresses.http,
         )?;
         let options = node_options(&settings.config, &addresses)?;
-        let published = Published {
-            address: options.address.clone(),
-            context: options.context.clone(),
-        };
         // Opening a store can take long, so probes are answered before.
         let slot = http::NodeSlot::default();
         let http = listeners.http.map(|listener| {
@@ -130,18 +125,14 @@ impl Instance {
         });
         let member = Member::start(&settings, id, options, listeners.peers, &slot, cancelled);
         match member.await {
-            Ok(member) => {
-                let publish = address_change::publish(
-                    member.node.clone(),
-                    published,
-                    settings.config.join.clone(),
-                    settings.tls.clone(),
-                );
-                let mut instance =
-                    Instance::serve(settings, member, listeners.clients, http, addresses, &slot);
-                instance.background.push(tokio::spawn(publish));
-                Ok(instance)
-            }
+            Ok(member) => Ok(Instance::serve(
+                settings,
+                member,
+                listeners.clients,
+                http,
+                addresses,
+                &slot,
+            )),
             Err(e) => {
                 if let Some(http) = http {
                     // The cause of the failed start matters more.
@@ -388,7 +379,10 @@ impl Listeners {
     }
 }
 
-fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOptions> {
+fn node_options(
+    config: &Config,
+    addresses: &Addresses,
+) -> anyhow::Result<(HostOptions, NodeOptions)> {
     let peer = advertised(config.advertise.as_deref(), addresses.peers, "--advertise")?;
     let client = config.client_advertise.as_deref();
     let client = advertised(client, addresses.clients, "--client-advertise")?;
@@ -400,20 +394,21 @@ fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOp
         client,
         http: http.transpose()?,
     };
-    let mut options = NodeOptions::new(peer);
+    let (mut host, mut options) = (HostOptions::new(peer), NodeOptions::default());
+    options.seeds.clone_from(&config.join);
     options.context = published.to_context();
-    options.tick = Duration::from_millis(config.tick_ms);
+    host.tick = Duration::from_millis(config.tick_ms);
     options.peer.stall_ticks = config.disk_stall_ms.div_ceil(config.tick_ms);
-    options.snapshot_entries = config.snapshot_entries;
-    options.keep_entries = config.keep_entries;
-    options.keep_bytes_max = config.keep_mib << 20;
-    options.keep_entries_max = options.keep_entries_max.max(config.keep_entries);
+    options.log.snapshot_entries = config.snapshot_entries;
+    options.log.keep_entries = config.keep_entries;
+    options.log.keep_bytes_max = config.keep_mib << 20;
+    options.log.keep_entries_max = options.log.keep_entries_max.max(config.keep_entries);
     options.digest_entries = config.digest_entries;
     options.application_version = env!("STATE_VERSION").to_owned();
     options.alone_when_removed = config.alone_when_removed;
     options.command_bytes_max = COMMAND_BYTES_MAX;
     options.forward_requests = config.redirect == Redirect::Forward;
-    Ok(options)
+    Ok((host, options))
 }
 
 /// A member of a cluster that does not serve clients yet.
@@ -431,7 +426,7 @@ impl Member {
     async fn start(
         settings: &Arc<Settings>,
         id: Option<u64>,
-        mut options: NodeOptions,
+        (mut host, options): (HostOptions, NodeOptions),
         listener: TcpListener,
         slot: &http::NodeSlot,
         cancelled: impl Future<Output = ()>,
@@ -443,7 +438,7 @@ impl Member {
         let (storage, machine) = opened.await??;
         let (config, tls) = (&settings.config, &settings.tls);
         let raft_thread = RaftThread::start()?;
-        options.runtime = raft_thread.handle();
+        host.runtime = raft_thread.handle();
         let transport = {
             let _entered = raft_thread.enter();
             GrpcTransport::new(TransportOptions::default(), tls.clone())?
@@ -453,13 +448,14 @@ impl Member {
         let clock = Arc::clone(machine.clock());
         clock.set_error_ms(settings.clock_error_ms);
         clock.set_last_command(machine.time());
-        let builder = Builder::new(storage.clone(), machine, transport.clone(), options)?;
-        transport.report_to(builder.transport_handle());
+        let host = Host::new(transport.clone(), host)?;
+        let builder = host.builder(storage.clone(), machine, options)?;
+        transport.report_to(host.transport_handle());
         let is_new = builder.identity()?.is_none() && !Record::read(&config.dir)?.has_peers();
         let waits = config.await_invitation && is_new;
         let invitations = waits.then(Invitations::default);
         slot.set_opened(invitations.clone());
-        let mut server = raft_rocks_grpc::Server::new(builder.transport_handle(), tls.clone());
+        let mut server = raft_rocks_grpc::Server::new(host.transport_handle(), tls.clone());
         server = server.with_entries(storage.entry_supplier());
         let scrub = ScrubMonitor::new(storage.clone());
         server = server.with_scrub(scrub.starter());

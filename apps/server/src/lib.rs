@@ -9,7 +9,6 @@
 //! - [`instance`]: a running node with its servers and background tasks.
 //! - [`cli`], [`certs`]: the program.
 
-mod address_change;
 pub mod certs;
 pub mod cli;
 mod departure;

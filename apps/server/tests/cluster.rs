@@ -458,7 +458,7 @@ async fn follower_with_redirect_try_names_leader() {
         let leader = cluster.client_address(1);
         let mut second = cluster.raw(2).await;
         until("the leader is known", || async {
-            (cluster.nodes[&2].node().leader().leader == 1).then_some(())
+            (cluster.nodes[&2].node().leader().leader == Some(1)).then_some(())
         })
         .await;
         second
@@ -472,7 +472,7 @@ async fn follower_with_redirect_try_names_leader() {
             .await;
         cluster.kill(1).await;
         until("the leader is lost", || async {
-            (cluster.nodes[&2].node().leader().leader == 0).then_some(())
+            (cluster.nodes[&2].node().leader().leader.is_none()).then_some(())
         })
         .await;
         second.send(b"SET a 2\r\nRAFTLEADER\r\n").await;
@@ -710,7 +710,7 @@ async fn pipeline_waits_for_a_leader_only_once() {
     .await;
     cluster.kill(1).await;
     until("the loss of the leader", || async {
-        (cluster.nodes[&2].node().leader().leader == 0).then_some(())
+        (cluster.nodes[&2].node().leader().leader.is_none()).then_some(())
     })
     .await;
     // With a timeout each, the replies would miss the deadline of the test.

@@ -60,7 +60,7 @@ fn error_types() {
 fn restore_error() -> io::Error {
     use raft_rocks_driver::StateMachine as _;
     let mut machine = Machine::open(MemoryRows::default()).unwrap();
-    machine.restore(b"nonsense").unwrap_err()
+    machine.restore_from(&mut &b"nonsense"[..]).unwrap_err()
 }
 
 /// The texts of Redis itself are in the unit tests of `resp/table.rs`.

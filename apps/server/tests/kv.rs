@@ -596,7 +596,10 @@ fn machine_matches_model() {
             let snapshot = benches[giver].snapshot();
             let taker = &mut benches[1 - giver];
             let cut = rng.usize(..snapshot.len());
-            taker.machine().restore(&snapshot[..cut]).unwrap_err();
+            taker
+                .machine()
+                .restore_from(&mut &snapshot[..cut])
+                .unwrap_err();
             if let Bench::Rocks(..) = taker {
                 *taker = {
                     let closed = std::mem::replace(taker, Bench::memory());
@@ -605,7 +608,7 @@ fn machine_matches_model() {
                 };
             }
             taker.check(&models[1 - giver]);
-            taker.machine().restore(&snapshot).unwrap();
+            taker.machine().restore_from(&mut &snapshot[..]).unwrap();
             model = models[giver].clone();
             for bench in &mut benches {
                 bench.check(&model);
@@ -631,7 +634,7 @@ fn snapshot_excludes_later_changes() {
         bench.apply(&[put(3)]);
         let mut data = Vec::new();
         source(&mut data).unwrap();
-        bench.machine().restore(&data).unwrap();
+        bench.machine().restore_from(&mut &data[..]).unwrap();
         assert_eq!(bench.machine().len(), 2_000);
         let found = bench.machine().get(&7_u32.to_be_bytes()).unwrap();
         assert_eq!(found.unwrap().data, b"1");
@@ -756,10 +759,13 @@ fn restore_refuses_malformed_snapshot() {
         ("trailing data", longer),
         ("empty", Vec::new()),
     ] {
-        bench.machine().restore(&data).expect_err(what);
+        bench
+            .machine()
+            .restore_from(&mut &data[..])
+            .expect_err(what);
         assert_eq!(bench.machine().len(), 2, "{what}");
     }
-    bench.machine().restore(&whole).unwrap();
+    bench.machine().restore_from(&mut &whole[..]).unwrap();
 }
 
 #[test]

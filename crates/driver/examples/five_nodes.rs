@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Durability, Node, NodeOptions, RequestError, StateMachine,
-    Writes, store_options,
+    Builder, Command, Consistency, Durability, HostOptions, Node, NodeOptions, RequestError,
+    SnapshotSource, StateMachine, Writes, store_options,
 };
 use raft_rocks_testkit::LocalNetwork;
 
@@ -35,28 +35,26 @@ fn decode(bytes: &[u8]) -> io::Result<u64> {
 }
 
 impl StateMachine for Sum {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
-        self.value += command.iter().copied().map(u64::from).sum::<u64>();
-        Vec::new()
-    }
-
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
         writes: &mut Writes,
     ) -> io::Result<Vec<Vec<u8>>> {
-        let apply = |command: &Command<'_>| self.apply(command.index, command.data);
-        let outputs = commands.iter().map(apply).collect();
-        writes.put(FAMILY, KEY, self.snapshot());
-        Ok(outputs)
+        let bytes = commands.iter().flat_map(|command| command.data);
+        self.value += bytes.copied().map(u64::from).sum::<u64>();
+        writes.put(FAMILY, KEY, self.value.to_be_bytes());
+        Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.value.to_be_bytes().to_vec()
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let value = self.value.to_be_bytes();
+        Ok(Box::new(move |out| out.write_all(&value)))
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        self.value = decode(snapshot)?;
+    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
+        let mut snapshot = [0; 8];
+        source.read_exact(&mut snapshot)?;
+        self.value = u64::from_be_bytes(snapshot);
         let batch = self.storage.batch().put(FAMILY, KEY, snapshot);
         batch.write().map_err(io::Error::other)
     }
@@ -80,10 +78,8 @@ fn prepare(
         value: stored.map_or(Ok(0), |bytes| decode(&bytes))?,
         storage: storage.clone(),
     };
-    let (transport, options) = (network.endpoint(&address), NodeOptions::new(&address));
-    let builder = Builder::new(storage, machine, transport, options)?;
-    network.listen(address, builder.transport_handle());
-    Ok(builder)
+    let host = network.host(HostOptions::new(address))?;
+    Ok(host.builder(storage, machine, NodeOptions::default())?)
 }
 
 /// Repeats a request, also after an unknown outcome. That is safe for reads, and for commands in a session.
@@ -122,7 +118,7 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
         repeated(async || node.propose_in(session, [number]).await).await?;
         session.sequence += 1;
         let halted = match number {
-            30 => vec![node.leader().leader],
+            30 => Vec::from_iter(node.leader().leader),
             60 => IDS.to_vec(),
             _ => continue,
         };

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Consistency, JoinOptions, Node, NodeOptions, StateMachine, store_options,
+    Builder, Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, store_options,
 };
 use raft_rocks_testkit::LocalNetwork;
 
@@ -20,7 +20,7 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Map(BTreeMap<String, String>);
 
-impl StateMachine for Map {
+impl MemoryMachine for Map {
     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
         let command = String::from_utf8_lossy(command);
         let Some((key, value)) = command.split_once('=') else {
@@ -58,11 +58,8 @@ fn node(
 ) -> Result<Builder<RaftMachineStorage, Map>, Failure> {
     let store =
         RaftMachineStorage::open(dirs.join(address), store_options(StoreOptions::default()))?;
-    let transport = network.endpoint(address);
-    let options = NodeOptions::new(address);
-    let builder = Builder::new(store, Map::default(), transport, options)?;
-    network.listen(address, builder.transport_handle());
-    Ok(builder)
+    let host = network.host(HostOptions::new(address))?;
+    Ok(host.builder(store, Map::default(), NodeOptions::default())?)
 }
 
 /// Sends a command through any node, and retries it as long as it has no effect.
@@ -78,7 +75,7 @@ async fn send(node: &Node<Map>, command: &str) -> Result<String, Failure> {
 
 async fn leader_known(node: &Node<Map>) -> Result<(), Failure> {
     let mut leader = node.watch_leader();
-    leader.wait_for(|known| known.leader != 0).await?;
+    leader.wait_for(|known| known.leader.is_some()).await?;
     Ok(())
 }
 

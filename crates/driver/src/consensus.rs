@@ -1,5 +1,5 @@
 //! One `RawNode` and the order of its Readies.
 
+mod logger;
 pub(crate) mod peer;
-pub(crate) mod proposals;
 pub(crate) mod reads;

@@ -1,14 +1,18 @@
-//! The tasks, threads and clocks that run nodes.
+//! The tasks, threads and clocks that run the replicas of a store.
+//!
+//! ```text
+//! transport -> TransportHandle -> Mailbox -> group's task: Replica -> LogStore::submit_ready -> Mailbox
+//! Node ---------------------------^               |-> transport           |-> transport (acknowledgements)
+//!                                                 |-> apply pool -> Replica::on_applied -> responses
+//!                                                 |-> snapshot pool: snapshots, compactions, received data
+//!                                                 |-> a task per outgoing snapshot
+//! ```
 
-pub(crate) mod apply_queue;
-pub(crate) mod apply_thread;
-pub(crate) mod divergence;
+mod applying;
+pub(crate) mod group;
 pub(crate) mod mailbox;
-pub(crate) mod network;
-pub(crate) mod pending;
-pub(crate) mod raft_task;
-pub(crate) mod routes;
-pub(crate) mod runtime;
-pub(crate) mod shared;
-pub(crate) mod streams;
+pub(crate) mod state;
+mod streams;
+pub(crate) mod task;
 pub(crate) mod transport_handle;
+pub(crate) mod worker;

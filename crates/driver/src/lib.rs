@@ -1,8 +1,8 @@
 //! Replicates a [`StateMachine`] with raft-rs and a `raft-rocks` store. The driver runs the
 //! `RawNode`, and manages membership, reads, snapshots and restarts.
 //!
-//! Implement [`StateMachine`] and [`Transport`], and pass them to a [`Builder`], which starts a
-//! [`Node`]. The crate `raft-rocks-grpc` contains a transport.
+//! Implement [`StateMachine`] and [`Transport`], and create one [`Host`] per store. Its [`Builder`] starts a
+//! [`Node`] for each group. The crate `raft-rocks-grpc` contains a transport.
 //!
 //! # Later revisions of raft-rs
 //!
@@ -17,40 +17,44 @@ mod model;
 mod node;
 mod options;
 mod protocol;
+mod replica;
 #[cfg(test)]
 mod scratch;
 
 pub use consensus::peer::{Consistency, PeerOptions, PeerProgress, RaftStatus};
-pub use host::shared::Leadership;
+pub use host::state::{Host, HostStatus};
 pub use host::transport_handle::TransportHandle;
 pub use model::destruction::destroy_replica;
 pub use model::error::Error;
 pub use model::identity::Identity;
+pub use model::ids::{GroupId, NodeId, node_number};
 pub use model::log_store::{LogStore, METADATA, OnFetched, Writes};
-pub use model::membership::{
-    MemberChange, Membership, MembershipError, NodeInfo, TRANSACTIONS, node_number,
-};
+pub use model::membership::{MemberChange, Membership, MembershipError, NodeInfo};
 pub use model::request::{Applied, RequestError, Session};
-pub use model::state_machine::{Command, Durability, Preprocessor, SnapshotSource, StateMachine};
+pub use model::retention::LogLimits;
+pub use model::state_machine::{
+    Command, Durability, MemoryMachine, Preprocessor, SnapshotSource, StateMachine,
+};
+pub use node::Node;
 pub use node::lifecycle::{Builder, JoinOptions, StartError};
-pub use node::{Node, NodeStatus};
-pub use options::{NodeOptions, store_options};
+pub use options::{HostOptions, NodeOptions, store_options};
 pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};
 pub use protocol::wire::PacketError;
+pub use replica::{Backlog, Leadership, NodeStatus};
 
 /// The driver without threads, clock and sockets, for simulators.
 ///
 /// This module may change incompatibly in every release.
 #[cfg(feature = "core")]
 pub mod core {
-    pub use crate::apply::applier::Applier;
     pub use crate::apply::applier::snapshots::SnapshotJob;
-    pub use crate::apply::comparison::{Compared, Comparison, DigestReport};
-    pub use crate::apply::digest::Digest;
-    pub use crate::consensus::peer::{CanWait, Committed, Output, Peer, SnapshotOutcome};
+    pub use crate::apply::applier::{AppliedEntry, Applier, Progress};
+    pub use crate::consensus::peer::{CanWait, Committed, Peer, SnapshotOutcome};
+    pub use crate::model::budget::Budget;
     pub use crate::model::identity::{load as load_identity, save as save_identity};
-    pub use crate::model::membership::TRACED_COMMANDS;
-    pub use crate::model::request::{Proposal, RequestKey};
-    pub use crate::model::retention::Checkpoint;
-    pub use crate::protocol::forwarding::{ForwardedRequests, ReceivedRequests};
+    pub use crate::model::request::{Proposal, Request, RequestResult, Response};
+    pub use crate::protocol::transport::Envelope;
+    pub use crate::replica::{
+        Action, Input, MemoryLimits, Output, PersistedHook, Refusal, Replica, ReplicaConfig,
+    };
 }

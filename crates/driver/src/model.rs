@@ -1,8 +1,10 @@
 //! The types that all other modules use, and the records in the store.
 
+pub(crate) mod budget;
 pub(crate) mod destruction;
 pub(crate) mod error;
 pub(crate) mod identity;
+pub(crate) mod ids;
 pub(crate) mod log_store;
 pub(crate) mod membership;
 pub(crate) mod request;

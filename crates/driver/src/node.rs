@@ -3,114 +3,109 @@
 pub(crate) mod lifecycle;
 mod members;
 
+use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{TryAcquireError, oneshot, watch};
 
-use crate::consensus::peer::{Consistency, RaftStatus};
-use crate::host::apply_queue::Task;
-use crate::host::mailbox::{Event, Permit};
-use crate::host::routes::Responder;
-use crate::host::runtime::Running;
-use crate::host::shared::{Leadership, Shared};
-use crate::host::transport_handle::TransportHandle;
-use crate::model::membership::{Membership, contains};
+use crate::consensus::peer::Consistency;
+use crate::host::mailbox::{Event, Mailbox, Permit, Responder};
+use crate::host::state::Host;
+use crate::host::task::Machine;
+use crate::host::worker::IS_HOST_THREAD;
+use crate::model::error::Error;
+use crate::model::ids::{GroupId, NodeId};
+use crate::model::membership::Membership;
 use crate::model::request::{
     Applied, Proposal, Request, RequestError, RequestResult, Response, Session,
 };
 use crate::model::state_machine::StateMachine;
+use crate::replica::{Input, Leadership, NodeStatus};
 
-/// The limit of redirections to another leader.
-const REDIRECTIONS_MAX: usize = 4;
+/// How long the drop of a node waits for its end.
+const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state of a node and the load of its queues.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct NodeStatus {
-    /// The raft core.
-    pub raft: RaftStatus,
-    /// Whether the node was removed from its cluster.
-    pub removed: bool,
-    /// How long the oldest write that is not durable has been waiting for the disk, in whole ticks.
-    pub disk_stall: Duration,
-    /// Messages of other nodes that wait, and their bytes.
-    pub messages: (usize, usize),
-    /// Requests in progress.
-    pub requests: usize,
-    /// Tasks that wait for the state machine, and the bytes of their entries.
-    pub apply: (usize, usize),
-    /// Dropped messages of other nodes.
-    pub messages_dropped: u64,
-    /// Refused packets: of another cluster, store or node.
-    pub packets_refused: u64,
-    /// Members whose state has differed from that of this node since its start
-    /// ([`NodeOptions::digest_entries`](crate::NodeOptions::digest_entries)).
-    pub differing_members: Vec<u64>,
+/// A running node. Its drop stops it.
+struct Running<M> {
+    id: NodeId,
+    group: GroupId,
+    /// A random number per start.
+    incarnation: u64,
+    host: Host,
+    mailbox: Arc<Mailbox>,
+    machine: Weak<dyn Machine<M>>,
+    /// Disconnected once the node has released the store.
+    ended: Mutex<Receiver<Infallible>>,
 }
 
-/// A handle of a running node; a clone is another one.
+impl<M> Drop for Running<M> {
+    fn drop(&mut self) {
+        self.mailbox.close(Error::ShutDown);
+        let is_on_runtime =
+            Handle::try_current().is_ok_and(|current| current.id() == self.host.0.runtime.id());
+        // There it could wait for itself.
+        if !IS_HOST_THREAD.get()
+            && !is_on_runtime
+            && self.ended.get_mut().recv_timeout(DROP_TIMEOUT) == Err(RecvTimeoutError::Timeout)
+        {
+            log::warn!(
+                "node {} still works {DROP_TIMEOUT:?} after its drop",
+                self.id
+            );
+        }
+    }
+}
+
+/// A handle of a running node: the replica of one group on a [`Host`]. A clone is another handle.
 ///
 /// The drop of the last handle stops the node at once, like a crash, and waits up to ten seconds
-/// for its threads; on a thread of a node, or in the context of
-/// [`NodeOptions::runtime`](crate::NodeOptions::runtime), it does not wait. Asynchronous code
+/// for its end; on a thread of a host, or in the context of
+/// [`HostOptions::runtime`](crate::HostOptions::runtime), it does not wait. Asynchronous code
 /// should use [`halt`](Node::halt) instead, which does not block.
 ///
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.
-pub struct Node<M: StateMachine> {
-    pub(crate) running: Arc<Running<M>>,
-    /// Whether this handle forwards requests regardless of the options.
-    pub(crate) always_forwards: bool,
-}
+pub struct Node<M: StateMachine>(Arc<Running<M>>);
 
 impl<M: StateMachine> Clone for Node<M> {
     fn clone(&self) -> Self {
-        let running = Arc::clone(&self.running);
-        Node { running, ..*self }
+        Node(Arc::clone(&self.0))
     }
 }
 
 impl<M: StateMachine> Node<M> {
-    fn shared(&self) -> &Shared {
-        &self.running.shared
-    }
-
-    /// Returns a handle that forwards requests to the leader even without
-    /// [`NodeOptions::forward_requests`](crate::NodeOptions::forward_requests): for the node's own requests, which have
-    /// no client to redirect.
-    #[must_use]
-    pub fn with_forwarding(&self) -> Self {
-        Node {
-            always_forwards: true,
-            ..self.clone()
-        }
-    }
-
     /// Returns the node's id.
-    pub fn id(&self) -> u64 {
-        self.shared().network.id()
+    pub fn id(&self) -> NodeId {
+        self.0.id
+    }
+
+    /// Returns the id of its group.
+    pub fn group_id(&self) -> GroupId {
+        self.0.group
+    }
+
+    /// Returns its host.
+    pub fn host(&self) -> &Host {
+        &self.0.host
     }
 
     /// Returns the id of the cluster, 16 bytes.
     pub fn cluster_id(&self) -> Vec<u8> {
-        self.shared().network.cluster_id()
+        self.0.mailbox.cluster_id.get().cloned().unwrap_or_default()
     }
 
     /// Returns the address that this node reports to the others.
     pub fn address(&self) -> &str {
-        &self.shared().network.address
+        &self.0.host.options().address
     }
 
     /// Returns the membership, as far as this node knows it to be committed.
     pub fn membership(&self) -> Membership {
-        self.shared().network.membership()
-    }
-
-    /// Returns the handle for the transport's received packets.
-    pub fn transport_handle(&self) -> TransportHandle {
-        TransportHandle::new(&self.running.shared)
+        self.0.mailbox.membership.lock().clone()
     }
 
     /// Replicates a command and returns once the leader has applied it. Waits while too many
@@ -118,7 +113,8 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// If [`RequestError::is_retryable`], the command has no effect. After
-    /// [`RequestError::OutcomeUnknown`] it may have one.
+    /// [`RequestError::OutcomeUnknown`] it may have one. [`RequestError::Busy`]: the host is at its
+    /// [memory limit](crate::HostOptions::request_bytes_max).
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Applied, RequestError> {
         self.propose_as(None, command.into()).await
     }
@@ -130,7 +126,7 @@ impl<M: StateMachine> Node<M> {
     /// As [`read`](Node::read).
     pub async fn open_session(&self) -> Result<Session, RequestError> {
         Ok(Session {
-            client: self.shared().incarnation ^ fastrand::u64(..),
+            client: self.0.incarnation ^ fastrand::u64(..),
             sequence: 1,
             since: self.read(Consistency::Linearizable).await?,
         })
@@ -155,10 +151,16 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// As [`propose`](Node::propose). [`RequestError::Busy`]: too many requests are in progress.
     pub async fn try_propose(&self, command: impl Into<Vec<u8>>) -> Result<Applied, RequestError> {
-        let command = command.into();
-        let permit = self.shared().try_admit(command.len())?;
-        let request = Request::Propose(Proposal::new(None, command));
-        applied(self.request_with(request, permit).await)
+        let permit = Arc::clone(&self.0.mailbox.permits).try_acquire_owned();
+        let permit = permit.map_err(|e| match e {
+            TryAcquireError::Closed => self.stopped_error(),
+            TryAcquireError::NoPermits => RequestError::Busy,
+        })?;
+        let request = Request::Propose(Proposal::new(None, command.into()));
+        applied(
+            self.ask(Arc::new(permit), |caller| Input::Request(request, caller))
+                .await,
+        )
     }
 
     async fn propose_as(
@@ -171,44 +173,36 @@ impl<M: StateMachine> Node<M> {
     }
 
     async fn request(&self, request: Request) -> RequestResult {
-        let permit = self.shared().admit(request.bytes()).await?;
-        self.request_with(request, permit).await
+        self.ask(self.admit().await?, |caller| {
+            Input::Request(request, caller)
+        })
+        .await
     }
 
-    /// Sends a request to the leader, and follows redirections if the options allow that.
-    async fn request_with(&self, request: Request, permit: Permit) -> RequestResult {
-        let (shared, id) = (self.shared(), self.id());
-        let forwards = self.always_forwards || shared.options.forward_requests;
-        let Leadership { mut term, leader } = self.leader();
-        let mut target = (forwards && leader != id)
-            .then(|| shared.network.node(leader))
-            .flatten();
-        for _ in 0..REDIRECTIONS_MAX {
-            let (respond, result) = responder(permit.clone());
-            match &target {
-                Some(_) if shared.is_removed() => return Err(RequestError::Removed),
-                Some(node) => shared
-                    .forwarder
-                    .forward(node, term, request.clone(), respond),
-                None => self.send(Event::Request(request.clone(), respond))?,
-            }
-            match result.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
-                Err(RequestError::NotLeader { leader: Some(node) }) if forwards => {
-                    target = (node.id != id).then_some(*node);
-                    // This node has not heard of the new leader's term yet.
-                    term = 0;
-                }
-                result => return result,
-            }
+    /// Waits for a place for a request.
+    async fn admit(&self) -> Result<Permit, RequestError> {
+        let permit = Arc::clone(&self.0.mailbox.permits).acquire_owned().await;
+        permit.map(Arc::new).map_err(|_| self.stopped_error())
+    }
+
+    async fn ask(
+        &self,
+        permit: Permit,
+        input: impl FnOnce(Responder) -> Input<Responder>,
+    ) -> RequestResult {
+        let (sender, result) = oneshot::channel();
+        if !self.0.mailbox.input(input((sender, permit))) {
+            return Err(self.stopped_error());
         }
-        Err(RequestError::Dropped)
+        result.await.unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 
-    fn send(&self, event: Event) -> Result<(), RequestError> {
-        if self.shared().mailbox.send(event) {
-            Ok(())
-        } else {
-            Err(self.shared().stopped_error())
+    fn stopped_error(&self) -> RequestError {
+        let cause = self
+            .stop_cause()
+            .unwrap_or_else(|| Arc::new(Error::ShutDown));
+        RequestError::Stopped {
+            cause: cause.to_string().into(),
         }
     }
 
@@ -219,7 +213,7 @@ impl<M: StateMachine> Node<M> {
     /// [`RequestError::NotLeader`]: only for [`Consistency::Leader`]. [`RequestError::Dropped`]: no
     /// quorum responded in time.
     pub async fn read(&self, consistency: Consistency) -> Result<u64, RequestError> {
-        let permit = self.shared().admit(0).await?;
+        let permit = self.admit().await?;
         self.read_with(consistency, permit).await
     }
 
@@ -228,17 +222,17 @@ impl<M: StateMachine> Node<M> {
         consistency: Consistency,
         permit: Permit,
     ) -> Result<u64, RequestError> {
-        let (respond, result) = responder(permit);
-        self.send(Event::Read(consistency, respond))?;
-        match result.await {
-            Ok(Ok(Response::Applied(applied))) => Ok(applied.index),
+        match applied(
+            self.ask(permit, |caller| Input::Read(consistency, caller))
+                .await,
+        ) {
             // A failed read has no effect.
-            Ok(Ok(_) | Err(RequestError::OutcomeUnknown)) | Err(_) => Err(RequestError::Dropped),
-            Ok(Err(e)) => Err(e),
+            Err(RequestError::OutcomeUnknown) => Err(RequestError::Dropped),
+            result => result.map(|applied| applied.index),
         }
     }
 
-    /// Reads this node's state machine with this consistency. `query` runs on the machine's thread
+    /// Reads this node's state machine with this consistency. `query` runs in the machine's place
     /// and should be short.
     ///
     /// # Errors
@@ -251,7 +245,7 @@ impl<M: StateMachine> Node<M> {
         consistency: Consistency,
         query: impl FnOnce(&M) -> R + Send + 'static,
     ) -> Result<R, RequestError> {
-        let permit = self.shared().admit(0).await?;
+        let permit = self.admit().await?;
         self.read_with(consistency, permit.clone()).await?;
         let (sender, result) = oneshot::channel();
         let query = Box::new(move |machine: &M| {
@@ -263,25 +257,28 @@ impl<M: StateMachine> Node<M> {
             // The future may have been dropped.
             drop(sender.send(result));
         });
-        if !self.running.queue.push(Task::Query(query, permit)) {
-            return Err(self.shared().stopped_error());
-        }
+        let machine = self
+            .0
+            .machine
+            .upgrade()
+            .ok_or_else(|| self.stopped_error())?;
+        machine.query(query, permit);
         match result.await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(panic)) => resume_unwind(panic),
-            Err(_) => Err(self.shared().stopped_error()),
+            Err(_) => Err(self.stopped_error()),
         }
     }
 
     /// Starts an election; [`watch_leader`](Node::watch_leader) reports the result. With leases
     /// the node ignores this while it knows a leader, and for an election timeout after its start.
     pub fn campaign(&self) {
-        self.shared().mailbox.send(Event::Campaign);
+        self.0.mailbox.input(Input::Campaign);
     }
 
     /// Starts a snapshot of this node's state machine in the background.
     pub fn snapshot_now(&self) {
-        self.shared().mailbox.send(Event::MakeSnapshot);
+        self.0.mailbox.input(Input::MakeSnapshot);
     }
 
     /// Returns the status of the node.
@@ -289,89 +286,48 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     /// [`RequestError::Stopped`].
     pub async fn status(&self) -> Result<NodeStatus, RequestError> {
-        let shared = self.shared();
         let (sender, status) = oneshot::channel();
-        self.send(Event::Status(sender))?;
-        let raft = status.await.map_err(|_| shared.stopped_error())?;
-        // A new node has no configuration yet.
-        let is_member =
-            raft.conf_state.get_voters().is_empty() || contains(&raft.conf_state, raft.id);
-        let ticks = u32::try_from(raft.stalled_ticks).unwrap_or(u32::MAX);
-        let differing_members = {
-            let comparison = shared.comparison.lock();
-            let members = comparison.differing().iter().copied();
-            members
-                .filter(|id| contains(&raft.conf_state, *id))
-                .collect()
-        };
-        Ok(NodeStatus {
-            differing_members,
-            disk_stall: shared.options.tick.saturating_mul(ticks),
-            removed: shared.is_removed() || !is_member,
-            raft,
-            messages: shared.mailbox.depth(),
-            requests: shared.requests(),
-            apply: self.running.queue.depth(),
-            messages_dropped: shared.mailbox.messages_dropped.load(Ordering::Relaxed),
-            packets_refused: shared.packets_refused.load(Ordering::Relaxed),
-        })
+        self.0.mailbox.send(Event::Status(sender));
+        status.await.map_err(|_| self.stopped_error())
     }
 
     /// Returns the leader that this node knows.
     pub fn leader(&self) -> Leadership {
-        *self.shared().leadership.borrow()
+        *self.0.mailbox.leadership.borrow()
     }
 
     /// Watches the leader that this node knows.
     pub fn watch_leader(&self) -> watch::Receiver<Leadership> {
-        self.shared().leadership.subscribe()
+        self.0.mailbox.leadership.subscribe()
     }
 
-    /// Watches for the end of the node, with its cause.
-    pub fn watch_stopped(&self) -> watch::Receiver<Option<Arc<str>>> {
-        self.shared().stopped.subscribe()
+    /// Returns why the node has stopped, if it has: [`Error::ShutDown`] on request. Check
+    /// [`Error::is_damage`] before you open its store again.
+    pub fn stop_cause(&self) -> Option<Arc<Error>> {
+        self.0.mailbox.stopped.borrow().clone()
     }
 
-    /// Returns whether the node has stopped because its data is damaged or lost
-    /// ([`Error::is_damage`](crate::Error::is_damage)).
-    pub fn is_damaged(&self) -> bool {
-        self.shared().is_damaged.load(Ordering::Acquire)
-    }
-
-    /// Returns whether the node has stopped because its data cannot be used, even if it can be read
-    /// ([`Error::needs_new_store`](crate::Error::needs_new_store)).
-    pub fn needs_new_store(&self) -> bool {
-        self.shared().needs_new_store.load(Ordering::Acquire)
+    /// Waits until the node has stopped and released the store, and returns the cause.
+    pub async fn stopped(&self) -> Arc<Error> {
+        let mut finished = self.0.mailbox.finished.subscribe();
+        // The sender is not dropped before this handle.
+        let _ = finished.wait_for(|finished| *finished).await;
+        self.stop_cause()
+            .unwrap_or_else(|| Arc::new(Error::ShutDown))
     }
 
     /// Stops the node in good order: transfers leadership, waits up to two election timeouts for
-    /// requests in progress, syncs, and ends all threads. Then the store is free.
+    /// requests in progress, syncs, and releases the store.
     pub async fn shutdown(&self) {
-        self.shared().mailbox.send(Event::Shutdown);
-        self.finished().await;
+        self.0.mailbox.input(Input::Shutdown);
+        self.stopped().await;
     }
 
-    /// Stops the node at once, like a crash, and waits for its threads.
+    /// Stops the node at once, like a crash, and waits until it has released the store.
     pub async fn halt(&self) {
-        self.shared().mailbox.close();
-        self.finished().await;
+        self.0.mailbox.close(Error::ShutDown);
+        self.stopped().await;
     }
-
-    async fn finished(&self) {
-        let mut finished = self.shared().finished.subscribe();
-        // The sender is not dropped before this handle.
-        let _ = finished.wait_for(|finished| *finished).await;
-    }
-}
-
-/// Returns a responder that holds the permit until it is called or dropped, and its result.
-fn responder(permit: Permit) -> (Responder, oneshot::Receiver<RequestResult>) {
-    let (sender, result) = oneshot::channel();
-    let respond = Box::new(move |result| {
-        // The future may have been dropped.
-        drop((sender.send(result), permit));
-    });
-    (respond, result)
 }
 
 fn applied(result: RequestResult) -> Result<Applied, RequestError> {

@@ -1,4 +1,4 @@
-//! The options of a node and of its store.
+//! The options of a host, of its nodes and of its store.
 
 use std::time::Duration;
 
@@ -8,52 +8,105 @@ use tokio::runtime::Handle;
 use crate::consensus::peer::PeerOptions;
 use crate::model::log_store::DRIVER_FAMILY;
 use crate::model::membership::{ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX};
+use crate::model::retention::LogLimits;
 
-/// The options of a node; see [`NodeOptions::new`].
+/// The name of an invalid option, and the rule that it breaks.
+pub(crate) type Broken = (&'static str, &'static str);
+
+/// The options of a [`Host`](crate::Host). Its groups share all limits.
+#[derive(Clone, Debug)]
+#[cfg_attr(not(feature = "core"), non_exhaustive)]
+pub struct HostOptions {
+    /// The address of this host for the others, in the transport's form. Wildcards such as
+    /// `0.0.0.0` or `[::]` are refused. If it has changed, each node tells its group.
+    pub address: String,
+    /// The time between two ticks. Default: 100 ms.
+    pub tick: Duration,
+    /// The runtime on which raft runs; `None`: one thread of its own. On the runtime of the transport
+    /// a request takes fewer thread switches, but a task that blocks there also delays heartbeats.
+    /// The runtime needs timers, and must run until all nodes have stopped. In its context the drop
+    /// of the last [`Node`](super::Node) does not wait; use [`halt`](super::Node::halt). Default:
+    /// `None`.
+    pub runtime: Option<Handle>,
+    /// Threads for state machines, started as needed. Other groups continue as long as fewer machines
+    /// block. Default: 4.
+    pub apply_threads: usize,
+    /// The same for writing and reading snapshots, for compactions, and for the start of joining nodes.
+    /// Default: 4.
+    pub snapshot_threads: usize,
+    /// Bytes of commands in progress; more are refused as [`Busy`](crate::RequestError::Busy). One group
+    /// gets at most this divided by `apply_threads`. Default: 256 MiB.
+    pub request_bytes_max: usize,
+    /// Bytes of received packets that wait for their group, and again of received entries that wait for the
+    /// disk. Further ones are dropped, but not heartbeats and votes. Default: 32 MiB.
+    pub received_bytes_max: usize,
+    /// Bytes of entries in the log that are not durable yet; proposals and received entries wait
+    /// beyond it. Less than half of
+    /// [`StoreOptions::write_queue_bytes`](raft_rocks::StoreOptions::write_queue_bytes), so that
+    /// no group's task waits for the disk. Default: 16 MiB.
+    pub unpersisted_bytes_max: usize,
+    /// Bytes of committed entries that wait for state machines in memory; later ones are read
+    /// from the log again. Default: 32 MiB.
+    pub apply_bytes_max: usize,
+}
+
+impl HostOptions {
+    /// Returns the defaults for a host with this address.
+    pub fn new(address: impl Into<String>) -> Self {
+        HostOptions {
+            address: address.into(),
+            tick: Duration::from_millis(100),
+            runtime: None,
+            apply_threads: 4,
+            snapshot_threads: 4,
+            request_bytes_max: 256 << 20,
+            received_bytes_max: 32 << 20,
+            unpersisted_bytes_max: 16 << 20,
+            apply_bytes_max: 32 << 20,
+        }
+    }
+
+    pub(crate) fn check(&self) -> Result<(), Broken> {
+        let host = self.address.split_once("://");
+        let host = host.map_or(&*self.address, |(_, host)| host);
+        let is_wildcard = host.starts_with("0.0.0.0") || host.starts_with("[::]");
+        Err(if host.is_empty() || is_wildcard {
+            ("address", "must contain a host that other nodes can reach")
+        } else if self.address.len() > ADDRESS_BYTES_MAX {
+            ("address", "must have at most 1024 bytes")
+        } else if self.tick.is_zero() {
+            ("tick", "must be longer than 0")
+        } else if !(1..=1024).contains(&self.apply_threads) {
+            ("apply_threads", "must be from 1 to 1024")
+        } else if !(1..=1024).contains(&self.snapshot_threads) {
+            ("snapshot_threads", "must be from 1 to 1024")
+        } else {
+            return Ok(());
+        })
+    }
+}
+
+/// The options of a node: one group's replica on a host.
 #[derive(Clone, Debug)]
 // A simulator must name every option.
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct NodeOptions {
-    /// The address of this node for the others, in the transport's form. Wildcards such as
-    /// `0.0.0.0` or `[::]` are refused.
-    pub address: String,
     /// Data about this node for all others, such as its address for clients: at most 16 KiB.
     pub context: Vec<u8>,
-    /// The time between two ticks. Default: 100 ms.
-    pub tick: Duration,
-    /// The options of the raft core. The node sets `id` and `incarnation`.
+    /// Addresses at which a node that has moved looks for members, in addition to the stored ones: the
+    /// others may have moved too. Default: none.
+    pub seeds: Vec<String>,
+    /// The options of the raft core.
     pub peer: PeerOptions,
     /// Whether requests for the leader are forwarded to it. Otherwise they fail with
     /// [`RequestError::NotLeader`](crate::RequestError::NotLeader). Default: yes.
     pub forward_requests: bool,
-    /// Applied entries between two snapshots. Default: 10,000. With
-    /// [`Durability::Shared`](crate::Durability::Shared): between two compactions of the log.
-    pub snapshot_entries: u64,
-    /// The same in bytes of applied entries, if reached earlier. Default: 256 MiB.
-    pub snapshot_bytes: u64,
-    /// Entries that remain in the log for slow followers. Default: 10,000.
-    pub keep_entries: u64,
-    /// Maximum number of entries kept for live followers. Default: 1,000,000.
-    pub keep_entries_max: u64,
-    /// Bytes of applied entries after which earlier ones are
-    /// removed. A live follower that needs them gets a snapshot, and then as many entries as it needs
-    /// to catch up. Compactions begin each time after [`snapshot_bytes`], so the log can exceed this
-    /// by as much, plus a sixteenth. Default: 1 GiB.
-    ///
-    /// [`snapshot_bytes`]: NodeOptions::snapshot_bytes
-    pub keep_bytes_max: u64,
+    /// When snapshots are made, and how much of the log is kept.
+    pub log: LogLimits,
     /// Bytes of one command. Default: 1 MiB. Maximum: 4 MiB.
     pub command_bytes_max: usize,
     /// Requests in progress; later ones wait. Default: 4096.
     pub requests_max: usize,
-    /// Bytes of entries in the log that are not durable yet; proposals and received entries wait
-    /// beyond it. Less than half of
-    /// [`StoreOptions::write_queue_bytes`](raft_rocks::StoreOptions::write_queue_bytes), so that
-    /// the raft task never waits for the disk. Default: 16 MiB.
-    pub unpersisted_bytes_max: u64,
-    /// Bytes of committed entries that wait for the state machine in memory; later ones are read
-    /// from the log again. Default: 32 MiB.
-    pub apply_bytes_max: usize,
     /// The time without progress after which a snapshot stream fails. Default: 30 s.
     pub snapshot_timeout: Duration,
     /// The time after which [`join`](crate::Builder::join) fails. Default: 30 s.
@@ -68,61 +121,40 @@ pub struct NodeOptions {
     /// The version of the application, different for all versions whose machines may have different outputs.
     /// Digests of different versions are not compared. Default: empty.
     pub application_version: String,
-    /// Whether a removed node starts again as a new single-node cluster with its state. Default:
-    /// no.
+    /// The highest level of the application's features that this version supports. The leader puts the
+    /// highest one in force that all members support ([`Membership::level`](crate::Membership::level)). It
+    /// never falls: nodes with a lower one can neither join nor restart. Default: 0.
+    pub level: u32,
+    /// Whether a removed node starts again as a new single-node cluster with its state, unless a later
+    /// store has replaced it. Default: no.
     pub alone_when_removed: bool,
-    /// The runtime on which raft runs; `None`: a thread of its own. On the runtime of the transport
-    /// a request takes fewer thread switches, but a task that blocks there also delays heartbeats.
-    /// The runtime needs timers, and must run until the node has stopped. In its context the drop
-    /// of the last [`Node`](crate::Node) does not wait; use [`halt`](crate::Node::halt). Default:
-    /// `None`.
-    pub runtime: Option<Handle>,
 }
 
-impl NodeOptions {
-    /// Returns the defaults for a node with this address.
-    pub fn new(address: impl Into<String>) -> Self {
+impl Default for NodeOptions {
+    fn default() -> Self {
         NodeOptions {
-            address: address.into(),
             context: Vec::new(),
-            tick: Duration::from_millis(100),
-            peer: PeerOptions::new(0),
+            seeds: Vec::new(),
+            peer: PeerOptions::default(),
             forward_requests: true,
-            snapshot_entries: 10_000,
-            snapshot_bytes: 256 << 20,
-            keep_entries: 10_000,
-            keep_entries_max: 1_000_000,
-            keep_bytes_max: 1 << 30,
+            log: LogLimits::default(),
             command_bytes_max: 1 << 20,
             requests_max: 4096,
-            unpersisted_bytes_max: 16 << 20,
-            apply_bytes_max: 32 << 20,
             snapshot_timeout: Duration::from_secs(30),
             join_timeout: Duration::from_secs(30),
             digest_entries: 0,
             application_version: String::new(),
+            level: 0,
             alone_when_removed: false,
-            runtime: None,
         }
     }
+}
 
-    /// Checks the options.
-    ///
-    /// # Errors
-    /// The name of an invalid option, and the rule that it breaks.
-    pub(crate) fn check(&self) -> Result<(), (&'static str, &'static str)> {
-        let host = self.address.split_once("://");
-        let host = host.map_or(&*self.address, |(_, host)| host);
-        let is_wildcard = host.starts_with("0.0.0.0") || host.starts_with("[::]");
+impl NodeOptions {
+    pub(crate) fn check(&self, tick: Duration) -> Result<(), Broken> {
         let packet = "must be at most 4194304, to fit in a packet";
-        let broken = if host.is_empty() || is_wildcard {
-            ("address", "must contain a host that other nodes can reach")
-        } else if self.address.len() > ADDRESS_BYTES_MAX {
-            ("address", "must have at most 1024 bytes")
-        } else if self.context.len() > CONTEXT_BYTES_MAX {
+        let broken = if self.context.len() > CONTEXT_BYTES_MAX {
             ("context", "must have at most 16384 bytes")
-        } else if self.tick.is_zero() {
-            ("tick", "must be longer than 0")
         } else if self.command_bytes_max > 4 << 20 {
             ("command_bytes_max", packet)
         } else if self.peer.message_bytes_max > 4 << 20 {
@@ -132,7 +164,7 @@ impl NodeOptions {
         } else if self.snapshot_timeout.is_zero() {
             ("snapshot_timeout", "must be longer than 0")
         } else {
-            return self.peer.check(self.tick);
+            return self.peer.check(tick);
         };
         Err(broken)
     }

@@ -5,7 +5,7 @@ use std::io;
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use tempfile::TempDir;
 
-use crate::model::state_machine::StateMachine;
+use crate::model::state_machine::MemoryMachine;
 use crate::options::store_options;
 
 /// A column family for state machines.
@@ -30,7 +30,7 @@ impl Scratch {
 /// Counts the applied commands.
 pub struct Count(pub u64);
 
-impl StateMachine for Count {
+impl MemoryMachine for Count {
     fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
         self.0 += 1;
         self.0.to_be_bytes().to_vec()

@@ -98,7 +98,7 @@ pub(crate) fn status_response(
         cluster_id: cluster_id.into(),
         role: role.into(),
         term: raft.term,
-        leader: raft.leader,
+        leader: raft.leader.unwrap_or(0),
         commit: raft.commit,
         applied: raft.applied,
         first_index: raft.first_index,

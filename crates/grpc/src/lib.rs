@@ -1,6 +1,7 @@
 //! gRPC transport between the nodes of a raft-rocks cluster, and a gRPC service for operators and
 //! for applications in other languages.
 //!
+//! - [`listen`] creates a host of the driver with its transport and its port.
 //! - [`GrpcTransport`], a [`Transport`], sends the driver's packets. It has one stream per receiver
 //!   for messages and one for snapshots.
 //! - [`Server`] receives the packets and serves the `Cluster` service of a node.
@@ -12,28 +13,18 @@
 //! `proto/raft_rocks.proto` describes the services.
 //!
 //! ```no_run
-//! # use std::sync::{Arc, OnceLock};
-//! # use raft_rocks_driver::{Builder, NodeOptions, StateMachine, store_options};
-//! # use raft_rocks::{RaftMachineStorage, StoreOptions};
-//! use raft_rocks_grpc::{GrpcTransport, Server, TransportOptions};
-//!
+//! # use raft_rocks_driver::{HostOptions, NodeOptions, StateMachine, store_options};
+//! # use raft_rocks::{RaftStore, StoreOptions};
 //! # async fn start(machine: impl StateMachine) -> Result<(), Box<dyn std::error::Error>> {
-//! let transport = Arc::new(GrpcTransport::new(TransportOptions::default(), None)?);
-//! let store = RaftMachineStorage::open("data", store_options(StoreOptions::default()))?;
-//! let options = NodeOptions::new("10.0.0.1:7482");
-//! let builder = Builder::new(store, machine, transport.clone(), options)?;
-//! transport.report_to(builder.transport_handle());
-//! let listener = tokio::net::TcpListener::bind("10.0.0.1:7482").await?;
-//! let node = Arc::new(OnceLock::new());
-//! let server = Server::new(builder.transport_handle(), None).with_cluster(Arc::clone(&node));
-//! let served = tokio::spawn(server.serve(listener, std::future::pending()));
+//! let (host, _port) = raft_rocks_grpc::listen(HostOptions::new("10.0.0.1:7482"), None).await?;
+//! let store = RaftStore::open("data", store_options(StoreOptions::default()))?;
+//! let builder = host.builder(store.group(1)?, machine, NodeOptions::default())?;
 //! // Only the first start founds the cluster. Other nodes call `join` instead, at every start.
-//! let started = match builder.identity()? {
+//! let node = match builder.identity()? {
 //!     Some(_) => builder.open()?,
 //!     None => builder.bootstrap(1)?,
 //! };
-//! node.get_or_init(|| started);
-//! served.await??;
+//! eprintln!("{}", node.stopped().await);
 //! # Ok(())
 //! # }
 //! ```
@@ -56,6 +47,7 @@ mod convert;
 mod incoming;
 mod invitation;
 mod link;
+mod listen;
 mod missing_entries;
 mod peer;
 pub mod proto;
@@ -69,6 +61,7 @@ pub use call::{LEADER_KEY, PROTOCOL, PROTOCOL_KEY};
 pub use client::{ClientError, ClusterClient};
 pub use invitation::{Invitation, Invitations};
 pub use link::TransportOptions;
+pub use listen::{ListenError, Listening, listen};
 pub use missing_entries::{FetchedEntries, SupplyError, fetch_entries};
 pub use rate_limited_log::RateLimitedLog;
 pub use server::Server;

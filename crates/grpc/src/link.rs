@@ -38,9 +38,9 @@ const STABLE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TransportOptions {
-    /// Queued packets per receiver and lane; further ones are refused. Default: 4096.
+    /// Queued packets per receiver and lane; further ones are refused. Default: 65,536.
     pub packets_max: usize,
-    /// Bytes of queued messages per receiver. Default: 32 MiB.
+    /// Bytes of queued messages per receiver; heartbeats and votes may take as much again. Default: 32 MiB.
     pub message_bytes_max: usize,
     /// Bytes of queued snapshot chunks per receiver. Default: 8 MiB.
     pub snapshot_bytes_max: usize,
@@ -59,7 +59,7 @@ pub struct TransportOptions {
 impl Default for TransportOptions {
     fn default() -> Self {
         TransportOptions {
-            packets_max: 4096,
+            packets_max: 1 << 16,
             message_bytes_max: 32 << 20,
             snapshot_bytes_max: 8 << 20,
             connect_timeout: Duration::from_secs(2),
@@ -76,7 +76,7 @@ pub(crate) struct LinkContext {
     pub options: TransportOptions,
     pub tls: Option<Tls>,
     pub runtime: Handle,
-    /// The node that is notified of unreachable receivers.
+    /// The host that is notified of unreachable receivers.
     pub handle: OnceLock<TransportHandle>,
 }
 
@@ -209,7 +209,7 @@ impl Task {
             // The certificates may have been renewed.
             match self.context.channel(&self.address, self.to) {
                 Ok(channel) => self.channel = channel,
-                Err(e) => log::warn!("cannot use the new certificates for node {}: {e}", self.to),
+                Err(e) => log::warn!("cannot use the new certificates for {}: {e}", self.address),
             }
         }
     }
@@ -227,20 +227,15 @@ impl Task {
     }
 
     async fn pause_after(&self, cause: &Status, pause: Duration, queued: &mut Queue) {
-        log::info!(
-            "stream to node {} at {} failed: {}: {}",
-            self.to,
-            self.address,
-            cause.code(),
-            cause.message()
-        );
+        let (address, code) = (&self.address, cause.code());
+        log::info!("stream to {address} failed: {code}: {}", cause.message());
         self.state.is_down.store(true, Ordering::Release);
         // A snapshot transfer sees the failure itself.
         if let Some(handle) = self.context.handle.get()
             && self.to != 0
             && self.lane == Lane::Messages
         {
-            handle.unreachable(self.to);
+            handle.unreachable(&self.address);
         }
         // With jitter, so that senders do not return to a restarted receiver all at once.
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64())).await;

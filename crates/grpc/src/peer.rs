@@ -86,13 +86,11 @@ impl PeerService {
             )));
         }
         match self.handle.receive(packet) {
-            Err(
-                e @ (ReceiveError::ForeignCluster
-                | ReceiveError::RemovedSender
-                | ReceiveError::ReplacedStore),
-            ) => Err(Status::failed_precondition(e.to_string())),
+            Err(e @ ReceiveError::EarlierProtocol) => {
+                Err(Status::failed_precondition(e.to_string()))
+            }
             Err(e @ ReceiveError::Stopped) => Err(Status::unavailable(e.to_string())),
-            // The node dropped and logged an outdated packet; the next one may be valid.
+            // The stream also carries the packets of other groups.
             Ok(()) | Err(_) => Ok(()),
         }
     }

@@ -45,7 +45,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server for the node of this handle. With `tls`, callers need a certificate of the
+    /// Creates a server for the host of this handle. With `tls`, callers need a certificate of the
     /// same authority, and a node can send packets only under the id in its certificate.
     pub fn new(handle: TransportHandle, tls: Option<Tls>) -> Self {
         let guard = Guard { tls };

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use raft_rocks_driver::{Lane, NodeInfo, Packet, SendError, Transport, TransportHandle};
+use raft_rocks_driver::{Lane, Packet, SendError, Transport, TransportHandle, node_number};
 use tokio::runtime::Handle;
 
 use crate::link::{Link, LinkContext, TransportOptions};
@@ -13,7 +13,8 @@ use crate::tls::{Party, Tls, TlsError};
 /// Bounds the streams, because requests name the addresses for their responses.
 const LINKS_MAX: usize = 1024;
 
-/// Sends packets to other nodes, at the `host:port` of their [`NodeInfo`].
+/// Sends packets to other hosts, at their `host:port`. The packets of all groups share one connection per lane,
+/// and those that wait leave in one write.
 pub struct GrpcTransport {
     context: Arc<LinkContext>,
     links: Mutex<HashMap<Receiver, Link>>,
@@ -23,7 +24,8 @@ pub struct GrpcTransport {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Receiver {
     address: String,
-    id: u64,
+    /// The number that its certificate must have. Without certificates 1 for members. 0 for any node.
+    number: u64,
     lane: Lane,
 }
 
@@ -54,25 +56,32 @@ impl GrpcTransport {
         })
     }
 
-    /// Sets the node that is notified of unreachable receivers. Only the first call has an effect.
+    /// Sets the host that is notified of unreachable receivers. Only the first call has an effect.
     pub fn report_to(&self, handle: TransportHandle) {
         let _ = self.context.handle.set(handle);
     }
 }
 
 impl Transport for GrpcTransport {
-    fn send(&self, to: &NodeInfo, packet: Packet) -> Result<(), SendError> {
+    fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
+        let (to, is_small) = (packet.to, packet.payload_bytes() == 0);
         let receiver = Receiver {
-            address: to.address.clone(),
-            id: to.id,
+            address: address.to_owned(),
+            number: if self.context.tls.is_some() {
+                node_number(to)
+            } else {
+                to.min(1)
+            },
             lane: packet.lane(),
         };
         let bytes = packet.encode().map_err(|e| {
-            log::warn!("cannot encode a packet for node {}: {e}", to.id);
+            log::warn!("cannot encode a packet for node {to}: {e}");
             SendError::Full
         })?;
         let options = &self.context.options;
         let bytes_max = match receiver.lane {
+            // The entries of one group must not displace the heartbeats of others.
+            Lane::Messages if is_small => options.message_bytes_max.saturating_mul(2),
             Lane::Messages => options.message_bytes_max,
             Lane::Snapshots => options.snapshot_bytes_max,
         };
@@ -84,16 +93,14 @@ impl Transport for GrpcTransport {
         }
         links.retain(|_, link| !link.has_ended());
         if links.len() >= LINKS_MAX {
-            log::warn!(
-                "no stream to {:?}: limit of {LINKS_MAX} reached",
-                to.address
-            );
+            log::warn!("no stream to {address:?}: limit of {LINKS_MAX} reached");
             return Err(SendError::Unreachable);
         }
-        let link = Link::start(&self.context, &to.address, to.id, receiver.lane).map_err(|e| {
-            log::warn!("invalid address {:?} of node {}: {e}", to.address, to.id);
-            SendError::Unreachable
-        })?;
+        let link =
+            Link::start(&self.context, address, receiver.number, receiver.lane).map_err(|e| {
+                log::warn!("invalid address {address:?} of node {to}: {e}");
+                SendError::Unreachable
+            })?;
         let sent = link.send(bytes, bytes_max);
         links.insert(receiver, link);
         sent

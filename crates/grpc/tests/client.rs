@@ -45,7 +45,7 @@ async fn client_proposes_reads_and_changes_membership() {
     })
     .await;
     client.transfer_leader(2).await.unwrap();
-    assert_eq!(cluster.nodes[&2].leader().leader, 2);
+    assert_eq!(cluster.nodes[&2].leader().leader, Some(2));
     let unknown = vec![MemberChange::Promote(9)];
     let refused = client.change_membership(unknown).await.unwrap_err();
     assert!(matches!(refused, ClientError::Refused { .. }), "{refused}");
@@ -72,7 +72,7 @@ async fn client_follows_redirect_and_retries_without_leader() {
     // Without a leader the client retries until its timeout; the error says that nothing changed.
     cluster.stop(1).await;
     until("it has lost the leader", || async {
-        (cluster.nodes[&follower].leader().leader == 0).then_some(())
+        (cluster.nodes[&follower].leader().leader.is_none()).then_some(())
     })
     .await;
     let mut client = client.with_timeout(Duration::from_millis(300));

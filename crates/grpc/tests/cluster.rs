@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use common::{Cluster, until};
 use prost::Message;
-use raft_rocks_driver::{NodeInfo, Packet, SendError, Transport};
+use raft_rocks_driver::{Packet, ReceiveError, SendError, Transport};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::cluster_client::ClusterClient;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
@@ -56,6 +56,8 @@ struct WirePacket {
     from: u64,
     #[prost(bytes = "vec", tag = "3")]
     from_store: Vec<u8>,
+    #[prost(uint32, tag = "12")]
+    protocol: u32,
     #[prost(message, optional, tag = "6")]
     request: Option<WireRequest>,
 }
@@ -64,8 +66,6 @@ struct WirePacket {
 struct WireRequest {
     #[prost(uint64, tag = "2")]
     counter: u64,
-    #[prost(string, tag = "3")]
-    reply_to: String,
     #[prost(message, optional, tag = "6")]
     join: Option<WireNode>,
 }
@@ -85,9 +85,9 @@ fn join_packet(cluster_id: Vec<u8>, from: u64, node_id: u64) -> Packet {
         cluster_id,
         from,
         from_store: vec![9; 16],
+        protocol: 6,
         request: Some(WireRequest {
             counter: fastrand::u64(..),
-            reply_to: "127.0.0.1:1".to_owned(),
             join: Some(WireNode {
                 id: node_id,
                 address: "127.0.0.1:1".to_owned(),
@@ -196,7 +196,7 @@ async fn follower_without_forwarding_names_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_ends_stream_with_foreign_or_malformed_packet() {
+async fn server_ends_stream_with_malformed_or_earlier_packet_but_not_with_foreign_one() {
     let mut cluster = Cluster::new(false);
     cluster.bootstrap().await;
     let channel = Endpoint::from_shared(format!("http://{}", cluster.address(1))).unwrap();
@@ -205,19 +205,27 @@ async fn server_ends_stream_with_foreign_or_malformed_packet() {
     assert_eq!(garbage.unwrap_err().code(), Code::InvalidArgument);
     let mut stranger = join_packet(vec![8; 16], 2, 2);
     stranger.to = 1;
-    let stranger = send_frames(channel.clone(), vec![stranger.encode().unwrap()]).await;
-    let stranger = stranger.unwrap_err();
-    assert_eq!(stranger.code(), Code::FailedPrecondition);
     // A raft message of the unknown type 99 is decoded only for the node's own cluster.
+    let raft = |cluster_id: &[u8], protocol: u8| {
+        [
+            &[0x0a, 16],
+            cluster_id,
+            &[0x60, protocol, 0x2a, 4, 0x0a, 2, 0x08, 99],
+        ]
+        .concat()
+    };
     let own = cluster.nodes[&1].cluster_id();
-    for (id, code) in [
-        (own, Code::InvalidArgument),
-        (vec![8; 16], Code::FailedPrecondition),
-    ] {
-        let packet = [&[0x0a, 16], &id[..], &[0x2a, 4, 0x0a, 2, 0x08, 99]].concat();
-        let refused = send_frames(channel.clone(), vec![packet]).await;
-        assert_eq!(refused.unwrap_err().code(), code);
-    }
+    let refused = send_frames(channel.clone(), vec![raft(&own, 6)]).await;
+    assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
+    // Other groups may share the stream, so only the last packet ends it.
+    let frames = vec![stranger.encode().unwrap(), raft(&[8; 16], 6), raft(&own, 5)];
+    let earlier = send_frames(channel.clone(), frames).await.unwrap_err();
+    assert_eq!(earlier.code(), Code::FailedPrecondition);
+    assert_eq!(earlier.message(), ReceiveError::EarlierProtocol.to_string());
+    until("both foreign packets are refused", || async {
+        (cluster.nodes[&1].status().await.unwrap().packets_refused == 2).then_some(())
+    })
+    .await;
     // tonic checks the declared length.
     let oversized = send_frames(channel.clone(), vec![vec![0; 9 << 20]]).await;
     assert_eq!(oversized.unwrap_err().code(), Code::OutOfRange);
@@ -310,11 +318,7 @@ async fn certificate_authenticates_only_its_own_node() {
 
 /// Sends to an address until the transport refuses it.
 async fn until_unreachable(transport: &GrpcTransport, address: SocketAddr) {
-    let receiver = NodeInfo {
-        id: 9,
-        address: address.to_string(),
-        ..NodeInfo::default()
-    };
+    let receiver = address.to_string();
     until("an unreachable receiver", || async {
         let sent = transport.send(&receiver, join_packet(vec![1; 16], 1, 1));
         (sent == Err(SendError::Unreachable)).then_some(())
@@ -329,17 +333,12 @@ async fn receiver_that_does_not_read_fills_only_its_own_queue() {
     let mut options = TransportOptions::default();
     options.packets_max = 10;
     let transport = GrpcTransport::new(options, None).unwrap();
-    let node = |id, address: String| NodeInfo {
-        id,
-        address,
-        ..NodeInfo::default()
-    };
-    let silent = node(2, silent.local_addr().unwrap().to_string());
+    let silent = silent.local_addr().unwrap().to_string();
     let mut ends = (0..100).map(|_| transport.send(&silent, join_packet(vec![1; 16], 1, 1)));
     assert!(ends.any(|end| end == Err(SendError::Full)));
     let mut cluster = Cluster::new(false);
     cluster.bootstrap().await;
-    let first = node(1, cluster.address(1));
+    let first = cluster.address(1);
     transport
         .send(&first, join_packet(vec![1; 16], 1, 1))
         .unwrap();
@@ -474,15 +473,17 @@ async fn certificate_of_removed_node_is_refused_under_every_id() {
     let endpoint = Endpoint::from_shared(format!("https://{}", cluster.address(1))).unwrap();
     let endpoint = endpoint.tls_config(tls.client_config(1)).unwrap();
     let channel = endpoint.connect().await.unwrap();
+    let before = cluster.nodes[&1].status().await.unwrap().packets_refused;
     let joins = join_packet(Vec::new(), 0, 1_000_000_002);
     let mut adds_another = join_packet(cluster.nodes[&1].cluster_id(), 1_000_000_002, 9);
     adds_another.to = 1;
-    for (packet, code) in [
-        (joins, Code::PermissionDenied),
-        (adds_another, Code::FailedPrecondition),
-    ] {
-        let refused = send_frames(channel.clone(), vec![packet.encode().unwrap()]).await;
-        assert_eq!(refused.unwrap_err().code(), code);
-    }
+    // The node refuses the first packet, and the server the second.
+    let frames = [adds_another, joins].map(|packet| packet.encode().unwrap());
+    let refused = send_frames(channel, frames.into()).await;
+    assert_eq!(refused.unwrap_err().code(), Code::PermissionDenied);
+    until("the refusal", || async {
+        (cluster.nodes[&1].status().await.unwrap().packets_refused > before).then_some(())
+    })
+    .await;
     assert_eq!(cluster.nodes[&1].membership().nodes.len(), 1);
 }

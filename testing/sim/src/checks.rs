@@ -1,6 +1,6 @@
 //! The rules that hold after every event of a simulation.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use raft::eraftpb::{ConfState, Entry};
@@ -23,6 +23,8 @@ pub(crate) struct Checks {
     configurations: BTreeMap<u64, ConfState>,
     /// The hash of the machine's history after each command.
     histories: HashMap<u64, u64>,
+    /// The nodes that committed changes have removed.
+    retired: BTreeSet<u64>,
 }
 
 fn content(entry: &Entry) -> u64 {
@@ -168,6 +170,20 @@ impl Checks {
     pub(crate) fn latest_configuration(&self) -> Option<(u64, &ConfState)> {
         let (index, conf_state) = self.configurations.last_key_value()?;
         Some((*index, conf_state))
+    }
+
+    /// Returns the configuration that precedes the entry at `index`.
+    pub(crate) fn configuration_before(&self, index: u64) -> ConfState {
+        let last = self.configurations.range(..index).next_back();
+        last.map(|(_, before)| before.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn retire(&mut self, ids: Vec<u64>) {
+        self.retired.extend(ids);
+    }
+
+    pub(crate) fn is_retired(&self, id: u64) -> bool {
+        self.retired.contains(&id)
     }
 
     /// Returns the configuration at `index` and all later ones.

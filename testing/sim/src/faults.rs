@@ -125,7 +125,7 @@ impl Fault {
 }
 
 /// The names in the counts. Over many seeds each must occur.
-pub const COUNTED: [&str; 64] = [
+pub const COUNTED: &[&str] = &[
     "crash",
     "crash at a fault point",
     "crash of all nodes",
@@ -174,6 +174,11 @@ pub const COUNTED: [&str; 64] = [
     "deferred read",
     "command forwarded",
     "command forwarded again",
+    "request refused as busy",
+    "turn at the memory limit",
+    "packet refused",
+    "host unreachable",
+    "removal notice",
     "message lost",
     "vote lost",
     "message duplicated",

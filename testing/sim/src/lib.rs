@@ -1,4 +1,4 @@
-//! A simulator for clusters of driver cores, with simulated time and a seeded scheduler.
+//! A simulator for clusters of the driver's replicas, with simulated time and a seeded scheduler.
 //!
 //! Ticks, messages, syncs, applied entries, client requests and faults are events. The seed
 //! determines the options, the kinds of faults and the order,

@@ -2,12 +2,12 @@
 //! repeated, missing and reordered commands.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use raft_rocks_driver::{Command, Durability, StateMachine, Writes};
+use raft_rocks_driver::{Command, Durability, SnapshotSource, StateMachine, Writes};
 
 /// The column family of a machine in the shared store.
 pub(crate) const MACHINE_FAMILY: &str = "sim-machine";
@@ -133,7 +133,7 @@ fn hashed(hash: u64, bytes: &[u8]) -> u64 {
         })
 }
 
-impl StateMachine for Registers {
+impl Registers {
     fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8> {
         let image = &mut self.image;
         image.applied = index;
@@ -150,7 +150,9 @@ impl StateMachine for Registers {
         self.reads = hashed(self.reads, &old.to_be_bytes());
         old.to_be_bytes().to_vec()
     }
+}
 
+impl StateMachine for Registers {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -164,12 +166,15 @@ impl StateMachine for Registers {
         Ok(answers)
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.image.encode()
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let data = self.image.encode();
+        Ok(Box::new(move |out| out.write_all(&data)))
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        self.image = Image::decode(snapshot)?;
+    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+        let mut data = Vec::new();
+        source.read_to_end(&mut data)?;
+        self.image = Image::decode(&data)?;
         match self.durability {
             Durability::Memory => {}
             Durability::Own => self.persist(),

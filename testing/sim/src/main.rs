@@ -17,7 +17,7 @@ use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use raft_rocks_sim::{COUNTED, Options, Report, Violation};
 
-/// Runs a cluster of driver cores under simulated time, faults and clients, and checks Raft's
+/// Runs clusters of the driver's replicas under simulated time, faults and clients, and checks Raft's
 /// rules after every event.
 #[derive(Parser)]
 struct Arguments {
@@ -154,7 +154,7 @@ impl Totals {
 }
 
 fn print_totals(totals: &Totals, arguments: &Arguments, begun: Instant) {
-    for what in COUNTED {
+    for &what in COUNTED {
         let count = totals.counts.get(what).copied().unwrap_or(0);
         println!("{what:28} {count:>10}");
     }

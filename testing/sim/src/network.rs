@@ -1,16 +1,29 @@
-//! The simulated network, which decides the fate of each message.
+//! The simulated network, which decides the fate of each packet. It connects hosts: nodes with the same
+//! number are on the same one.
 
 use std::collections::{HashMap, HashSet};
 
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks_driver::node_number;
 
 /// Microseconds.
 pub(crate) type Time = u64;
 pub(crate) const MILLISECOND: Time = 1_000;
 
+/// Returns the address of a node's host.
+pub(crate) fn address_of(id: u64) -> String {
+    format!("host-{}", node_number(id))
+}
+
+/// Returns the number of the host with this address.
+pub(crate) fn host_at(address: &str) -> u64 {
+    let number = address.split('-').nth(1);
+    number.and_then(|number| number.parse().ok()).unwrap_or(0)
+}
+
 pub(crate) struct Network {
     /// Cut links, by direction.
-    pub cut: HashSet<(u64, u64)>,
+    cut: HashSet<(u64, u64)>,
     /// The lost messages per thousand.
     pub lost_per_mille: u32,
     /// The additionally lost votes and vote requests per thousand, so that elections fail halfway.
@@ -48,24 +61,31 @@ impl Network {
         self.delay_max = 2 * MILLISECOND;
     }
 
+    pub(crate) fn cut(&mut self, from: u64, to: u64) {
+        self.cut.insert((node_number(from), node_number(to)));
+    }
+
+    pub(crate) fn reconnect(&mut self) {
+        self.cut.clear();
+    }
+
     pub(crate) fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.cut.contains(&(from, to))
+        self.cut.contains(&(node_number(from), node_number(to)))
     }
 
-    pub(crate) fn send(&mut self, rng: &mut fastrand::Rng, now: Time, message: &Message) -> Fate {
-        if is_of_a_vote(message) && rng.u32(0..1000) < self.votes_lost_per_mille {
-            let counted = vec!["vote lost"];
-            return Fate {
-                counted,
-                ..Fate::default()
-            };
-        }
-        self.carry(rng, now, message.from, message.to)
-    }
-
-    /// Decides the fate of any packet.
-    pub(crate) fn carry(&mut self, rng: &mut fastrand::Rng, now: Time, from: u64, to: u64) -> Fate {
+    /// Decides the fate of a packet with these raft messages.
+    pub(crate) fn send(
+        &mut self,
+        rng: &mut fastrand::Rng,
+        now: Time,
+        (from, to): (u64, u64),
+        messages: &[Message],
+    ) -> Fate {
         let mut fate = Fate::default();
+        if messages.iter().any(is_of_a_vote) && rng.u32(0..1000) < self.votes_lost_per_mille {
+            fate.counted.push("vote lost");
+            return fate;
+        }
         if self.is_cut(from, to) {
             fate.counted.push("message cut off");
             return fate;

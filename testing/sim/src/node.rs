@@ -1,22 +1,23 @@
 //! A simulated node, with the state that survives its crashes.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use raft::GetEntriesContext;
-use raft::eraftpb::Message;
 
 use super::machine::{OwnDisk, Registers};
-use super::network::Time;
+use super::network::{Time, address_of};
 use super::store::SimStore;
 use raft_rocks_driver::core::{
-    Applier, Committed, Comparison, ForwardedRequests, Peer, Proposal, ReceivedRequests,
-    RequestKey, SnapshotJob,
+    Applier, Committed, Envelope, Input, MemoryLimits, Replica, ReplicaConfig, SnapshotJob,
+    load_identity,
 };
-use raft_rocks_driver::{Durability, Error, NodeOptions, PeerOptions, Writes};
+use raft_rocks_driver::{Durability, Error, NodeOptions, Writes};
 
+/// The application's level in its latest version.
+pub(crate) const LEVEL: u32 = 1;
 pub(crate) const TICK: Time = 10_000;
 /// The rates of fast and slow clocks, in percent of a true tick.
 pub(crate) const CLOCK_PERCENT_MIN: u64 = 80;
@@ -25,8 +26,8 @@ pub(crate) const CLOCK_PERCENT_MAX: u64 = 125;
 pub(crate) const LONG_SYNC: Time = 500_000;
 pub(crate) const LONG_APPLY: Time = 1_000_000;
 
-/// Reports of the log for the peer, with the acknowledgements that leave at once.
-type Persisted = Arc<Mutex<VecDeque<(u64, raft_rocks::Result<Vec<Message>>)>>>;
+/// Reports of the log for the replica, with the acknowledgements that leave at once.
+type Persisted = Arc<Mutex<VecDeque<(u64, raft_rocks::Result<Vec<Envelope>>)>>>;
 
 /// Contexts of deferred reads whose entries can be read now.
 type Fetched = Arc<Mutex<Vec<GetEntriesContext>>>;
@@ -34,6 +35,7 @@ type Fetched = Arc<Mutex<Vec<GetEntriesContext>>>;
 pub(crate) enum ToApply {
     Restore,
     Committed(Committed),
+    Snapshot,
 }
 
 /// Makes a node's state diverge, unnoticed by clients and other checks.
@@ -45,19 +47,23 @@ pub(crate) enum Alteration {
     Reads,
 }
 
-/// A command that a node has forwarded.
-#[derive(Clone)]
-pub(crate) struct Forwarded {
-    /// The request at that node.
-    pub request: u64,
-    pub proposal: Proposal,
+/// The receiver of a response.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Caller {
+    Client(usize),
+    /// The new store of this lost node.
+    Replacement(u64),
+    /// A fault, which needs no result.
+    Fault,
 }
 
 /// A running node.
 pub(crate) struct Running<S: SimStore> {
-    pub peer: Peer<S>,
+    /// Its callers are the numbers of requests.
+    pub replica: Replica<S, u64>,
     pub applier: Applier<S, Registers>,
-    pub comparison: Comparison,
+    /// The inputs of its next turn.
+    pub mailbox: Vec<Input<u64>>,
     pub persisted: Persisted,
     pub fetched: Fetched,
     pub to_apply: VecDeque<ToApply>,
@@ -67,13 +73,21 @@ pub(crate) struct Running<S: SimStore> {
     pub snapshot: Option<SnapshotJob>,
     /// If its last snapshot was not made, the earliest time of the next one.
     pub snapshot_retry_at: Option<Time>,
-    pub is_draining: bool,
-    /// The clients by their requests.
-    pub requests: HashMap<u64, usize>,
-    pub forwarded: ForwardedRequests<Forwarded>,
-    pub received: ReceivedRequests,
-    /// The senders of the requests that were forwarded to this node, by the requests here.
-    pub forwarded_here: HashMap<u64, (u64, RequestKey)>,
+    /// Whether the replica waits for the end of a snapshot.
+    pub is_making_snapshot: bool,
+    /// The time of its next turn without an input.
+    pub drain_at: Option<Time>,
+    /// The turns whose committed entries the replica may have collected.
+    pub collected_turns: u64,
+    /// The requests without a response, with their callers and the ticks of their arrival.
+    pub requests: BTreeMap<u64, (Caller, u64)>,
+    pub ticks: u64,
+    /// The highest number of a request that it has forwarded.
+    pub forwarded: u64,
+    /// The members whose digests have differed from its own.
+    pub differing: Vec<u64>,
+    /// Whether it has found that its state has diverged.
+    pub has_diverged: bool,
     /// The terms of the log at the last check.
     pub terms: BTreeMap<u64, u64>,
     /// The first index of the log at the last check.
@@ -87,23 +101,19 @@ pub(crate) struct Running<S: SimStore> {
     pub applied_max: u64,
     /// The time of its last tick or its start.
     pub ticked: Time,
-    /// Whether its last input could wait, and so must have no output.
-    pub could_wait: bool,
-}
-
-/// Returns the protocol level of this version.
-pub(crate) fn latest_level() -> u32 {
-    PeerOptions::new(0).level
+    /// Whether a snapshot has arrived since its last turn.
+    pub has_received_snapshot: bool,
 }
 
 /// A node.
 pub(crate) struct Node<S: SimStore> {
     pub id: u64,
+    pub address: String,
     pub running: Option<Running<S>>,
     /// Its store while it is down.
     pub store: Option<S>,
     pub disk: OwnDisk,
-    /// The protocol level of the version that it runs.
+    /// The level of the version that it runs.
     pub level: u32,
     /// Counts its starts. Events of earlier ones are void.
     pub start: u64,
@@ -141,10 +151,11 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn new(id: u64, store: S) -> Self {
         Node {
             id,
+            address: address_of(id),
             running: None,
             store: Some(store),
             disk: OwnDisk::default(),
-            level: latest_level(),
+            level: LEVEL,
             start: 0,
             tick: TICK,
             paused_until: 0,
@@ -186,8 +197,9 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn start(
         &mut self,
         durability: Durability,
-        options: &NodeOptions,
-        priority: i64,
+        (group, incarnation): (u64, u64),
+        options: NodeOptions,
+        memory: MemoryLimits,
         now: Time,
     ) -> Result<(), Error> {
         let Some(store) = self.store.take() else {
@@ -197,30 +209,29 @@ impl<S: SimStore> Node<S> {
         self.disk_failed = false;
         let machine = self.machine(durability, &store)?;
         let mut applier = Applier::open(store.clone(), machine)?;
-        let checkpoint = applier.configure(options);
         let persisted = Persisted::default();
         let reports = Arc::clone(&persisted);
         let fetched = Fetched::default();
         let contexts = Arc::clone(&fetched);
         store.set_async_fetch(Arc::new(move |context| contexts.lock().push(context)))?;
-        let mut peer = Peer::new(
-            PeerOptions {
-                id: self.id,
-                incarnation: self.start,
-                level: self.level,
-                priority,
-                ..options.peer.clone()
-            },
-            store,
-            applier.applied(),
-            applier.membership().clone(),
-            Arc::new(move |number, result| reports.lock().push_back((number, result))),
-        )?;
-        peer.on_checkpoint(checkpoint);
+        let mut identity = load_identity(&store)?.unwrap_or_default();
+        // An alteration leaves the stored state right.
+        identity.diverged = 0;
+        let config = ReplicaConfig {
+            group,
+            identity,
+            incarnation,
+            address: self.address.clone(),
+            options,
+            memory,
+            on_persisted: Arc::new(move |number, result| {
+                reports.lock().push_back((number, result));
+            }),
+        };
         self.running = Some(Running {
-            peer,
+            replica: Replica::new(config, &mut applier)?,
             applier,
-            comparison: Comparison::new(&options.application_version),
+            mailbox: Vec::new(),
             persisted,
             fetched,
             to_apply: VecDeque::new(),
@@ -229,11 +240,14 @@ impl<S: SimStore> Node<S> {
             is_fetching: false,
             snapshot: None,
             snapshot_retry_at: None,
-            is_draining: false,
-            requests: HashMap::new(),
-            forwarded: ForwardedRequests::default(),
-            received: ReceivedRequests::default(),
-            forwarded_here: HashMap::new(),
+            is_making_snapshot: false,
+            drain_at: None,
+            collected_turns: 0,
+            requests: BTreeMap::new(),
+            ticks: 0,
+            forwarded: 0,
+            differing: Vec::new(),
+            has_diverged: false,
             terms: BTreeMap::new(),
             first_index: 0,
             commit: 0,
@@ -241,7 +255,7 @@ impl<S: SimStore> Node<S> {
             led_term: 0,
             applied_max: 0,
             ticked: now,
-            could_wait: false,
+            has_received_snapshot: false,
         });
         Ok(())
     }
@@ -251,7 +265,7 @@ impl<S: SimStore> Node<S> {
         let Some(running) = self.running.take() else {
             return Ok(());
         };
-        let store = running.peer.store().clone();
+        let store = running.replica.peer().store().clone();
         self.paused_until = 0;
         self.alteration = None;
         drop(running);
@@ -270,7 +284,7 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn log(&self) -> Option<&S> {
         let running = self.running.as_ref();
         running
-            .map(|running| running.peer.store())
+            .map(|running| running.replica.peer().store())
             .or(self.store.as_ref())
     }
 }

@@ -20,8 +20,8 @@ use raft_rocks_testkit::model::draw_options;
 
 /// A log store with simulated syncs and crashes.
 pub(crate) trait SimStore: LogStore {
-    /// Creates the store of a new node.
-    fn create(id: u64, scratch: Option<&PathBuf>, seed: u64) -> io::Result<Self>;
+    /// Creates the store with this serial number.
+    fn create(serial: u64, scratch: Option<&PathBuf>, seed: u64) -> io::Result<Self>;
     /// Returns the number of unsynced writes.
     fn unsynced(&self) -> usize;
     /// Syncs the oldest write. Returns whether there was one.
@@ -43,9 +43,9 @@ pub(crate) trait SimStore: LogStore {
 }
 
 impl SimStore for MemoryLog {
-    fn create(id: u64, _scratch: Option<&PathBuf>, _seed: u64) -> io::Result<Self> {
+    fn create(serial: u64, _scratch: Option<&PathBuf>, _seed: u64) -> io::Result<Self> {
         let mut store_id = [0; 16];
-        store_id[..8].copy_from_slice(&id.to_be_bytes());
+        store_id[..8].copy_from_slice(&serial.to_be_bytes());
         Ok(MemoryLog::with_held_syncs(store_id))
     }
 
@@ -124,10 +124,10 @@ impl DurableLog {
 }
 
 impl SimStore for DurableLog {
-    fn create(id: u64, scratch: Option<&PathBuf>, seed: u64) -> io::Result<Self> {
+    fn create(serial: u64, scratch: Option<&PathBuf>, seed: u64) -> io::Result<Self> {
         let scratch = scratch.ok_or_else(|| io::Error::other("no directory for the stores"))?;
-        let dir = scratch.join(format!("node-{id}"));
-        let mut rng = fastrand::Rng::with_seed(seed ^ id.rotate_left(32));
+        let dir = scratch.join(format!("store-{serial}"));
+        let mut rng = fastrand::Rng::with_seed(seed ^ serial.rotate_left(32));
         let mut options = draw_options(&dir, || rng.u8(..));
         options.column_families.push(MACHINE_FAMILY.to_owned());
         std::fs::create_dir_all(options.wal_dir.as_ref().unwrap_or(&dir))?;
@@ -218,6 +218,10 @@ impl LogStore for DurableLog {
     type Writer = SnapshotWriter;
     type Staged = StagedSnapshot;
     type Reader = SnapshotReader;
+
+    fn group_id(&self) -> u64 {
+        LogStore::group_id(&self.storage)
+    }
 
     fn submit_ready(
         &self,

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_rocks_driver::{NodeOptions, PeerOptions};
+use raft_rocks_driver::{HostOptions, LogLimits, NodeOptions, PeerOptions};
 
-use super::node::{CLOCK_PERCENT_MIN, TICK};
+use super::node::{CLOCK_PERCENT_MIN, LEVEL, TICK};
 
 /// More node numbers than a run uses.
 const NUMBERS: u64 = 200;
@@ -17,39 +17,62 @@ fn one_of<T: Copy + Default>(rng: &mut Rng, values: &[T]) -> T {
     rng.choice(values).copied().unwrap_or_default()
 }
 
+/// Draws the options that all hosts share.
+pub(crate) fn draw_host(rng: &mut Rng) -> HostOptions {
+    let default = HostOptions::new("");
+    let (received, unpersisted) = (default.received_bytes_max, default.unpersisted_bytes_max);
+    HostOptions {
+        apply_threads: rng.usize(1..=4),
+        request_bytes_max: one_of(rng, &[200, 2000, default.request_bytes_max]),
+        received_bytes_max: one_of(rng, &[0, 1000, received]),
+        unpersisted_bytes_max: one_of(rng, &[0, 300, 2000, unpersisted, unpersisted]),
+        // A fault changes the rate of a node's clock.
+        tick: Duration::from_micros(TICK),
+        // Only the threads and queues around the replica read these.
+        address: default.address,
+        runtime: default.runtime,
+        snapshot_threads: default.snapshot_threads,
+        apply_bytes_max: default.apply_bytes_max,
+    }
+}
+
 /// Draws the options that all nodes share.
 pub(crate) fn draw(rng: &mut Rng) -> NodeOptions {
-    let default = NodeOptions::new("");
-    let keep_entries = one_of(rng, &[0, 0, 3, 20, default.keep_entries]);
+    let default = NodeOptions::default();
     NodeOptions {
         peer: draw_peer(rng),
         forward_requests: rng.u32(0..4) != 0,
+        log: draw_log(rng),
+        requests_max: one_of(rng, &[2, default.requests_max, default.requests_max]),
+        digest_entries: one_of(rng, &[0, 3, 8, 8]),
+        application_version: one_of(rng, &["", "1.0"]).to_owned(),
+        // Each start of a node sets these.
+        level: LEVEL,
+        seeds: default.seeds,
+        // No command or description is large.
+        context: default.context,
+        command_bytes_max: default.command_bytes_max,
+        // Only the builder and the snapshot streams read these.
+        snapshot_timeout: default.snapshot_timeout,
+        join_timeout: default.join_timeout,
+        alone_when_removed: default.alone_when_removed,
+    }
+}
+
+fn draw_log(rng: &mut Rng) -> LogLimits {
+    let default = LogLimits::default();
+    let keep_entries = one_of(rng, &[0, 0, 3, 20, default.keep_entries]);
+    LogLimits {
         snapshot_entries: one_of(rng, &[1, 10, 40, 40, default.snapshot_entries]),
         snapshot_bytes: one_of(rng, &[500, default.snapshot_bytes]),
         keep_entries,
         keep_entries_max: keep_entries + one_of(rng, &[0, 60, default.keep_entries_max]),
         keep_bytes_max: one_of(rng, &[0, 2000, default.keep_bytes_max]),
-        digest_entries: one_of(rng, &[0, 3, 8, 8]),
-        application_version: one_of(rng, &["", "1.0"]).to_owned(),
-        // A fault changes the rate of a node's clock.
-        tick: Duration::from_micros(TICK),
-        // Only the threads, queues and transports around the core read these. The driver's test of
-        // faults draws the sizes and the runtime.
-        address: default.address,
-        context: default.context,
-        command_bytes_max: default.command_bytes_max,
-        requests_max: default.requests_max,
-        unpersisted_bytes_max: default.unpersisted_bytes_max,
-        apply_bytes_max: default.apply_bytes_max,
-        snapshot_timeout: default.snapshot_timeout,
-        join_timeout: default.join_timeout,
-        alone_when_removed: default.alone_when_removed,
-        runtime: default.runtime,
     }
 }
 
 fn draw_peer(rng: &mut Rng) -> PeerOptions {
-    let default = PeerOptions::new(0);
+    let default = PeerOptions::default();
     let election_ticks = one_of(rng, &[6, 10, 10, 15]);
     // The maximum: a follower's promise lasts an election timeout less one tick, by a fast clock.
     let promised = (election_ticks as u64 - 1) * TICK * CLOCK_PERCENT_MIN / 100;
@@ -73,12 +96,7 @@ fn draw_peer(rng: &mut Rng) -> PeerOptions {
         stall_ticks: one_of(rng, &[0, 3, default.stall_ticks]),
         request_ticks: one_of(rng, &[20, default.request_ticks]),
         promote_lag_max: one_of(rng, &[0, 4, default.promote_lag_max]),
-        election_seed: Some(rng.u64(..)),
         #[cfg(feature = "unreleased-raft")]
         apply_unpersisted_max: one_of(rng, &[0, 8]),
-        // Each node sets these.
-        id: 0,
-        incarnation: 0,
-        level: default.level,
     }
 }

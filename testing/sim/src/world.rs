@@ -8,11 +8,11 @@ mod end;
 mod event;
 mod faults;
 mod follow_ups;
-mod forwards;
 mod limits;
 mod liveness;
 mod lost_store;
 mod outputs;
+mod packets;
 mod rules;
 mod steps;
 mod versions;
@@ -20,25 +20,26 @@ mod versions;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft::StateRole;
 use raft::eraftpb::ConfState;
 
 use super::checks::{Broken, Checks};
 use super::client::Client;
 use super::faults::Fault;
-use super::network::{MILLISECOND, Network, Time};
-use super::node::{Node, Running};
+use super::network::{MILLISECOND, Network, Time, address_of};
+use super::node::{LEVEL, Node, Running};
 use super::report::{Options, Report, Violation};
 use super::store::SimStore;
 use super::swarm;
 use event::Event;
-use raft_rocks_driver::core::{Applier, save_identity};
+use raft_rocks_driver::core::{Applier, MemoryLimits, save_identity};
 use raft_rocks_driver::{
-    Durability, Error, Identity, Membership, NodeInfo, NodeOptions, RaftStatus,
+    Durability, Error, HostOptions, Identity, Membership, NodeInfo, NodeOptions, RaftStatus,
 };
 use raft_storage_conformance::linearizability::{self, Operation};
 
 const SECOND: Time = 1_000 * MILLISECOND;
+const DAY: Time = 24 * 60 * 60 * SECOND;
+const GROUP: u64 = 0;
 const CLUSTER_ID: [u8; 16] = [7; 16];
 const KEYS: u64 = 3;
 const NODES_MAX: usize = 7;
@@ -52,6 +53,10 @@ pub(crate) struct World<S: SimStore> {
     queue: BTreeMap<(Time, u64), Event>,
     numbered: u64,
     nodes: BTreeMap<u64, Node<S>>,
+    /// The new stores of lost nodes, until they have joined.
+    joining: BTreeMap<u64, S>,
+    /// The number of stores so far.
+    stores: u64,
     network: Network,
     checks: Checks,
     clients: Vec<Client>,
@@ -59,6 +64,7 @@ pub(crate) struct World<S: SimStore> {
     requests: u64,
     values: u64,
     durability: Durability,
+    host_options: HostOptions,
     node_options: NodeOptions,
     faults: Vec<Fault>,
     reads_only_until: Time,
@@ -66,7 +72,7 @@ pub(crate) struct World<S: SimStore> {
     led_term: u64,
     calm: bool,
     /// Days that have passed between two events.
-    days: u32,
+    days: u64,
     report: Report,
 }
 
@@ -86,23 +92,17 @@ fn io(id: u64) -> impl Fn(std::io::Error) -> Broken {
     move |e| ("a store opens again", format!("{id}: {e}"))
 }
 
-fn info(id: u64) -> NodeInfo {
-    NodeInfo {
+/// Describes the node with this id and store, which is to become a voter.
+fn info(id: u64, store: &impl SimStore) -> Result<NodeInfo, Broken> {
+    let store_id = store.store_id().map_err(|e| unexplained(id)(e.into()))?;
+    Ok(NodeInfo {
         id,
-        address: format!("node-{id}"),
-        store_id: id.to_be_bytes().repeat(2),
+        address: address_of(id),
+        store_id: store_id.to_vec(),
         context: Vec::new(),
         promote: true,
         replaces: 0,
-    }
-}
-
-/// Describes a learner that never becomes a voter.
-fn lasting_learner(id: u64) -> NodeInfo {
-    NodeInfo {
-        promote: false,
-        ..info(id)
-    }
+    })
 }
 
 impl<S: SimStore> World<S> {
@@ -116,6 +116,8 @@ impl<S: SimStore> World<S> {
             queue: BTreeMap::new(),
             numbered: 0,
             nodes: BTreeMap::new(),
+            joining: BTreeMap::new(),
+            stores: 0,
             network: Network::new(&mut rng),
             checks: Checks::default(),
             clients: (0..4).map(|at| Client::new(at % 2 == 0)).collect(),
@@ -123,6 +125,7 @@ impl<S: SimStore> World<S> {
             requests: 0,
             values: 0,
             durability,
+            host_options: swarm::draw_host(&mut rng),
             node_options: swarm::draw(&mut rng),
             faults: Fault::draw_kinds(&mut rng),
             reads_only_until: 0,
@@ -193,18 +196,24 @@ impl<S: SimStore> World<S> {
         let mut conf_state = ConfState::default();
         conf_state.set_voters((1..=count).collect());
         conf_state.set_learners(learner.into_iter().collect());
-        let members = (1..=count).map(info).chain(learner.map(lasting_learner));
-        let mut membership = Membership::new(CLUSTER_ID, members);
-        if self.is_mixed() {
-            membership.level = 0;
+        let (mut members, mut stores) = (Vec::new(), Vec::new());
+        for id in (1..=count).chain(learner) {
+            let store = self.new_store()?;
+            let mut member = info(id, &store)?;
+            // The first learner never becomes a voter.
+            member.promote = id <= count;
+            members.push(member);
+            stores.push((id, store));
         }
+        let mut membership = Membership::new(CLUSTER_ID, members);
+        membership.level = if self.is_mixed() { 0 } else { LEVEL };
         let durability = self.durability;
         self.note(|| format!("{count} voters, learner: {learner:?}, machine: {durability:?}"));
-        let options = self.node_options.clone();
+        let options = (self.host_options.clone(), self.node_options.clone());
         self.note(|| format!("{options:?}"));
         self.checks.changes(0, 1, &conf_state)?;
-        for id in (1..=count).chain(learner) {
-            self.create(id)?;
+        for (id, store) in stores {
+            self.create(id, store, &membership)?;
             let level = self.first_level(id);
             if let Some(node) = self.nodes.get_mut(&id)
                 && let Some(store) = &node.store
@@ -228,16 +237,23 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    fn create(&mut self, id: u64) -> Step {
-        let store =
-            S::create(id, self.options.durable_dir.as_ref(), self.options.seed).map_err(io(id))?;
-        self.create_on(id, store)
+    fn new_store(&mut self) -> Result<S, Broken> {
+        self.stores += 1;
+        let scratch = self.options.durable_dir.as_ref();
+        S::create(self.stores, scratch, self.options.seed).map_err(io(self.stores))
     }
 
-    /// Gives an empty store to a new node.
-    fn create_on(&mut self, id: u64, store: S) -> Step {
+    /// Gives an empty store to a new node, which knows these members.
+    fn create(&mut self, id: u64, store: S, known: &Membership) -> Step {
+        if self.nodes.contains_key(&id) {
+            let found = format!("{id} returns without log and vote");
+            return Err(("a destroyed replica joins as a new member", found));
+        }
         let identity = Identity {
             node_id: id,
+            cluster_id: known.cluster_id.clone(),
+            store_id: info(id, &store)?.store_id,
+            members: known.nodes.clone(),
             ..Identity::default()
         };
         save_identity(&store, &identity).map_err(unexplained(id))?;
@@ -254,9 +270,13 @@ impl<S: SimStore> World<S> {
         if node.running.is_some() || node.is_lost || node.is_away {
             return Ok(());
         }
-        let magnitude = self.node_options.peer.priority;
-        let priority = self.rng.i64(-magnitude..=magnitude);
-        node.start(self.durability, &self.node_options, priority, self.now)
+        let mut options = self.node_options.clone();
+        let magnitude = options.peer.priority;
+        options.peer.priority = self.rng.i64(-magnitude..=magnitude);
+        options.level = node.level;
+        let start = (GROUP, self.rng.u64(..));
+        let memory = MemoryLimits::new(&self.host_options);
+        node.start(self.durability, start, options, memory, self.now)
             .map_err(unexplained(id))?;
         let (start, tick) = (node.start, node.tick);
         let at = self.now + self.rng.u64(0..tick);
@@ -304,14 +324,21 @@ impl<S: SimStore> World<S> {
             | Event::Fetch { node, .. }
             | Event::Apply { node, .. }
             | Event::StoreSnapshot { node, .. }
-            | Event::SnapshotReport { node, .. } => *node,
-            Event::Deliver(message) | Event::DeliverSnapshot { message, .. } => message.to,
-            Event::Late { to, .. } | Event::Digest { to, .. } => *to,
-            Event::Forwarded(packet) => packet.to,
+            | Event::Report { node, .. }
+            | Event::Late { to: node, .. } => *node,
+            Event::Deliver { envelope, .. } => self.receiver(&envelope.address)?,
+            Event::DeliverSnapshot(stream) => self.receiver(&stream.envelope.address)?,
             _ => return None,
         };
         let until = self.nodes.get(&node)?.paused_until;
         (until > self.now).then_some(until)
+    }
+
+    /// Returns the node that runs at this address.
+    fn receiver(&self, address: &str) -> Option<u64> {
+        let mut nodes = self.nodes.values();
+        let node = nodes.find(|node| node.running.is_some() && node.address == address)?;
+        Some(node.id)
     }
 
     fn is_paused(&self, id: u64) -> bool {
@@ -333,30 +360,22 @@ impl<S: SimStore> World<S> {
     }
 
     fn now(&self) -> Duration {
-        Duration::from_micros(self.now)
+        Duration::from_micros(self.now + self.days * DAY)
     }
 
     fn happen(&mut self, event: Event) -> Step {
         match event {
             Event::Tick { node, start } => self.tick(node, start),
-            Event::Deliver(message) => self.deliver(*message),
-            Event::Forwarded(packet) => self.receive(*packet),
-            Event::DeliverSnapshot {
-                message,
-                data,
-                broken,
-            } => self.deliver_snapshot(*message, &data, broken),
-            Event::SnapshotReport { node, to, status } => {
-                if let Some(running) = self.nodes.get_mut(&node).and_then(|n| n.running.as_mut()) {
-                    running.peer.report_snapshot(to, status);
-                }
-                self.after(node)
-            }
+            Event::Deliver { envelope, start } => self.deliver(*envelope, start),
+            Event::DeliverSnapshot(stream) => self.deliver_snapshot(*stream),
+            Event::Report { node, start, input } => match self.running(node, start) {
+                Some(_) => self.input(node, *input),
+                None => Ok(()),
+            },
             Event::Sync { node, start, took } => self.sync(node, start, took),
             Event::Drain { node, start } => self.drain(node, start),
             Event::Fetch { node, start } => self.fetch(node, start),
             Event::Apply { node, start, took } => self.apply(node, start, took),
-            Event::Digest { from, to, report } => self.compare(from, to, &report),
             Event::StoreSnapshot { node, start } => self.store_snapshot(node, start),
             Event::Client { client } => self.ask(client),
             Event::GiveUp { client, request } => {
@@ -394,20 +413,23 @@ impl<S: SimStore> World<S> {
     /// Returns the leader of the highest term.
     fn leader(&self) -> Option<u64> {
         let running = self.nodes.values().filter_map(|node| {
-            let status = node.running.as_ref()?.peer.status();
-            (status.role == StateRole::Leader).then_some((status.term, node.id))
+            let peer = node.running.as_ref()?.replica.peer();
+            peer.is_leader().then(|| (peer.term(), node.id))
         });
         running.max().map(|(_, id)| id)
     }
 
     fn status(&self, id: u64) -> Option<RaftStatus> {
         let running = self.nodes.get(&id)?.running.as_ref()?;
-        Some(running.peer.status())
+        Some(running.replica.peer().status())
     }
 
     fn describe(&self) -> String {
         let lines = self.nodes.values().map(|node| {
-            let status = node.running.as_ref().map(|running| running.peer.status());
+            let status = node
+                .running
+                .as_ref()
+                .map(|running| running.replica.peer().status());
             format!("{} (removed: {}): {status:?}", node.id, node.removed)
         });
         let clients = self

@@ -12,10 +12,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use raft_rocks_driver::{Lane, NodeInfo, Packet, SendError, Transport, TransportHandle};
+use raft_rocks_driver::{
+    Host, HostOptions, Lane, Packet, SendError, StartError, Transport, TransportHandle,
+};
 
 /// Packets in transit per sender, receiver and lane.
-const QUEUE_MAX: usize = 1024;
+const QUEUE_MAX: usize = 1 << 16;
 
 /// The faults of a network. Probabilities are in thousandths.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -127,6 +129,17 @@ impl LocalNetwork {
         Arc::new(Endpoint { network, address })
     }
 
+    /// Creates a host that sends and receives at the address in its options.
+    ///
+    /// # Errors
+    /// As [`Host::new`].
+    pub fn host(&self, options: HostOptions) -> Result<Host, StartError> {
+        let address = options.address.clone();
+        let host = Host::new(self.endpoint(&address), options)?;
+        self.listen(address, host.transport_handle());
+        Ok(host)
+    }
+
     /// Delivers later packets for `address` to this handle.
     pub fn listen(&self, address: impl Into<String>, handle: TransportHandle) {
         let mut state = self.wire.state.lock();
@@ -177,9 +190,9 @@ struct Endpoint {
 }
 
 impl Transport for Endpoint {
-    fn send(&self, to: &NodeInfo, packet: Packet) -> Result<(), SendError> {
+    fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
         let lane = packet.lane();
-        let way = (self.address.clone(), to.address.clone());
+        let way = (self.address.clone(), to.to_owned());
         let bytes = packet.encode().map_err(|e| {
             log::warn!("a packet cannot be sent: {e}");
             SendError::Full

@@ -443,6 +443,10 @@ impl LogStore for MemoryLog {
     type Staged = MemoryStaged;
     type Reader = Cursor<Arc<[u8]>>;
 
+    fn group_id(&self) -> u64 {
+        0
+    }
+
     fn submit_ready(
         &self,
         ready: &Ready,

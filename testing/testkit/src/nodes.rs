@@ -55,10 +55,11 @@ impl<N: Member> Nodes<N> {
     pub async fn leader(&self) -> u64 {
         until("a leader", || async {
             let known = || self.values().map(|member| member.node().leader());
-            let with_leader = known().filter(|known| known.leader != 0);
+            let with_leader = known().filter(|known| known.leader.is_some());
             let newest = with_leader.max_by_key(|known| known.term)?;
             let mut members = self.iter();
-            let (number, _) = members.find(|(_, member)| member.node().id() == newest.leader)?;
+            let (number, _) =
+                members.find(|(_, member)| Some(member.node().id()) == newest.leader)?;
             (known().filter(|known| *known == newest).count() * 2 > self.len()).then_some(*number)
         })
         .await

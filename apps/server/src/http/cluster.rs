@@ -177,7 +177,7 @@ fn this_node(served: &ServedNode, status: &NodeStatus, keys: Option<u64>) -> Thi
         id: raft.id,
         role: own_role(raft),
         term: raft.term,
-        leader: (raft.leader != 0).then_some(raft.leader),
+        leader: raft.leader,
         commit: raft.commit,
         applied: raft.applied,
         first_index: raft.first_index,
@@ -223,7 +223,7 @@ fn own_role(status: &RaftStatus) -> Role {
 /// Returns the role that another node can know.
 fn role_of(status: &RaftStatus, id: u64) -> Role {
     match id {
-        id if id == status.leader => Role::Leader,
+        id if Some(id) == status.leader => Role::Leader,
         id if is_voter(status, id) => Role::Follower,
         _ => Role::Learner,
     }

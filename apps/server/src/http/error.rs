@@ -144,7 +144,6 @@ impl From<FrontendError> for ApiError {
             FrontendError::Request(error) => error.into(),
             FrontendError::ResultLost(_) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error),
             FrontendError::TooLarge(_) => ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, error),
-            FrontendError::MixedVersions => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
             FrontendError::NotLeader(None) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
             FrontendError::NotLeader(Some(ref node)) => {
                 let leader = PublishedAddresses::of(node).http;

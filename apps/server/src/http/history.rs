@@ -122,7 +122,7 @@ impl History {
         let mut leaders = node.watch_leader();
         loop {
             let known = *leaders.borrow_and_update();
-            if known.leader != 0 && (known.leader, known.term) != (last.leader, last.term) {
+            if known.leader.is_some() && (known.leader, known.term) != (last.leader, last.term) {
                 *last = known;
                 self.leader_changes.fetch_add(1, Ordering::Relaxed);
             }

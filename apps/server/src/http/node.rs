@@ -108,7 +108,7 @@ pub async fn metrics(Started(node): Started) -> Result<impl IntoResponse, ApiErr
 /// Returns why clients should not be sent to the node.
 async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String> {
     let node = served.frontend.node();
-    let stopped = node.watch_stopped().borrow().clone();
+    let stopped = node.stop_cause();
     if let Some(cause) = stopped {
         return Some(format!("stopped: {cause}"));
     }
@@ -152,7 +152,7 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
 
 /// Returns what the node lacks, if it is too much to serve clients.
 fn lag(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
-    if raft.leader == 0 {
+    if raft.leader.is_none() {
         return Some("no leader known".to_owned());
     }
     // Entries before the log exist only in a snapshot.
@@ -185,7 +185,7 @@ mod tests {
             id: 2,
             role: StateRole::Follower,
             term: 1,
-            leader: 1,
+            leader: Some(1),
             commit: applied,
             applied,
             first_index: 1,
@@ -239,7 +239,7 @@ mod tests {
         let reason = lag(&stored, &leader(500, 0));
         assert_eq!(reason.unwrap(), "restoring a snapshot, at index 300");
         let mut lost = follower(100);
-        lost.leader = 0;
+        lost.leader = None;
         let reason = lag(&lost, &LeaderView::default());
         assert_eq!(reason.unwrap(), "no leader known");
     }

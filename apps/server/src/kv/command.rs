@@ -220,8 +220,8 @@ impl Operation {
         }
     }
 
-    /// Whether all members of the cluster must support transactions.
-    pub(crate) fn needs_version_2(&self) -> bool {
+    /// Whether version 1 of the encoding lacks it.
+    fn needs_version_2(&self) -> bool {
         !matches!(
             self,
             Operation::Set { .. }

@@ -324,35 +324,12 @@ fn after(mut row: Vec<u8>) -> Vec<u8> {
 }
 
 impl StateMachine for Machine {
-    fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8> {
-        let command = Command {
-            index,
-            data: command,
-        };
-        // The driver calls `apply_batch`; this is for direct callers.
-        let outputs = self.apply_batch(&[command], &mut Writes::default());
-        let output = outputs.map(|outputs| outputs.into_iter().next());
-        output.ok().flatten().unwrap_or_default()
-    }
-
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
         writes: &mut Writes,
     ) -> io::Result<Vec<Vec<u8>>> {
         self.apply_all(commands, writes)
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        let mut data = Vec::new();
-        // On an error the snapshot is truncated, and `restore` rejects it.
-        let _ = snapshot::write(self.meta, &*self.rows.view(), &mut data);
-        data
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        let mut snapshot = snapshot;
-        self.restore_from(&mut snapshot)
     }
 
     fn snapshot_source(&self) -> io::Result<SnapshotSource> {

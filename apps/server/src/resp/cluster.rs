@@ -78,7 +78,7 @@ fn done(result: Result<(), AdminError>) -> Reply {
 }
 
 fn leader(status: &RaftStatus) -> Option<&NodeInfo> {
-    status.membership.node(status.leader)
+    status.membership.node(status.leader?)
 }
 
 fn state(status: &RaftStatus) -> &'static str {
@@ -91,7 +91,7 @@ fn state(status: &RaftStatus) -> &'static str {
 
 fn state_of(status: &RaftStatus, id: u64) -> &'static str {
     match id {
-        id if id == status.leader => "Leader",
+        id if Some(id) == status.leader => "Leader",
         id if status.conf_state.get_voters().contains(&id) => "Follower",
         _ => "Learner",
     }
@@ -157,7 +157,7 @@ fn stats(status: &RaftStatus) -> Reply {
         ("state", state(status).to_owned()),
         ("id", status.id.to_string()),
         ("term", status.term.to_string()),
-        ("leader", status.leader.to_string()),
+        ("leader", status.leader.unwrap_or(0).to_string()),
         ("commit_index", status.commit.to_string()),
         ("applied_index", status.applied.to_string()),
         ("first_log_index", status.first_index.to_string()),
@@ -195,11 +195,11 @@ async fn members<'a>(frontend: &Arc<Frontend>, status: &'a RaftStatus) -> Vec<Me
     let view = timeout(VIEW_TIMEOUT, view).await.ok();
     let view = view.and_then(Result::ok).flatten().unwrap_or_default();
     let others = status.membership.nodes.iter();
-    let others = others.filter(|node| node.id != status.leader);
+    let others = others.filter(|node| Some(node.id) != status.leader);
     let members = leader(status).into_iter().chain(others);
     let members = members.map(|node| Member {
         node,
-        is_active: [status.id, status.leader].contains(&node.id)
+        is_active: [Some(status.id), status.leader].contains(&Some(node.id))
             || view.node(node.id).is_none_or(|of| of.active),
     });
     members.collect()
@@ -233,10 +233,10 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
     for Member { node, is_active } in members {
         let address = client_address(node);
         let myself = if node.id == status.id { "myself," } else { "" };
-        let (role, leader, slots) = if node.id == status.leader {
+        let (role, leader, slots) = if Some(node.id) == status.leader {
             ("master", "-".to_owned(), format!(" 0-{SLOT_LAST}"))
         } else {
-            ("slave", name(status.leader), String::new())
+            ("slave", name(status.leader.unwrap_or(0)), String::new())
         };
         let (failed, link) = match is_active {
             true => ("", "connected"),
@@ -253,7 +253,7 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
 fn shards(status: &RaftStatus, members: &[Member]) -> Reply {
     let nodes = members.iter().map(|Member { node, is_active }| {
         let (host, port) = host_and_port(node);
-        let is_leader = node.id == status.leader;
+        let is_leader = Some(node.id) == status.leader;
         let role = if is_leader { "master" } else { "replica" };
         let health = if *is_active { "online" } else { "failed" };
         let text = Reply::text;

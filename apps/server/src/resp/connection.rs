@@ -78,8 +78,6 @@ struct WriteBatch {
     /// One for each operation.
     conversions: Vec<Conversion>,
     bytes: usize,
-    /// Not all members are known to support the operations.
-    needs_upgrade: bool,
 }
 
 pub struct Connection<S> {
@@ -358,11 +356,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     async fn add_write(&mut self, operation: Operation, conversion: Conversion) -> io::Result<()> {
         let (size, weight) = (data::size_of(&operation), data::weight_of(&operation));
-        // During an upgrade, new operations fail and must not prevent the others.
-        let needs_upgrade =
-            !self.context.frontend.has_transactions() && operation.needs_version_2();
         if let RequestBatch::Writes(batch) = &mut self.batch
-            && batch.needs_upgrade == needs_upgrade
             && batch.operations.len() < BATCH_REQUESTS_MAX
             && batch.bytes + size <= BATCH_BYTES_MAX
         {
@@ -376,7 +370,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             operations: vec![operation],
             conversions: vec![conversion],
             bytes: weight,
-            needs_upgrade,
         });
         Ok(())
     }

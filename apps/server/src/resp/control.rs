@@ -218,7 +218,7 @@ async fn hello(
     session.set_protocol(protocol);
     let text = Reply::text;
     let node = context.frontend.node();
-    let is_leader = node.leader().leader == node.id();
+    let is_leader = node.leader().leader == Some(node.id());
     Reply::Map(vec![
         (text("server"), text("redis")),
         (text("version"), text(REDIS_VERSION)),
@@ -281,7 +281,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
         .await;
     let is_leader = status.role == StateRole::Leader;
     let role = if is_leader { "master" } else { "slave" };
-    let master = match status.membership.node(status.leader) {
+    let master = match status.leader.and_then(|id| status.membership.node(id)) {
         _ if is_leader => String::new(),
         Some(leader) => {
             let (host, port) = host_and_port(leader);
@@ -330,7 +330,11 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
             format!(
                 "raft_id:{}\r\nraft_leader:{}\r\nraft_term:{}\r\nraft_commit:{}\r\n\
                  raft_applied:{}\r\n",
-                status.id, status.leader, status.term, status.commit, status.applied
+                status.id,
+                status.leader.unwrap_or(0),
+                status.term,
+                status.commit,
+                status.applied
             ),
         ),
         ("Cluster", "cluster_enabled:0\r\n".to_owned()),

@@ -130,7 +130,7 @@ pub async fn remove(frontend: &Frontend, name: &str) -> Result<(), AdminError> {
         return Ok(frontend.retry(|| node.leave()).await?);
     }
     let is_voter = status.conf_state.get_voters().contains(&node.id());
-    if id == status.leader && is_voter {
+    if Some(id) == status.leader && is_voter {
         // A leader that removes itself leaves the cluster without one until an election.
         frontend.retry(|| node.transfer_leader(node.id())).await?;
     }

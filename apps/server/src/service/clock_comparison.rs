@@ -69,7 +69,10 @@ impl ClockComparison {
             let is_voter = raft.conf_state.get_voters().contains(&of.id);
             is_voter && members.contains(&of.id) && of.matched >= raft.commit
         });
-        let Some(to) = successor.filter(|_| raft.leader == raft.id).map(|of| of.id) else {
+        let Some(to) = successor
+            .filter(|_| raft.leader == Some(raft.id))
+            .map(|of| of.id)
+        else {
             return;
         };
         match self.node.transfer_leader(to).await {

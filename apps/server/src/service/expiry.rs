@@ -21,7 +21,7 @@ pub async fn purge_periodically(
     let purge = encode(&[Operation::Purge]);
     loop {
         period.tick().await;
-        let may_purge = node.leader().leader == node.id() && clock.is_compared();
+        let may_purge = node.leader().leader == Some(node.id()) && clock.is_compared();
         if !may_purge || !next_purge.is_due(clock.now()) {
             continue;
         }

@@ -2,10 +2,9 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_rocks_driver::{Consistency, Node, NodeInfo, RaftStatus, RequestError, TRANSACTIONS};
+use raft_rocks_driver::{Consistency, Node, NodeInfo, RaftStatus, RequestError};
 use tokio::time::timeout_at;
 
 use crate::kv::{
@@ -37,9 +36,6 @@ pub enum FrontendError {
     #[error("the change was applied, but its result is lost{}",
         .0.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
     ResultLost(Option<String>),
-    /// Some nodes would not understand the command. Nothing was changed.
-    #[error("some nodes run an earlier version without this command; upgrade them first")]
-    MixedVersions,
     /// The transaction exceeds a limit.
     #[error("{0}; nothing was changed")]
     TooLarge(String),
@@ -60,8 +56,6 @@ pub struct Frontend {
     settings: Arc<Settings>,
     started: Instant,
     proposals: Proposals,
-    /// All members support transactions; they never stop to do so.
-    has_transactions: AtomicBool,
     clock: Arc<ClusterClock>,
     leader: LeaderClient,
     /// The start of the last successful purge for a read; locked during a purge.
@@ -77,7 +71,6 @@ impl Frontend {
             settings,
             started: Instant::now(),
             proposals: Proposals::default(),
-            has_transactions: AtomicBool::new(false),
             clock,
             last_purge: tokio::sync::Mutex::default(),
         }
@@ -113,11 +106,6 @@ impl Frontend {
         &self.proposals
     }
 
-    /// Returns whether all members are known to support transactions.
-    pub fn has_transactions(&self) -> bool {
-        self.has_transactions.load(Ordering::Relaxed)
-    }
-
     /// Applies operations as one command and returns one result each.
     ///
     /// # Errors
@@ -126,9 +114,6 @@ impl Frontend {
         &self,
         operations: &[Operation],
     ) -> Result<Vec<OperationResult>, FrontendError> {
-        if operations.iter().any(Operation::needs_version_2) {
-            self.require_transactions().await?;
-        }
         let results = self.propose(encode(operations), self.deadline()).await?;
         if results.len() != operations.len() {
             return Err(FrontendError::ResultLost(None));
@@ -147,7 +132,6 @@ impl Frontend {
         otherwise: &[Operation],
         deadline: Instant,
     ) -> Result<Branch, FrontendError> {
-        self.require_transactions().await?;
         let command = encode_transaction(conditions, operations, otherwise);
         let mut results = self.propose(command, deadline).await?;
         if let [OperationResult::Failed(problem)] = &results[..] {
@@ -162,17 +146,6 @@ impl Frontend {
             is_taken,
             results: results.split_off(1),
         })
-    }
-
-    async fn require_transactions(&self) -> Result<(), FrontendError> {
-        if !self.has_transactions.load(Ordering::Relaxed) {
-            let status = self.node.status().await?;
-            if status.raft.membership.level < TRANSACTIONS {
-                return Err(FrontendError::MixedVersions);
-            }
-            self.has_transactions.store(true, Ordering::Relaxed);
-        }
-        Ok(())
     }
 
     async fn propose(
@@ -266,7 +239,7 @@ impl Frontend {
 
     /// Returns the consistency of this node's reads, `None` if the leader must execute them.
     fn consistency(&self) -> Option<Consistency> {
-        let is_leader = self.node.leader().leader == self.node.id();
+        let is_leader = self.node.leader().leader == Some(self.node.id());
         let config = &self.settings.config;
         Some(match (config.consistency, config.redirect) {
             (ReadConsistency::Low, _) => Consistency::Stale,
@@ -329,7 +302,10 @@ impl Frontend {
     async fn not_leader(&self) -> FrontendError {
         match self.node.status().await {
             Ok(status) => {
-                let leader = status.raft.membership.node(status.raft.leader);
+                let leader = status
+                    .raft
+                    .leader
+                    .and_then(|id| status.raft.membership.node(id));
                 FrontendError::NotLeader(leader.cloned().map(Box::new))
             }
             Err(e) => e.into(),

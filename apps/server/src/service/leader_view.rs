@@ -59,7 +59,7 @@ impl LeaderClient {
 
     /// Returns the leader's view; `None` without a leader or a response.
     pub async fn view(&self, status: &RaftStatus) -> Option<LeaderView> {
-        if status.leader == status.id {
+        if status.leader == Some(status.id) {
             return Some(local_view(status));
         }
         self.request(status).await
@@ -67,7 +67,7 @@ impl LeaderClient {
 
     /// Concurrent callers wait for the same response.
     async fn request(&self, status: &RaftStatus) -> Option<LeaderView> {
-        let leader = status.membership.node(status.leader)?;
+        let leader = status.membership.node(status.leader?)?;
         let mut cache = self.cache.lock().await;
         if let Some((at, id, view)) = &cache.view
             && *id == leader.id

@@ -256,12 +256,12 @@ fn gauges(node: &NodeMetrics<'_>) {
         ),
         (
             "raft_rocks_server_has_leader",
-            flag(raft.leader != 0),
+            flag(raft.leader.is_some()),
             "1 if this node knows a leader, otherwise 0.",
         ),
         (
             "raft_rocks_server_is_leader",
-            flag(raft.leader == raft.id),
+            flag(raft.leader == Some(raft.id)),
             "1 if this node is the leader, otherwise 0.",
         ),
         (

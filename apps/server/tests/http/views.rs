@@ -148,7 +148,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
         (reason == "no leader known").then_some(())
     })
     .await;
-    assert_eq!(cluster.nodes[&2].node().leader().leader, 0);
+    assert_eq!(cluster.nodes[&2].node().leader().leader, None);
     let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
     assert!(metrics.text().await.unwrap().contains("_has_leader 0"));
     let leader: Option<String> = cluster.client(2).await.run("RAFTLEADER").await;

@@ -1,4 +1,4 @@
-//! Applies committed entries to the state machine. No threads: the runtime gives it one, the
+//! Applies committed entries to the state machine. No threads: the host gives it one, the
 //! simulator calls it.
 //!
 //! Invariants:
@@ -17,10 +17,11 @@ use std::collections::HashSet;
 use std::io;
 
 use prost::Message;
+use raft::GetEntriesContext;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use crate::apply::digest::{Digest, Digester};
-use crate::consensus::peer::{AppliedEntry, ChangeResult, Committed};
+use crate::consensus::peer::{ChangeResult, Committed};
 use crate::model::error::{Error, Result};
 use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::Membership;
@@ -41,7 +42,29 @@ const COMMANDS_MAX: usize = 64;
 const SESSION_PREFIX: &[u8] = b"session/";
 /// A larger output is not kept for a repetition.
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
+/// Bytes of entries read from the log at once.
+const READ_BYTES: u64 = 4 << 20;
 const COMMITTED: &str = "committed entries";
+
+/// An entry that the state machine has applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedEntry {
+    pub(crate) index: u64,
+    pub(crate) term: u64,
+    /// The key of a command that was forwarded.
+    pub(crate) key: Option<RequestKey>,
+    pub(crate) result: CommandResult,
+}
+
+/// The report of an applier after a batch of entries or a restore.
+#[derive(Debug)]
+pub struct Progress {
+    pub(crate) applied: u64,
+    /// `None` after a restore.
+    pub(crate) entries: Option<Vec<AppliedEntry>>,
+    pub(crate) digests: Vec<Digest>,
+    pub(crate) checkpoint: Option<Checkpoint>,
+}
 
 /// The state machine with the driver's records about it. An error of any method stops the node.
 pub struct Applier<S, M> {
@@ -152,28 +175,27 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
 
     /// Adopts the interval of digests and the limits of the log. Returns the last checkpoint, whose
     /// compaction a crash may have prevented.
-    pub fn configure(&mut self, options: &NodeOptions) -> Checkpoint {
-        self.set_digest_entries(options.digest_entries);
-        self.limits = LogLimits {
-            snapshot_entries: options.snapshot_entries,
-            snapshot_bytes: options.snapshot_bytes,
-            keep_entries: options.keep_entries,
-            keep_entries_max: options.keep_entries_max,
-            keep_bytes_max: options.keep_bytes_max,
-        };
+    pub(crate) fn configure(&mut self, options: &NodeOptions) -> Checkpoint {
+        (self.digester, self.limits) = (Digester::new(options.digest_entries), options.log);
         if self.usage.is_due(self.applied, &self.limits) {
             self.usage.advance(self.applied, 0);
         }
         self.checkpoint()
     }
 
-    /// Makes the applied index a checkpoint if enough entries or bytes follow the last one.
-    pub fn take_checkpoint(&mut self) -> Result<Option<Checkpoint>> {
-        if self.overtaken || !self.usage.is_due(self.applied, &self.limits) {
-            return Ok(None);
+    /// Returns the report about the `entries` of [`apply`](Self::apply), or about a restore. The applied
+    /// index becomes a checkpoint if enough entries or bytes follow the last one.
+    pub fn progress(&mut self, entries: Option<Vec<AppliedEntry>>) -> Result<Progress> {
+        let is_due = !self.overtaken && self.usage.is_due(self.applied, &self.limits);
+        if is_due {
+            self.usage.advance(self.applied, self.store.first_index()?);
         }
-        self.usage.advance(self.applied, self.store.first_index()?);
-        Ok(Some(self.checkpoint()))
+        Ok(Progress {
+            applied: self.applied,
+            entries,
+            digests: std::mem::take(&mut self.digests),
+            checkpoint: is_due.then(|| self.checkpoint()),
+        })
     }
 
     fn checkpoint(&self) -> Checkpoint {
@@ -181,25 +203,17 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         self.usage.checkpoint(self.limits, needs_snapshot)
     }
 
-    /// Returns whether a newer snapshot is stored: nothing is applied until the machine is
-    /// restored from it.
-    pub(crate) fn is_overtaken(&self) -> bool {
-        self.overtaken
-    }
-
-    /// Stops applying: the entries have been compacted away by a newer snapshot.
-    pub(crate) fn overtake(&mut self) {
-        self.overtaken = true;
-    }
-
-    /// Computes a digest of every `entries` applied entries; 0: none.
-    fn set_digest_entries(&mut self, entries: u64) {
-        self.digester = Digester::new(entries);
-    }
-
-    /// Returns the digests since the last call.
-    pub fn take_digests(&mut self) -> Vec<Digest> {
-        std::mem::take(&mut self.digests)
+    /// Reads the first of the entries `[low, high)` from the log. Returns none if a newer snapshot has
+    /// replaced them: nothing is applied until the machine is restored from it.
+    pub(crate) fn read_log(&mut self, low: u64, high: u64) -> Result<Vec<Entry>> {
+        let context = GetEntriesContext::empty(false);
+        let entries = self.store.entries(low, high, READ_BYTES, context);
+        self.overtaken |= self.store.first_index()? > low;
+        match entries {
+            _ if self.overtaken => Ok(Vec::new()),
+            Ok(none) if none.is_empty() => Err(Error::format("log", format!("no entry {low}"))),
+            entries => Ok(entries?),
+        }
     }
 
     /// Applies committed entries and returns their results. Entries that a snapshot contains are
@@ -447,6 +461,7 @@ impl Step<'_> {
     fn finish(&mut self, entry: &Entry, key: Option<RequestKey>, result: CommandResult) {
         self.results.push(AppliedEntry {
             index: entry.index,
+            term: entry.term,
             key,
             result,
         });
@@ -489,11 +504,7 @@ mod tests {
 
     fn committed(entries: Vec<Entry>) -> Committed {
         let changes = BTreeMap::new();
-        Committed {
-            entries,
-            changes,
-            ..Committed::default()
-        }
+        Committed { entries, changes }
     }
 
     /// Counts the commands in the store that holds the log.
@@ -507,10 +518,6 @@ mod tests {
     }
 
     impl StateMachine for SharedCount {
-        fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
-            unreachable!("commands come in batches")
-        }
-
         fn apply_batch(
             &mut self,
             commands: &[Command<'_>],
@@ -521,11 +528,11 @@ mod tests {
             Ok(vec![Vec::new(); commands.len()])
         }
 
-        fn snapshot(&self) -> Vec<u8> {
-            Vec::new()
+        fn snapshot_source(&self) -> io::Result<crate::SnapshotSource> {
+            Ok(Box::new(|_| Ok(())))
         }
 
-        fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
+        fn restore_from(&mut self, _source: &mut dyn io::Read) -> io::Result<()> {
             Ok(())
         }
 
@@ -569,7 +576,7 @@ mod tests {
         late.changes.insert(3, Ok(changed));
         for late in [late, committed(entries(4..11))] {
             assert_eq!(applier.apply(&late).unwrap(), []);
-            assert!(applier.is_overtaken());
+            assert!(applier.overtaken);
         }
         assert_eq!((applier.applied(), applier.machine().read()), (2, 2));
         assert_eq!(*applier.conf_state(), ConfState::default());
@@ -583,7 +590,7 @@ mod tests {
         let digests = |batches: &[usize]| {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
-            applier.set_digest_entries(10);
+            applier.digester = Digester::new(10);
             let mut rest = &entries[..];
             for batch in batches.iter().cycle() {
                 let (next, later) = rest.split_at(rest.len().min(*batch));
@@ -593,7 +600,7 @@ mod tests {
                     break;
                 }
             }
-            applier.take_digests()
+            applier.progress(None).unwrap().digests
         };
         let together = digests(&[35]);
         let intervals = together.iter().map(|digest| (digest.first, digest.last));
@@ -610,9 +617,9 @@ mod tests {
             change(&mut entries);
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(count)).unwrap();
-            applier.set_digest_entries(10);
+            applier.digester = Digester::new(10);
             applier.apply(&committed(entries)).unwrap();
-            applier.take_digests().remove(0).checksum
+            applier.progress(None).unwrap().digests.remove(0).checksum
         };
         let right = digest(&|_| {}, 0);
         assert_eq!(digest(&|_| {}, 0), right);

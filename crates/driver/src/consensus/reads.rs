@@ -1,29 +1,23 @@
-//! Reads that wait for a quorum or for the state machine; pure.
+//! The rounds in which a quorum confirms reads, and the lease that they grant.
 //!
 //! Invariants:
-//! 1. A linearizable read is served only after a quorum has confirmed a round that began *after*
-//!    the read arrived, and after the machine has applied the index of that round.
+//! 1. A read is confirmed only by a round that began *after* the read arrived.
 //! 2. A lease begins when its round *begins*: the quorum that confirms the round grants no vote for
 //!    an election timeout from a later moment on. The caller's clock must count pauses of the
 //!    process.
 //! 3. A lease ends with the term, and with the first attempt to transfer leadership: that election
 //!    ignores leases.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::model::request::RequestId;
-
-/// Reads that one question to the quorum confirms.
+/// The questions to the quorum that confirm the same reads.
 #[derive(Debug)]
 struct Round {
-    /// A question that is repeated gets a new number: raft-rs takes the answer to an earlier
-    /// question with the same context for the answer to a later one, and for all before it.
-    numbers: Vec<u64>,
-    reads: Vec<RequestId>,
+    /// The number of the first question. A repeated one gets a new number: raft-rs takes the answer to
+    /// an earlier question with the same context for the answer to a later one, and for all before it.
+    first: u64,
     begun: Duration,
     term: u64,
-    since_tick: u64,
     asked_tick: u64,
 }
 
@@ -35,66 +29,53 @@ struct Lease {
 
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// Arrived since the last round began.
-    arrived: Vec<RequestId>,
-    round: Option<Round>,
+    /// The number of rounds that have begun.
+    rounds: u64,
+    open: Option<Round>,
+    /// Whether a read waits for the next round.
+    is_wanted: bool,
     questions: u64,
-    /// Confirmed reads with their ticks, by the index that the machine must reach.
-    confirmed: BTreeMap<u64, Vec<(RequestId, u64)>>,
     lease: Option<Lease>,
     /// The last term with an attempt to transfer leadership.
     transfer_term: u64,
 }
 
 impl Reads {
-    pub(crate) fn arrive(&mut self, id: RequestId) {
-        self.arrived.push(id);
+    /// Returns the round that will confirm a read that arrives now.
+    pub(crate) fn next_round(&mut self) -> u64 {
+        self.is_wanted = true;
+        self.rounds + 1
     }
 
-    pub(crate) fn len(&self) -> usize {
-        let confirmed: usize = self.confirmed.values().map(Vec::len).sum();
-        let asked = self.round.as_ref().map_or(0, |round| round.reads.len());
-        self.arrived.len() + asked + confirmed
-    }
-
-    /// Begins a round if reads wait and none is open. Returns the number of the question.
-    pub(crate) fn begin(&mut self, now: Duration, term: u64, tick: u64) -> Option<u64> {
-        if self.round.is_some() || self.arrived.is_empty() {
-            return None;
+    /// Returns the number of a question to ask now: for a new round, or again after `every` ticks,
+    /// because it may be lost.
+    pub(crate) fn ask(&mut self, now: Duration, term: u64, tick: u64, every: u64) -> Option<u64> {
+        match &mut self.open {
+            Some(round) if tick >= round.asked_tick + every => round.asked_tick = tick,
+            None if self.is_wanted => {
+                (self.rounds, self.is_wanted) = (self.rounds + 1, false);
+                self.open = Some(Round {
+                    first: self.questions + 1,
+                    begun: now,
+                    term,
+                    asked_tick: tick,
+                });
+            }
+            _ => return None,
         }
         self.questions += 1;
-        self.round = Some(Round {
-            numbers: vec![self.questions],
-            reads: std::mem::take(&mut self.arrived),
-            begun: now,
-            term,
-            since_tick: tick,
-            asked_tick: tick,
-        });
         Some(self.questions)
     }
 
-    /// Returns the number for a repetition of the question, which may be lost, when it is due.
-    pub(crate) fn ask_again(&mut self, tick: u64, every: u64) -> Option<u64> {
-        let round = self.round.as_mut()?;
-        if tick < round.asked_tick + every {
-            return None;
-        }
-        round.asked_tick = tick;
-        self.questions += 1;
-        round.numbers.push(self.questions);
-        Some(self.questions)
-    }
-
-    /// Ends the round: a quorum has confirmed a question at `index`. On a leader in `term`,
+    /// Returns the round that ends because a quorum has confirmed a question. On a leader in `term`,
     /// `lease` is how long the confirmation keeps other leaders away.
-    pub(crate) fn confirm(&mut self, number: u64, index: u64, term: u64, lease: Option<Duration>) {
-        let Some(round) = self.round.take_if(|round| round.numbers.contains(&number)) else {
-            return;
-        };
-        for id in round.reads {
-            self.wait_for(index, id, round.since_tick);
-        }
+    pub(crate) fn confirm(
+        &mut self,
+        number: u64,
+        term: u64,
+        lease: Option<Duration>,
+    ) -> Option<u64> {
+        let round = self.open.take_if(|round| number >= round.first)?;
         if let Some(lasts) = lease
             && round.term == term
             && self.transfer_term != term
@@ -102,6 +83,7 @@ impl Reads {
             let until = round.begun + lasts;
             self.lease = Some(Lease { term, until });
         }
+        Some(self.rounds)
     }
 
     pub(crate) fn has_lease(&self, now: Duration, term: u64) -> bool {
@@ -114,42 +96,6 @@ impl Reads {
         self.transfer_term = term;
         self.lease = None;
     }
-
-    /// Returns whether reads wait for the machine.
-    pub(crate) fn await_machine(&self) -> bool {
-        !self.confirmed.is_empty()
-    }
-
-    /// Serves a read of tick `since_tick` as soon as `index` is applied.
-    pub(crate) fn wait_for(&mut self, index: u64, id: RequestId, since_tick: u64) {
-        let confirmed = self.confirmed.entry(index).or_default();
-        confirmed.push((id, since_tick));
-    }
-
-    /// Removes the reads that may be served at this applied index.
-    pub(crate) fn serve(&mut self, applied: u64) -> Vec<RequestId> {
-        let later = self.confirmed.split_off(&(applied + 1));
-        let served = std::mem::replace(&mut self.confirmed, later);
-        served.into_values().flatten().map(|(id, _)| id).collect()
-    }
-
-    /// Removes the reads that wait for the quorum or the machine since `tick` or longer.
-    pub(crate) fn expire(&mut self, tick: u64) -> Vec<RequestId> {
-        let expired = self.round.take_if(|round| round.since_tick <= tick);
-        let mut expired = expired.map_or_else(Vec::new, |round| round.reads);
-        self.confirmed.retain(|_, reads| {
-            let old = reads.extract_if(.., |(_, since)| *since <= tick);
-            expired.extend(old.map(|(id, _)| id));
-            !reads.is_empty()
-        });
-        expired
-    }
-
-    pub(crate) fn take_all(&mut self) -> Vec<RequestId> {
-        let mut all = std::mem::take(&mut self.arrived);
-        all.extend(self.expire(u64::MAX));
-        all
-    }
 }
 
 #[cfg(test)]
@@ -158,33 +104,30 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// Returns reads with an open round for read 1, and the number of its question.
+    /// Returns reads with an open round, and the number of its question.
     fn begun(term: u64, tick: u64) -> (Reads, u64) {
         let mut reads = Reads::default();
-        reads.arrive(1);
-        let question = reads.begin(SECOND, term, tick).unwrap();
+        assert_eq!(reads.next_round(), 1);
+        let question = reads.ask(SECOND, term, tick, 2).unwrap();
         (reads, question)
     }
 
     #[test]
     fn read_during_a_round_waits_for_the_next() {
         let (mut reads, first) = begun(1, 0);
-        reads.arrive(2);
-        assert_eq!(reads.begin(SECOND, 1, 0), None);
-        reads.confirm(first, 10, 1, None);
-        assert!(reads.serve(9).is_empty());
-        assert_eq!(reads.serve(10), [1]);
-        let second = reads.begin(SECOND, 1, 0).unwrap();
-        reads.confirm(first, 11, 1, None);
-        assert!(reads.serve(11).is_empty());
-        reads.confirm(second, 11, 1, None);
-        assert_eq!(reads.serve(11), [2]);
+        assert_eq!(reads.next_round(), 2);
+        assert_eq!(reads.ask(SECOND, 1, 0, 2), None);
+        assert_eq!(reads.confirm(first, 1, None), Some(1));
+        let second = reads.ask(SECOND, 1, 0, 2).unwrap();
+        assert_eq!(reads.confirm(first, 1, None), None);
+        assert_eq!(reads.confirm(second, 1, None), Some(2));
+        assert_eq!(reads.ask(SECOND, 1, 9, 2), None);
     }
 
     #[test]
     fn lease_lasts_from_begin_of_round_to_end_of_term() {
         let (mut reads, round) = begun(3, 0);
-        reads.confirm(round, 10, 3, Some(SECOND));
+        reads.confirm(round, 3, Some(SECOND));
         assert!(reads.has_lease(SECOND + SECOND / 2, 3));
         assert!(!reads.has_lease(2 * SECOND, 3));
         assert!(!reads.has_lease(SECOND, 4));
@@ -194,38 +137,23 @@ mod tests {
     fn lease_is_not_granted_after_leader_transfer() {
         let (mut reads, round) = begun(3, 0);
         reads.end_lease(3);
-        reads.confirm(round, 10, 3, Some(SECOND));
+        reads.confirm(round, 3, Some(SECOND));
         assert!(!reads.has_lease(SECOND, 3));
     }
 
     #[test]
     fn lease_is_not_granted_by_round_of_earlier_term() {
         let (mut reads, round) = begun(3, 0);
-        reads.confirm(round, 10, 4, Some(SECOND));
+        reads.confirm(round, 4, Some(SECOND));
         assert!(!reads.has_lease(SECOND, 4));
     }
 
     #[test]
-    fn unanswered_round_is_repeated_then_expires() {
-        let (mut reads, round) = begun(1, 5);
-        assert_eq!(reads.ask_again(6, 2), None);
-        let again = reads.ask_again(7, 2).unwrap();
-        assert_ne!(again, round);
-        assert_eq!(reads.ask_again(8, 2), None);
-        assert!(reads.expire(4).is_empty());
-        assert_eq!(reads.expire(5), [1]);
-        assert_eq!(reads.len(), 0);
-    }
-
-    /// It waited indefinitely when the machine never reached its index.
-    #[test]
-    fn confirmed_read_expires_when_machine_lags() {
-        let (mut reads, round) = begun(1, 5);
-        reads.confirm(round, 10, 1, None);
-        reads.wait_for(10, 2, 6);
-        assert!(reads.expire(4).is_empty());
-        assert_eq!(reads.expire(5), [1]);
-        assert_eq!(reads.serve(10), [2]);
-        assert_eq!(reads.len(), 0);
+    fn unanswered_round_is_repeated() {
+        let (mut reads, first) = begun(1, 5);
+        assert_eq!(reads.ask(SECOND, 1, 6, 2), None);
+        assert_ne!(reads.ask(SECOND, 1, 7, 2).unwrap(), first);
+        assert_eq!(reads.ask(SECOND, 1, 8, 2), None);
+        assert_eq!(reads.confirm(first, 1, None), Some(1));
     }
 }

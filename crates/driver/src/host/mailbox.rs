@@ -1,379 +1,319 @@
-//! The inputs of the raft task.
+//! The inputs of a group's task, and the state that it publishes.
 //!
 //! Invariants:
-//! 1. Messages of other nodes are bounded in number and bytes. Further ones are dropped and
-//!    counted; raft repeats them.
+//! 1. Packets are bounded in number by the group, and in bytes by the host. Further ones are dropped and
+//!    counted; raft repeats them. Heartbeats and votes have no bytes in this sense.
 //! 2. Events are never dropped: requests are bounded by their permits, and the others by the work
 //!    of the node itself.
+//! 3. Nothing is dropped within the lock: that may notify a waiting task.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::future::{Future as _, poll_fn};
-use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Poll, Waker};
-use std::time::Instant;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use raft::GetEntriesContext;
-use raft::eraftpb::Message;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
-use crate::consensus::peer::{AppliedEntry, CanWait, Consistency, RaftStatus, SnapshotOutcome};
-use crate::host::routes::Responder;
-use crate::model::request::Request;
-use crate::model::retention::Checkpoint;
-use crate::protocol::transport::bytes_of;
+use crate::consensus::peer::CanWait;
+use crate::model::budget::{Budget, Reservation};
+use crate::model::error::Error;
+use crate::model::membership::Membership;
+use crate::model::request::RequestResult;
+use crate::protocol::transport::{Body, Packet, has_entries};
+use crate::replica::{Backlog, Input, Leadership, NodeStatus};
 
-/// Messages that wait at most.
-const MESSAGES_MAX: usize = 4096;
-/// Their bytes.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Messages handled between two looks at the clock.
-const MESSAGES_AT_ONCE: usize = 512;
+/// Packets that wait at most.
+const PACKETS_MAX: usize = 4096;
+/// Packets handled between two looks at the clock.
+const PACKETS_AT_ONCE: usize = 256;
 
-/// Holds the place of a request and of its bytes until the request has a result.
-pub(crate) type Permit = Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>;
+/// Holds the place of a request until it has a result.
+pub(crate) type Permit = Arc<OwnedSemaphorePermit>;
+/// Receives the result of a request.
+pub(crate) type Responder = (oneshot::Sender<RequestResult>, Permit);
 
-/// An input of the raft task, other than a message.
+/// An input of a group's task, other than a packet.
 pub(crate) enum Event {
-    /// The Ready with this number is durable, or lost.
-    Persisted(u64, raft_rocks::Result<()>),
-    Applied(Vec<AppliedEntry>),
-    /// Entries for a follower can be read.
-    Fetched(GetEntriesContext),
-    /// The machine was restored and is at this index.
-    Restored(u64),
-    Request(Request, Responder),
-    Read(Consistency, Responder),
-    Campaign,
-    CommitZones(BTreeMap<u64, u64>),
-    Status(oneshot::Sender<RaftStatus>),
-    Checkpoint(Checkpoint),
-    /// The application asks for a snapshot.
-    MakeSnapshot,
-    SnapshotMade(SnapshotOutcome),
-    /// The snapshot stream to a node has ended.
-    SnapshotSent {
-        to: u64,
-        ok: bool,
-    },
-    /// A complete snapshot has arrived.
-    SnapshotReceived,
-    /// Another member reports that this node was removed.
-    Removed,
-    /// The state has diverged at this index.
-    Diverged(u64),
-    /// Another thread of the node failed.
-    Failed(String),
-    /// Stop in good order.
-    Shutdown,
+    Input(Input<Responder>),
+    Status(oneshot::Sender<NodeStatus>),
+    /// Another thread has left work in the replica.
+    Wake,
 }
 
 impl Event {
     fn can_wait(&self, can_wait: CanWait) -> bool {
-        match self {
-            Event::Applied(_) => can_wait.applied,
-            Event::Persisted(_, Ok(())) => can_wait.persisted,
-            _ => false,
-        }
+        matches!(self, Event::Input(input) if input.can_wait(can_wait))
     }
 }
 
-/// The inputs of one turn of the raft task.
+/// The inputs of one turn.
 #[derive(Default)]
 pub(crate) struct Mail {
-    pub messages: Vec<Message>,
     pub events: Vec<Event>,
-    pub unreachable: BTreeSet<u64>,
-    pub closed: bool,
-}
-
-impl Mail {
-    /// Returns whether all inputs can wait.
-    fn can_wait(&self, can_wait: CanWait) -> bool {
-        let mut messages = self.messages.iter();
-        messages.all(|message| can_wait.includes(message))
-            && self.events.iter().all(|event| event.can_wait(can_wait))
-            && self.unreachable.is_empty()
-            && !self.closed
-    }
+    pub packets: VecDeque<(Packet, Reservation)>,
 }
 
 #[derive(Default)]
 struct State {
     mail: Mail,
-    message_bytes: usize,
-    can_wait: CanWait,
-    /// Of the raft task while it waits.
-    waker: Option<Waker>,
+    is_closed: bool,
+    /// Set while the task waits: the inputs that do not wake it.
+    waiting: Option<CanWait>,
 }
 
-#[derive(Default)]
+/// The part of a group that its host and its handles know.
 pub(crate) struct Mailbox {
     state: Mutex<State>,
+    arrived: Notify,
     pub messages_dropped: AtomicU64,
+    /// The places of this node's requests.
+    pub permits: Arc<Semaphore>,
+    /// Unset until the node has joined.
+    pub cluster_id: OnceLock<Vec<u8>>,
+    pub membership: Mutex<Membership>,
+    pub is_removed: AtomicBool,
+    pub leadership: watch::Sender<Leadership>,
+    /// The reason why the node has stopped.
+    pub stopped: watch::Sender<Option<Arc<Error>>>,
+    /// Whether all its work has ended and released the store.
+    pub finished: watch::Sender<bool>,
 }
 
 impl Mailbox {
-    /// Passes an event to the raft task. Returns `false` if the node has stopped.
+    pub(crate) fn new(requests_max: usize) -> Self {
+        Mailbox {
+            state: Mutex::default(),
+            arrived: Notify::new(),
+            messages_dropped: AtomicU64::new(0),
+            permits: Arc::new(Semaphore::new(requests_max.min(Semaphore::MAX_PERMITS))),
+            cluster_id: OnceLock::new(),
+            membership: Mutex::default(),
+            is_removed: AtomicBool::new(false),
+            leadership: watch::Sender::default(),
+            stopped: watch::Sender::default(),
+            finished: watch::Sender::default(),
+        }
+    }
+
+    /// Passes an event to the task. Returns `false` if the node has stopped.
     pub(crate) fn send(&self, event: Event) -> bool {
-        // The event must not be dropped within the lock: that may notify a waiting task.
         let mut state = self.state.lock();
-        if !state.mail.closed {
-            let wakes = !event.can_wait(state.can_wait);
-            state.mail.events.push(event);
-            let waker = state.waker.take_if(|_| wakes);
-            drop(state);
-            wake(waker);
-            return true;
+        if state.is_closed {
+            return false;
         }
-        false
-    }
-
-    /// Passes messages of another node to the raft task.
-    pub(crate) fn send_messages(&self, messages: impl IntoIterator<Item = Message>) {
-        let mut state = self.state.lock();
-        let mut wakes = false;
-        for message in messages {
-            let bytes = state.message_bytes;
-            let added = bytes_of(&message);
-            let is_full = state.mail.messages.len() >= MESSAGES_MAX
-                || (bytes + added > MESSAGE_BYTES_MAX && bytes > 0);
-            if is_full || state.mail.closed {
-                self.messages_dropped.fetch_add(1, Ordering::Relaxed);
-            } else {
-                wakes |= !state.can_wait.includes(&message);
-                state.message_bytes += added;
-                state.mail.messages.push(message);
-            }
-        }
-        let waker = state.waker.take_if(|_| wakes);
+        let waiting = state.waiting.take_if(|can_wait| !event.can_wait(*can_wait));
+        state.mail.events.push(event);
         drop(state);
-        wake(waker);
+        self.wake(waiting);
+        true
     }
 
-    pub(crate) fn unreachable(&self, id: u64) {
-        let waker = {
-            let mut state = self.state.lock();
-            state.mail.unreachable.insert(id);
-            state.waker.take()
+    pub(crate) fn input(&self, input: Input<Responder>) -> bool {
+        self.send(Event::Input(input))
+    }
+
+    /// Passes a packet to the task, as far as it fits into `budget`.
+    pub(crate) fn deliver(&self, mut packet: Packet, budget: &Arc<Budget>) {
+        let mut reservation = budget.try_reserve(packet.payload_bytes());
+        if let (None, Body::Raft(messages)) = (&reservation, &mut packet.body) {
+            let dropped = messages
+                .extract_if(.., |message| has_entries(message))
+                .count();
+            self.messages_dropped
+                .fetch_add(dropped as u64, Ordering::Relaxed);
+            reservation = Some(budget.reserve(0));
+        }
+        let mut state = self.state.lock();
+        let Some(reservation) =
+            reservation.take_if(|_| !state.is_closed && state.mail.packets.len() < PACKETS_MAX)
+        else {
+            self.messages_dropped.fetch_add(1, Ordering::Relaxed);
+            return;
         };
-        wake(waker);
+        let waiting = state
+            .waiting
+            .take_if(|can_wait| !packet.can_wait(*can_wait));
+        state.mail.packets.push_back((packet, reservation));
+        drop(state);
+        self.wake(waiting);
     }
 
-    /// Waits for inputs until the deadline. Those that `can_wait` do not end the wait. The ready
-    /// tasks of the runtime run first: they may add inputs, and must not starve.
-    pub(crate) async fn take(&self, deadline: Instant, can_wait: CanWait) -> Mail {
-        let mut at_deadline = pin!(tokio::time::sleep_until(deadline.into()));
-        let mut has_yielded = false;
-        poll_fn(|context| {
+    fn wake(&self, waiting: Option<CanWait>) {
+        if waiting.is_some() {
+            self.arrived.notify_waiters();
+        }
+    }
+
+    /// Waits for an input that cannot wait, or for the end of the node.
+    pub(crate) async fn wait(&self, can_wait: CanWait) {
+        let arrived = self.arrived.notified();
+        {
             let mut state = self.state.lock();
-            // The timer rounds up to milliseconds.
-            if state.mail.can_wait(can_wait)
-                && Instant::now() < deadline
-                && at_deadline.as_mut().poll(context).is_pending()
+            let Mail { events, packets } = &state.mail;
+            if state.is_closed
+                || !events.iter().all(|event| event.can_wait(can_wait))
+                || !packets.iter().all(|(packet, _)| packet.can_wait(can_wait))
             {
-                state.can_wait = can_wait;
-                state.waker = Some(context.waker().clone());
-                return Poll::Pending;
+                return;
             }
-            state.waker = None;
-            if !std::mem::replace(&mut has_yielded, true) {
-                // Unlike `yield_now`, this polls no sockets, which would cost a system call.
-                context.waker().wake_by_ref();
-                return Poll::Pending;
+            state.waiting = Some(can_wait);
+        }
+        arrived.await;
+    }
+
+    /// Returns the inputs of the next turn, or `None` if the node has stopped.
+    pub(crate) fn take(&self) -> Option<Mail> {
+        let mut state = self.state.lock();
+        state.waiting = None;
+        let mut mail = std::mem::take(&mut state.mail);
+        if mail.packets.len() > PACKETS_AT_ONCE {
+            state.mail.packets = mail.packets.split_off(PACKETS_AT_ONCE);
+        }
+        (!state.is_closed).then_some(mail)
+    }
+
+    /// Stops the node: drops all inputs, and refuses later ones. The first cause stays, unless a later one
+    /// reveals damage.
+    pub(crate) fn close(&self, cause: Error) {
+        self.stopped.send_if_modified(|stopped| {
+            let is_new = stopped
+                .as_ref()
+                .is_none_or(|first| cause.is_damage() && !first.is_damage());
+            if is_new {
+                *stopped = Some(Arc::new(cause));
             }
-            Poll::Ready(state.take())
-        })
-        .await
+            is_new
+        });
+        self.permits.close();
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        let (_dropped, waiting) = (std::mem::take(&mut state.mail), state.waiting.take());
+        drop(state);
+        self.wake(waiting);
     }
 
-    /// Drops all inputs, and refuses later ones.
-    pub(crate) fn close(&self) {
-        let closed = Mail {
-            closed: true,
-            ..Mail::default()
-        };
-        let (dropped, waker) = {
-            let mut state = self.state.lock();
-            state.message_bytes = 0;
-            let dropped = std::mem::replace(&mut state.mail, closed);
-            (dropped, state.waker.take())
-        };
-        wake(waker);
-        // Outside of the lock, as above.
-        drop(dropped);
+    pub(crate) fn is_closed(&self) -> bool {
+        self.permits.is_closed()
     }
 
-    /// Returns the number of waiting messages and their bytes.
-    pub(crate) fn depth(&self) -> (usize, usize) {
-        let state = self.state.lock();
-        (state.mail.messages.len(), state.message_bytes)
-    }
-}
-
-fn wake(waiting: Option<Waker>) {
-    if let Some(waker) = waiting {
-        waker.wake();
-    }
-}
-
-impl State {
-    fn take(&mut self) -> Mail {
-        let count = self.mail.messages.len().min(MESSAGES_AT_ONCE);
-        let later = self.mail.messages.split_off(count);
-        self.message_bytes = later.iter().map(bytes_of).sum();
-        let next = Mail {
-            messages: later,
-            closed: self.mail.closed,
-            ..Mail::default()
-        };
-        std::mem::replace(&mut self.mail, next)
+    pub(crate) fn backlog(&self) -> Backlog {
+        let packets = &self.state.lock().mail.packets;
+        let bytes = packets
+            .iter()
+            .map(|(_, reservation)| reservation.bytes())
+            .sum();
+        Backlog {
+            count: packets.len(),
+            bytes,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::task::Context;
-    use std::time::Duration;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use raft::eraftpb::{Entry, Message, MessageType};
 
     use super::*;
-    use raft::eraftpb::{Entry, MessageType};
+    use crate::model::membership::NodeInfo;
+    use crate::protocol::address_book::AddressBook;
 
-    fn message(bytes: usize) -> Message {
-        let mut entry = Entry::default();
-        entry.data = vec![0; bytes].into();
-        let mut message = Message::default();
-        message.set_entries(vec![entry].into());
-        message
-    }
-
-    fn run<T>(future: impl Future<Output = T>) -> T {
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        runtime.enable_time().build().unwrap().block_on(future)
-    }
-
-    fn take_now(mailbox: &Mailbox) -> Mail {
-        run(mailbox.take(Instant::now(), CanWait::default()))
-    }
-
-    #[test]
-    fn messages_beyond_the_bounds_are_dropped_but_not_events() {
-        let mailbox = Mailbox::default();
-        mailbox.send_messages(vec![message(1); MESSAGES_MAX + 1]);
-        for _ in 0..10 {
-            assert!(mailbox.send(Event::Campaign));
-        }
-        let mail = take_now(&mailbox);
-        assert_eq!(
-            (mail.messages.len(), mail.events.len()),
-            (MESSAGES_AT_ONCE, 10)
-        );
-        while !take_now(&mailbox).messages.is_empty() {}
-        mailbox.send_messages(vec![message(MESSAGE_BYTES_MAX / 2); 2]);
-        assert_eq!(take_now(&mailbox).messages.len(), 1);
-        // An empty mailbox accepts a message of any size.
-        mailbox.send_messages([message(MESSAGE_BYTES_MAX)]);
-        assert_eq!(mailbox.depth().0, 1);
-        assert_eq!(mailbox.messages_dropped.load(Ordering::Relaxed), 2);
-    }
-
-    #[test]
-    fn only_inputs_that_cannot_wait_end_the_wait() {
-        let acknowledgement = |index| {
-            let mut message = Message::default();
-            message.set_msg_type(MessageType::MsgAppendResponse);
-            message.index = index;
+    /// Returns a packet with a heartbeat, and an entry of these bytes.
+    fn packet(bytes: Option<usize>) -> Packet {
+        let mut messages = vec![Message::default()];
+        messages.extend(bytes.map(|bytes| {
+            let (mut entry, mut message) = (Entry::default(), Message::default());
+            entry.data = vec![0; bytes].into();
+            message.set_msg_type(MessageType::MsgAppend);
+            message.set_entries(vec![entry].into());
             message
-        };
-        let (mailbox, later) = (Mailbox::default(), Instant::now() + Duration::from_secs(60));
-        let can_wait = CanWait {
-            applied: true,
-            persisted: true,
-            acknowledged: 5,
-        };
-        let mail = std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| run(mailbox.take(later, can_wait)));
-            mailbox.send(Event::Applied(Vec::new()));
-            mailbox.send(Event::Persisted(1, Ok(())));
-            mailbox.send_messages([acknowledgement(5)]);
-            mailbox.send_messages([acknowledgement(6)]);
-            waiting.join().unwrap()
-        });
-        assert_eq!((mail.events.len(), mail.messages.len()), (2, 2));
-        assert!(Instant::now() < later, "an input was overlooked");
+        }));
+        AddressBook::default()
+            .envelope(&NodeInfo::default(), Body::Raft(messages))
+            .packet
     }
 
-    /// Counts wake-ups.
-    #[derive(Default)]
-    struct Wakes(AtomicU64);
+    #[test]
+    fn entries_beyond_the_budget_are_dropped_but_not_heartbeats() {
+        let (mailbox, other, budget) = (Mailbox::new(1), Mailbox::new(1), Budget::new(1000));
+        // An empty budget accepts a packet of any size.
+        other.deliver(packet(Some(2000)), &budget);
+        mailbox.deliver(packet(Some(1)), &budget);
+        assert_eq!(mailbox.take().unwrap().packets[0].0, packet(None));
+        drop(other);
+        mailbox.deliver(packet(Some(1)), &budget);
+        assert_eq!(mailbox.take().unwrap().packets[0].0, packet(Some(1)));
+        assert_eq!(
+            (mailbox.messages_dropped.into_inner(), budget.used()),
+            (1, 0)
+        );
+    }
 
-    impl std::task::Wake for Wakes {
-        fn wake(self: Arc<Self>) {
-            self.0.fetch_add(1, Ordering::Relaxed);
+    #[test]
+    fn packets_beyond_their_number_are_dropped_but_not_events() {
+        let (mailbox, budget) = (Mailbox::new(1), Budget::new(0));
+        for _ in 0..=PACKETS_MAX {
+            mailbox.deliver(packet(None), &budget);
+            assert!(mailbox.input(Input::Campaign));
         }
+        let mail = mailbox.take().unwrap();
+        assert_eq!(
+            (mail.packets.len(), mail.events.len()),
+            (PACKETS_AT_ONCE, PACKETS_MAX + 1)
+        );
+        assert_eq!(mailbox.backlog().count, PACKETS_MAX - PACKETS_AT_ONCE);
+        assert_eq!(mailbox.messages_dropped.into_inner(), 1);
     }
 
     /// Each operation holds the lock once, so that the orders of operations are all thread schedules.
     #[test]
-    fn no_order_of_operations_loses_a_wakeup() {
-        const LEN: u32 = 8;
+    fn wait_ends_exactly_with_an_input_that_cannot_wait() {
+        const LEN: u32 = 7;
         let can_wait = CanWait {
-            applied: true,
-            ..CanWait::default()
+            persisted: true,
+            acknowledged: 0,
         };
-        let mut runtime = tokio::runtime::Builder::new_current_thread();
-        let runtime = runtime.enable_time().build().unwrap();
-        let _entered = runtime.enter();
-        for order in 0..3_u64.pow(LEN) {
-            let (mailbox, wakes) = (Mailbox::default(), Arc::new(Wakes::default()));
-            let waker = Waker::from(Arc::clone(&wakes));
-            let mut context = Context::from_waker(&waker);
-            let later = Instant::now() + Duration::from_secs(60);
-            let mut take = pin!(mailbox.take(later, can_wait));
-            let (mut mail, mut seen) = (None, None);
-            let mut run_if_woken = || {
-                let now = wakes.0.load(Ordering::Relaxed);
-                if mail.is_none()
-                    && seen.replace(now) != Some(now)
-                    && let Poll::Ready(taken) = take.as_mut().poll(&mut context)
-                {
-                    mail = Some(taken);
-                }
-            };
-            let (mut sent, mut is_urgent) = (0, false);
-            for step in 0..LEN {
-                let event = match order / 3_u64.pow(step) % 3 {
+        for order in 0..4_u64.pow(LEN) {
+            let (mailbox, budget) = (Mailbox::new(1), Budget::new(0));
+            let mut wait = pin!(mailbox.wait(can_wait));
+            let (mut has_ended, mut is_urgent) = (false, false);
+            for step in 0..=LEN {
+                match order / 4_u64.pow(step) % 4 {
                     0 => {
-                        run_if_woken();
-                        continue;
+                        has_ended = has_ended
+                            || wait
+                                .as_mut()
+                                .poll(&mut Context::from_waker(Waker::noop()))
+                                .is_ready();
+                        assert_eq!(has_ended, is_urgent, "order {order}");
                     }
-                    1 => Event::Applied(Vec::new()),
-                    _ => Event::Campaign,
-                };
-                is_urgent |= matches!(event, Event::Campaign);
-                sent += 1;
-                mailbox.send(event);
+                    1 => assert!(mailbox.input(Input::Persisted(1, Ok(())))),
+                    2 => is_urgent = mailbox.input(Input::Campaign),
+                    _ => {
+                        mailbox.deliver(packet(None), &budget);
+                        is_urgent = true;
+                    }
+                }
             }
-            (0..LEN).for_each(|_| run_if_woken());
-            assert_eq!(mail.is_some(), is_urgent, "order {order}");
-            let taken = mail.map_or(0, |mail| mail.events.len());
-            assert_eq!(
-                taken + mailbox.state.lock().mail.events.len(),
-                sent,
-                "order {order}"
-            );
         }
     }
 
     #[test]
-    fn closed_mailbox_refuses_everything() {
-        let mailbox = Mailbox::default();
-        mailbox.close();
-        assert!(!mailbox.send(Event::Campaign));
-        mailbox.send_messages([message(1)]);
-        assert!(take_now(&mailbox).closed);
-        assert_eq!(mailbox.depth().0, 0);
+    fn closed_mailbox_refuses_everything_and_keeps_damage_as_its_cause() {
+        let mailbox = Mailbox::new(1);
+        for cause in [
+            Error::ShutDown,
+            Error::StateDiverged { index: 1 },
+            Error::RuntimeEnded,
+        ] {
+            mailbox.close(cause);
+        }
+        assert!(!mailbox.input(Input::Campaign));
+        mailbox.deliver(packet(None), &Budget::new(0));
+        assert_eq!(mailbox.backlog().count, 0);
+        assert!(mailbox.take().is_none());
+        assert!(mailbox.stopped.borrow().as_ref().unwrap().is_damage());
     }
 }

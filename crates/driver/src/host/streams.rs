@@ -1,165 +1,158 @@
-//! The threads that send and receive snapshots.
+//! Snapshot streams: a task for each outgoing one, and the received frames. Their reads and writes run in the
+//! snapshot pool, which no stream occupies while it waits for the network.
 
-use std::collections::HashSet;
-use std::convert::Infallible;
+use std::collections::hash_map::Entry;
 use std::io::{self, Read};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use raft_rocks::SnapshotReference;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
-use crate::host::mailbox::Event;
-use crate::host::routes::ReceivedFrame;
-use crate::host::shared::Shared;
+use super::group::{Group, ReceivedFrame, Worker};
+use super::mailbox::Event;
+use crate::model::error::{Error, Result};
 use crate::model::log_store::LogStore;
-use crate::model::membership::NodeInfo;
-use crate::protocol::snapshot_stream::{Action, Incoming, Outgoing};
-use crate::protocol::transport::{Body, SendError, SnapshotFrame};
+use crate::model::state_machine::StateMachine;
+use crate::protocol::snapshot_stream::{Action, Outgoing};
+use crate::protocol::transport::{Body, Chunk, Envelope, Packet, SendError, SnapshotFrame};
 use crate::protocol::wire;
+use crate::replica::Input;
 
 /// The pause after the transport's queue was full.
 const FULL_PAUSE: Duration = Duration::from_millis(10);
+/// Frames that wait for one side of a stream. It misses further ones, and the protocol repeats them.
+const FRAMES_MAX: usize = 32;
 
-/// The outgoing streams, one per receiver.
-pub(crate) struct Streams<S> {
-    store: S,
-    shared: Arc<Shared>,
-    /// The receivers.
-    running: HashSet<u64>,
-    started: u64,
-    /// Each thread holds a clone until it has released the store.
-    alive: Sender<Infallible>,
-}
+impl<S: LogStore, M: StateMachine> Group<S, M> {
+    const RECEIVER: Worker<Self, ReceivedFrame> = Worker {
+        name: "the receiver of a snapshot",
+        parts: |group| (&group.frames, &group.place.host.0.snapshot_pool),
+        run: Self::receive_frame,
+    };
 
-impl<S: LogStore> Streams<S> {
-    pub(crate) fn new(store: S, shared: Arc<Shared>, alive: Sender<Infallible>) -> Self {
-        Streams {
-            store,
-            shared,
-            running: HashSet::new(),
-            started: 0,
-            alive,
-        }
-    }
-
-    /// Starts to stream the snapshot of a message. Returns `false` if that is impossible; otherwise
-    /// one [`Event::SnapshotSent`] follows.
-    pub(crate) fn start(&mut self, message: Message) -> bool {
-        let to = message.to;
-        let node = self.shared.network.node(to);
-        let Some(node) = node.filter(|_| !self.running.contains(&to)) else {
-            return false;
+    /// Passes a frame to its side of a stream.
+    pub(super) fn on_frame(self: &Arc<Self>, packet: Packet, reply: Envelope) {
+        let Body::Snapshot(stream, frame) = packet.body else {
+            return;
         };
-        self.started += 1;
-        let transfer = self.shared.incarnation.wrapping_add(self.started);
-        let frames = self.shared.frames.outgoing(transfer);
-        let (store, shared) = (self.store.clone(), Arc::clone(&self.shared));
-        let alive = self.alive.clone();
-        let thread = std::thread::Builder::new().name("raft-stream".to_owned());
-        let thread = thread.spawn(move || {
-            let stream = || {
-                Stream::open(&store, &shared, node, &message, transfer)
-                    .and_then(|mut stream| stream.run(&frames))
-            };
-            let sent = catch_unwind(AssertUnwindSafe(stream));
-            let sent = sent.unwrap_or_else(|_| Err(io::Error::other("the thread panicked")));
-            if let Err(e) = &sent {
-                log::info!("snapshot stream to node {to} failed: {e}");
-            }
-            shared.frames.remove(transfer);
-            drop(store);
-            let ok = sent.is_ok();
-            shared.mailbox.send(Event::SnapshotSent { to, ok });
-            drop(alive);
-        });
-        if let Err(e) = thread {
-            log::warn!("cannot start a thread for a snapshot stream: {e}");
-            self.shared.frames.remove(transfer);
-            return false;
+        if let SnapshotFrame::Begin(_) | SnapshotFrame::Chunk(_) = frame {
+            self.push(Self::RECEIVER, |frames| {
+                frames.extend((frames.len() < FRAMES_MAX).then_some((stream, frame, reply)));
+            });
+        } else if let Some((_, sender)) = self
+            .outgoing
+            .lock()
+            .get(&packet.from)
+            .filter(|(id, _)| *id == stream)
+        {
+            let _ = sender.try_send(frame);
         }
-        self.running.insert(to)
     }
 
-    pub(crate) fn ended(&mut self, to: u64) {
-        self.running.remove(&to);
+    fn receive_frame(self: &Arc<Self>, (stream, frame, reply): ReceivedFrame) -> Result<()> {
+        let (mailbox, mut incoming) = (&self.place.mailbox, self.incoming.lock());
+        if mailbox.is_closed() {
+            return Ok(());
+        }
+        let frame = incoming.on_frame(reply.packet.to, stream, frame);
+        if let Some((message, staged)) = incoming.finished.take() {
+            self.replica.lock().on_snapshot_received(message, staged);
+            mailbox.send(Event::Wake);
+        }
+        if let Some(frame) = frame {
+            self.place
+                .host
+                .send_for(mailbox, reply.with_body(Body::Snapshot(stream, frame)));
+        }
+        Ok(())
     }
-}
 
-/// An outgoing stream.
-struct Stream<'a, S: LogStore> {
-    store: &'a S,
-    shared: &'a Shared,
-    node: NodeInfo,
-    transfer: u64,
-    message: Vec<u8>,
-    index: u64,
-    reader: S::Reader,
-    position: u64,
-    /// The offset and data of the last chunk.
-    chunk: (u64, Vec<u8>),
-    outgoing: Outgoing,
-    started: Instant,
-}
+    /// Streams the snapshot of a message, unless its receiver has a stream, and reports the end.
+    pub(super) fn send_snapshot(self: &Arc<Self>, message: Message, envelope: Envelope) {
+        let (to, stream, (sender, frames)) =
+            (message.to, fastrand::u64(..), mpsc::channel(FRAMES_MAX));
+        let mut outgoing = self.outgoing.lock();
+        let Entry::Vacant(place) = outgoing.entry(to) else {
+            self.place
+                .mailbox
+                .input(Input::SnapshotSent(to, SnapshotStatus::Failure));
+            return;
+        };
+        place.insert((stream, sender));
+        let group = Arc::clone(self);
+        self.place.host.0.runtime.spawn(async move {
+            let sent = group.stream(&message, stream, &envelope, frames).await;
+            let sent = sent.inspect_err(|e| {
+                log::info!(
+                    "group {}: snapshot stream to node {to} failed: {e}",
+                    group.place.group
+                );
+            });
+            group.outgoing.lock().remove(&to);
+            let status = sent.map_or(SnapshotStatus::Failure, |()| SnapshotStatus::Finish);
+            group.place.mailbox.input(Input::SnapshotSent(to, status));
+            group.release();
+        });
+    }
 
-impl<'a, S: LogStore> Stream<'a, S> {
-    fn open(
-        store: &'a S,
-        shared: &'a Shared,
-        node: NodeInfo,
+    async fn stream(
+        &self,
         message: &Message,
-        transfer: u64,
-    ) -> io::Result<Self> {
-        let index = message.get_snapshot().get_metadata().index;
-        let reference = SnapshotReference::from_bytes(&message.get_snapshot().data);
-        let total = reference.map_err(io::Error::other)?.data_bytes;
-        let timeout = shared.options.snapshot_timeout;
-        Ok(Stream {
-            store,
-            shared,
-            node,
-            transfer,
-            message: wire::message_bytes(message).map_err(io::Error::other)?,
-            index,
-            reader: open_at(store, index)?,
-            position: 0,
-            chunk: (0, Vec::new()),
-            outgoing: Outgoing::new(total, timeout, Duration::ZERO),
-            started: Instant::now(),
-        })
-    }
-
-    fn run(&mut self, frames: &Receiver<SnapshotFrame>) -> io::Result<()> {
+        stream: u64,
+        envelope: &Envelope,
+        mut frames: mpsc::Receiver<SnapshotFrame>,
+    ) -> io::Result<()> {
+        let (host, stopped) = (&self.place.host, || {
+            io::Error::other("the node has stopped")
+        });
+        let _place = tokio::select! {
+            place = host.0.streams.acquire() => place,
+            _ = frames.recv() => return Err(stopped()),
+        };
+        let reference = SnapshotReference::from_bytes(&message.get_snapshot().data)
+            .map_err(io::Error::other)?;
+        let offer = wire::message_bytes(message).map_err(io::Error::other)?;
+        let (started, mut source) = (Instant::now(), None);
+        let mut outgoing =
+            Outgoing::new(reference.data_bytes, self.snapshot_timeout, Duration::ZERO);
+        // The transport may have refused the last chunk.
+        let mut chunk = Chunk::default();
         loop {
-            let pause = match self.outgoing.next_action(self.started.elapsed()) {
+            let action = outgoing.next_action(started.elapsed());
+            let frame = match action {
                 Action::GiveUp => return Err(io::Error::other("no progress")),
-                Action::Wait(pause) => pause,
-                action => {
-                    let (transfer, frame) = (self.transfer, self.frame_for(action)?);
-                    let body = Body::Snapshot { transfer, frame };
-                    match self.shared.network.send(&self.node, body) {
-                        Ok(()) => {
-                            self.outgoing.sent(action, self.started.elapsed());
-                            Duration::ZERO
-                        }
-                        Err(SendError::Full) => FULL_PAUSE,
-                        Err(SendError::Unreachable) => {
-                            return Err(io::ErrorKind::HostUnreachable.into());
-                        }
+                Action::Wait(pause) => Err(pause),
+                Action::Offer => Ok(SnapshotFrame::Begin(offer.clone())),
+                Action::Send { offset, len } => {
+                    if (chunk.offset, chunk.data.len() as u64) != (offset, len) {
+                        chunk = self
+                            .read_chunk(&mut source, reference.clone(), offset, len)
+                            .await?;
                     }
+                    Ok(SnapshotFrame::Chunk(chunk.clone()))
                 }
             };
-            let frame = match frames.recv_timeout(pause) {
-                Ok(frame) => frame,
-                Err(RecvTimeoutError::Timeout) => continue,
-                Err(RecvTimeoutError::Disconnected) => {
-                    return Err(io::Error::other("the node has stopped"));
+            let pause = match frame
+                .map(|frame| host.send(envelope.with_body(Body::Snapshot(stream, frame))))
+            {
+                Ok(Ok(Ok(()))) => {
+                    outgoing.sent(action, started.elapsed());
+                    None
                 }
+                Ok(Ok(Err(SendError::Full))) => Some(FULL_PAUSE),
+                Ok(_) => return Err(io::ErrorKind::HostUnreachable.into()),
+                Err(pause) => Some(pause),
             };
-            match self.outgoing.on_frame(&frame, self.started.elapsed()) {
+            let frame = match pause {
+                None if frames.is_empty() && !frames.is_closed() => continue,
+                pause => timeout(pause.unwrap_or_default(), frames.recv()).await,
+            };
+            let Ok(frame) = frame else { continue };
+            match outgoing.on_frame(&frame.ok_or_else(stopped)?, started.elapsed()) {
                 None => {}
                 Some(true) => return Ok(()),
                 Some(false) => return Err(io::Error::other("refused by the receiver")),
@@ -167,64 +160,41 @@ impl<'a, S: LogStore> Stream<'a, S> {
         }
     }
 
-    fn frame_for(&mut self, action: Action) -> io::Result<SnapshotFrame> {
-        let Action::Send { offset, len } = action else {
-            return Ok(SnapshotFrame::Begin(self.message.clone()));
-        };
-        // The transport may have refused the last chunk.
-        if self.chunk.0 != offset || self.chunk.1.len() as u64 != len {
-            if offset < self.position {
-                self.reader = open_at(self.store, self.index)?;
-                self.position = 0;
-            }
-            let skip = offset - self.position;
-            io::copy(&mut (&mut self.reader).take(skip), &mut io::sink())?;
+    /// Reads a chunk. `source` keeps the reader and its position for the next one.
+    async fn read_chunk(
+        &self,
+        source: &mut Option<(S::Reader, u64)>,
+        reference: SnapshotReference,
+        offset: u64,
+        len: u64,
+    ) -> io::Result<Chunk> {
+        let (store, open) = (
+            self.store.clone(),
+            source.take().filter(|(_, position)| *position <= offset),
+        );
+        let read = move || -> io::Result<_> {
+            let (mut reader, position) = match open {
+                Some(open) => open,
+                None => match store.open_snapshot().map_err(io::Error::other)? {
+                    Some((index, reader)) if index == reference.index => (reader, 0),
+                    _ => return Err(io::Error::other("a newer snapshot has replaced it")),
+                },
+            };
+            io::copy(&mut (&mut reader).take(offset - position), &mut io::sink())?;
             let mut data = vec![0; len as usize];
-            self.reader.read_exact(&mut data)?;
-            self.position = offset + len;
-            self.chunk = (offset, data);
-        }
-        let data = self.chunk.1.clone();
-        let crc = crc32c::crc32c(&data);
-        Ok(SnapshotFrame::Chunk { offset, crc, data })
-    }
-}
-
-/// Opens the stored snapshot if it still has this index.
-fn open_at<S: LogStore>(store: &S, index: u64) -> io::Result<S::Reader> {
-    match store.open_snapshot().map_err(io::Error::other)? {
-        Some((at, reader)) if at == index => Ok(reader),
-        _ => Err(io::Error::other("a newer snapshot has replaced it")),
-    }
-}
-
-/// A received snapshot for the raft task.
-pub(crate) type Arrived<S> = Mutex<Option<(Message, <S as LogStore>::Staged)>>;
-
-/// Receives snapshots until the frame router is closed.
-pub(crate) fn receive<S: LogStore>(
-    store: S,
-    frames: Receiver<ReceivedFrame>,
-    shared: &Shared,
-    arrived: &Arrived<S>,
-) {
-    let mut incoming = Incoming::new(store);
-    for ReceivedFrame {
-        from,
-        transfer,
-        frame,
-    } in frames
-    {
-        let reply = incoming.on_frame(from, transfer, frame);
-        if let Some(snapshot) = incoming.finished.take() {
-            *arrived.lock() = Some(snapshot);
-            shared.mailbox.send(Event::SnapshotReceived);
-        }
-        if let (Some(frame), Some(node)) = (reply, shared.network.node(from)) {
-            // The sender repeats its frame without a reply.
-            let _ = shared
-                .network
-                .send(&node, Body::Snapshot { transfer, frame });
-        }
+            reader.read_exact(&mut data)?;
+            if offset + len == reference.data_bytes {
+                // The reader verifies the checksum at the end of the data.
+                io::copy(&mut reader, &mut io::sink())?;
+            }
+            let crc = crc32c::crc32c(&data);
+            Ok((reader, Chunk { offset, crc, data }))
+        };
+        let read = self.place.host.0.snapshot_pool.run(read).await;
+        let read = read.and_then(|read| read.map_err(Error::machine("read a snapshot")));
+        let read = read.inspect_err(|e| self.snapshot_failed("send a snapshot", e));
+        let (reader, chunk) = read.map_err(io::Error::other)?;
+        *source = Some((reader, offset + len));
+        Ok(chunk)
     }
 }

@@ -3,181 +3,90 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use crate::host::mailbox::Event;
-use crate::host::routes::ReceivedFrame;
-use crate::host::shared::Shared;
-use crate::model::membership::{MembershipError, NodeInfo, node_number};
-use crate::model::request::{Request, RequestError, RequestKey, RequestResult, Response};
-use crate::protocol::transport::{Body, Packet, ReceiveError};
+use super::state::{Host, HostState};
+use crate::protocol::transport::{Body, PROTOCOL, Packet, ReceiveError};
 use crate::protocol::wire::PacketError;
+use crate::replica::Input;
 
-/// Refusals that are logged once.
-const REFUSALS_MAX: usize = 1000;
-
-/// Passes received packets to a node. A clone is another handle; it does not keep the node
-/// running.
+/// Passes received packets to a host. A clone is another handle; it does not keep the host running.
 #[derive(Clone)]
-pub struct TransportHandle {
-    shared: Weak<Shared>,
+pub struct TransportHandle(Weak<HostState>);
+
+impl Host {
+    /// Returns the handle for the transport's received packets.
+    pub fn transport_handle(&self) -> TransportHandle {
+        TransportHandle(Arc::downgrade(&self.0))
+    }
 }
 
 impl TransportHandle {
-    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
-        let shared = Arc::downgrade(shared);
-        TransportHandle { shared }
-    }
-
     /// Decodes a packet for [`receive`](Self::receive). Raft messages of another cluster are not
-    /// decoded, because `receive` refuses their packet.
+    /// decoded, because their packet is refused.
     ///
     /// # Errors
     /// As [`Packet::decode`].
     pub fn decode(&self, bytes: &[u8]) -> Result<Packet, PacketError> {
-        let cluster_id = self
-            .shared
-            .upgrade()
-            .map(|shared| shared.network.cluster_id());
-        Packet::decode_for(bytes, Some(&cluster_id.unwrap_or_default()))
+        Packet::decode_for(bytes, |group, cluster_id| {
+            self.0.upgrade().is_some_and(|host| {
+                let groups = host.groups.read();
+                let own = groups
+                    .get(&group)
+                    .and_then(|mailbox| mailbox.cluster_id.get());
+                own.is_some_and(|own| own == cluster_id)
+            })
+        })
     }
 
-    /// Handles a packet without blocking.
+    /// Passes a packet to its group without blocking. The group checks cluster, receiver and store, and
+    /// [counts](crate::NodeStatus::packets_refused) and logs its refusals.
     ///
     /// # Errors
-    /// The node refuses the packet, and logs the first refusal of each kind.
+    /// [`ReceiveError::UnknownGroup`]: the packet is [dropped](crate::HostStatus::packets_dropped), but
+    /// others of its connection may be valid. [`ReceiveError::EarlierProtocol`], [`ReceiveError::Stopped`]:
+    /// none is.
     pub fn receive(&self, packet: Packet) -> Result<(), ReceiveError> {
-        let shared = self.shared.upgrade().ok_or(ReceiveError::Stopped)?;
-        let from = packet.from;
-        let checked = shared.check(&packet);
-        if let Err(error) = checked {
-            shared.packets_refused.fetch_add(1, Ordering::Relaxed);
-            let mut refusals = shared.refusals.lock();
-            if refusals.len() >= REFUSALS_MAX {
-                refusals.clear();
-            }
-            // The first messages to a new member may arrive before the response to its request.
-            if error != ReceiveError::NotStarted && refusals.insert((from, error)) {
-                log::warn!("packets of node {from} are refused: {error}");
-            }
+        let host = self.0.upgrade().ok_or(ReceiveError::Stopped)?;
+        let error = if packet.protocol < PROTOCOL {
+            ReceiveError::EarlierProtocol
+        } else if let Body::Recovery(_) = packet.body {
+            let handler = host.recovery.read().clone();
+            return handler
+                .map(|handle| handle(packet))
+                .ok_or(ReceiveError::UnknownGroup);
+        } else if let Some(mailbox) = host.groups.read().get(&packet.group) {
+            mailbox.deliver(packet, &host.received);
+            return Ok(());
         } else {
-            shared.forwarder.reached(from);
-            shared.handle(packet);
-        }
-        checked
-    }
-
-    /// Reports that packets to a node were lost, or may have been.
-    pub fn unreachable(&self, id: u64) {
-        if let Some(shared) = self.shared.upgrade() {
-            shared.mailbox.unreachable(id);
-            shared.forwarder.unreachable(id);
-        }
-    }
-
-    /// Returns whether the node is running.
-    pub fn is_open(&self) -> bool {
-        let shared = self.shared.upgrade();
-        shared.is_some_and(|shared| shared.stopped.borrow().is_none())
-    }
-}
-
-impl Shared {
-    fn check(&self, packet: &Packet) -> Result<(), ReceiveError> {
-        let (is_join, reply_to) = match &packet.body {
-            // The key proves the origin; a node that joins has no other proof yet.
-            Body::Response { key, .. } if self.forwarder.is_own(*key) => return Ok(()),
-            Body::Response { .. } => return Err(ReceiveError::UnknownRequest),
-            Body::Request {
-                request, reply_to, ..
-            } => (request.joining().is_some(), reply_to),
-            _ => (false, &packet.from_address),
+            ReceiveError::UnknownGroup
         };
-        let checked = self.network.check(packet, is_join);
-        if checked == Err(ReceiveError::RemovedSender) && packet.body != Body::Removed {
-            // A removed node does not learn of it from the log.
-            let to = if reply_to.is_empty() {
-                self.network.removed_node(packet.from)
+        let dropped = host.packets_dropped.fetch_add(1, Ordering::Relaxed) + 1;
+        if dropped.is_power_of_two() {
+            let (from, group) = (packet.from, packet.group);
+            // Groups that start, stop or move cause these.
+            let level = if error == ReceiveError::UnknownGroup {
+                log::Level::Debug
             } else {
-                Some(node_at(packet.from, reply_to.clone()))
+                log::Level::Warn
             };
-            // A lost notice is repeated with the next packet.
-            let _ = to.map(|to| self.network.send(&to, Body::Removed));
+            log::log!(
+                level,
+                "packets of node {from} for group {group} are refused: {error}"
+            );
         }
-        checked
+        Err(error)
     }
 
-    fn handle(&self, packet: Packet) {
-        let (from, level) = (packet.from, packet.level);
-        match packet.body {
-            Body::Raft(messages) => {
-                self.network
-                    .learn(from, packet.from_address, packet.from_store, level);
-                let own = messages.into_iter().filter(|message| message.from == from);
-                self.mailbox.send_messages(own);
-            }
-            Body::Request {
-                key,
-                reply_to,
-                request,
-            } => self.handle_request(node_at(from, reply_to), key, level, request),
-            Body::Response { key, result } => self.forwarder.respond(from, key, result),
-            Body::Snapshot { transfer, frame } => self.frames.route(ReceivedFrame {
-                from,
-                transfer,
-                frame,
-            }),
-            Body::Digest(report) => self.compare_digest(from, &report),
-            Body::Removed => {
-                if self.network.is_member(from) {
-                    self.mailbox.send(Event::Removed);
-                }
+    /// Reports that packets to the host at this address were lost, or may have been.
+    pub fn unreachable(&self, address: &str) {
+        if let Some(host) = self.0.upgrade() {
+            for mailbox in host.groups.read().values() {
+                mailbox.input(Input::Unreachable(address.to_owned()));
             }
         }
     }
 
-    /// Handles a forwarded request of a node that supports protocol level `level`.
-    fn handle_request(&self, from: NodeInfo, key: RequestKey, level: u32, request: Request) {
-        if !self.received_requests.lock().insert(from.id, key) {
-            // A packet that was delivered twice, or a command that was sent again.
-            return;
-        }
-        let network = Arc::clone(&self.network);
-        let respond = move |result: RequestResult| {
-            let result = result.map(Response::fit_to_send);
-            // The requester has a timeout.
-            let _ = network.send(&from, Body::Response { key, result });
-        };
-        let admitted = self.check_level(level, &request);
-        match admitted.and_then(|()| self.try_admit(request.bytes())) {
-            Err(error) => respond(Err(error)),
-            Ok(permit) => {
-                let forwarded = Arc::clone(&self.forwarded);
-                let respond = Box::new(move |result| {
-                    respond(result);
-                    drop((permit, forwarded));
-                });
-                self.mailbox.send(Event::Request(request, respond));
-            }
-        }
-    }
-
-    /// Refuses new members whose version does not support what the others may use.
-    fn check_level(&self, level: u32, request: &Request) -> Result<(), RequestError> {
-        if let Request::Replace(node) = request {
-            // The node may not know its last id.
-            let number = node_number(node.replaces);
-            self.network.learn_level_of_lost(number, level);
-        }
-        if request.joining().is_some() && level < self.network.membership().level {
-            return Err(MembershipError::EarlierVersion.into());
-        }
-        Ok(())
-    }
-}
-
-fn node_at(id: u64, address: String) -> NodeInfo {
-    NodeInfo {
-        id,
-        address,
-        ..NodeInfo::default()
+    /// Returns whether the host exists.
+    pub fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
     }
 }

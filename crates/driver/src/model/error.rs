@@ -6,6 +6,15 @@ use std::io;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
+    /// The node was shut down, halted or dropped.
+    #[error("it was shut down")]
+    ShutDown,
+    /// The runtime of the host has ended before the node.
+    #[error("its runtime was shut down")]
+    RuntimeEnded,
+    /// This part of the node has panicked.
+    #[error("{0} panicked")]
+    Panicked(&'static str),
     /// The log store failed or refused a write.
     #[error(transparent)]
     Store(#[from] raft_rocks::Error),
@@ -33,10 +42,10 @@ pub enum Error {
     },
     /// The cluster uses features that this version would ignore. The store is intact.
     #[error(
-        "the cluster uses protocol level {level}, but this version supports {supported}; run the later version again"
+        "the cluster uses level {level}, but this version supports {supported}; run the later version again"
     )]
     UnsupportedLevel {
-        /// The protocol level in force.
+        /// The [level](crate::NodeOptions::level) in force.
         level: u32,
         /// The level of this version.
         supported: u32,
@@ -61,6 +70,15 @@ pub enum Error {
     StateDiverged {
         /// The last entry of the compared interval.
         index: u64,
+    },
+    /// The store is an older copy: a later one at the same address has replaced it.
+    #[error(
+        "node {by} has replaced this store, which may lack votes; do not use this store again: join with \
+         an empty directory"
+    )]
+    StoreReplaced {
+        /// The node of the later store.
+        by: u64,
     },
     /// A thread could not be started.
     #[error("cannot start thread {name}: {source}; raise the thread limit, then try again")]
@@ -95,15 +113,20 @@ impl Error {
         match self {
             Error::Store(error) => error.is_damage(),
             Error::StateMachine { source, .. } => {
-                let source = source.get_ref().and_then(|of| of.downcast_ref());
+                let source = source.get_ref().and_then(|inner| inner.downcast_ref());
                 source.is_some_and(raft_rocks::Error::is_damage)
             }
             Error::Raft(raft::Error::Store(raft::StorageError::Other(source))) => {
                 let source = source.downcast_ref();
                 source.is_some_and(raft_rocks::Error::is_damage)
             }
-            Error::AcknowledgedEntriesLost { .. } | Error::StateDiverged { .. } => true,
+            Error::AcknowledgedEntriesLost { .. }
+            | Error::StateDiverged { .. }
+            | Error::StoreReplaced { .. } => true,
             Error::Raft(_)
+            | Error::ShutDown
+            | Error::RuntimeEnded
+            | Error::Panicked(_)
             | Error::MissingState { .. }
             | Error::UnsupportedLevel { .. }
             | Error::Thread { .. }
@@ -117,7 +140,9 @@ impl Error {
     pub fn needs_new_store(&self) -> bool {
         matches!(
             self,
-            Error::AcknowledgedEntriesLost { .. } | Error::StateDiverged { .. }
+            Error::AcknowledgedEntriesLost { .. }
+                | Error::StateDiverged { .. }
+                | Error::StoreReplaced { .. }
         )
     }
 

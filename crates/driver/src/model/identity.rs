@@ -40,6 +40,9 @@ pub struct Identity {
     /// again.
     #[prost(uint64, tag = "9")]
     pub diverged: u64,
+    /// The member that has taken the place of this removed node: this store is an older copy.
+    #[prost(message, optional, tag = "10")]
+    pub successor: Option<NodeInfo>,
 }
 
 impl Identity {
@@ -77,13 +80,4 @@ pub fn save<S: LogStore>(store: &S, identity: &Identity) -> Result<()> {
     let mut writes = Writes::default();
     writes.put(METADATA, IDENTITY_KEY, identity.encode_to_vec());
     Ok(store.write(&writes)?)
-}
-
-/// Changes the stored identity.
-pub(crate) fn update<S: LogStore>(store: &S, change: impl FnOnce(&mut Identity)) -> Result<()> {
-    if let Some(mut identity) = load(store)? {
-        change(&mut identity);
-        save(store, &identity)?;
-    }
-    Ok(())
 }

@@ -63,6 +63,9 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Reads the data of the stored snapshot.
     type Reader: io::Read + Send + 'static;
 
+    /// Returns the id of the group, which is the same on all members.
+    fn group_id(&self) -> u64;
+
     /// Submits the content of a `Ready` as one atomic write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
     /// unsubmitted `Ready` may have raised. Unless this returns an error, `on_durable` is called
@@ -129,10 +132,13 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns whether a read has found damage that has not been repaired. It does not block. By default never.
+    /// Returns whether a read has found damage that has not been repaired, without reading. By default never.
     fn is_damaged(&self) -> bool {
         false
     }
+
+    /// Reports that a snapshot could not be made or read because of damage. It does not block.
+    fn report_damage(&self) {}
 
     /// Removes the entries before `to`.
     fn compact(&self, to: u64) -> Result<()>;
@@ -149,6 +155,10 @@ impl LogStore for RaftMachineStorage {
     type Writer = SnapshotWriter;
     type Staged = StagedSnapshot;
     type Reader = SnapshotReader;
+
+    fn group_id(&self) -> u64 {
+        RaftMachineStorage::group_id(self)
+    }
 
     fn submit_ready(
         &self,
@@ -272,6 +282,10 @@ impl LogStore for RaftMachineStorage {
 
     fn is_damaged(&self) -> bool {
         self.damage().is_some() || !self.store().damage().is_empty()
+    }
+
+    fn report_damage(&self) {
+        self.store().request_scrub();
     }
 
     fn compact(&self, to: u64) -> Result<()> {

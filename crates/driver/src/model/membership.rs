@@ -7,7 +7,7 @@
 //! 2. It contains exactly the nodes of its configuration.
 //! 3. An id names one store forever: a node that lost its disk has forgotten its votes and would
 //!    vote twice under its old id. Ids of removed nodes are kept and never assigned again.
-//! 4. Every member supports the protocol level in force. It never falls, and nodes that do not support
+//! 4. Every member supports the application's level in force. It never falls, and nodes that do not support
 //!    it can neither join nor restart.
 
 use std::collections::BTreeSet;
@@ -18,6 +18,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, E
 use raft_rocks::RaftMessage;
 
 use crate::model::error::{Error, Result};
+use crate::model::ids::{GENERATION, NodeId, node_number};
 
 /// A node, as the others know it.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -43,33 +44,6 @@ pub struct NodeInfo {
     pub replaces: u64,
 }
 
-/// The protocol level of this version. An earlier version may lead at any time during an upgrade, so a
-/// feature that all members must support gets a level, and is used once that is in force.
-pub(crate) const LEVEL: u32 = EXPIRING_SESSIONS;
-/// The level at which the leader removes a member whose [replacement](NodeInfo::replaces) has caught up.
-pub(crate) const REPLACEMENTS: u32 = 1;
-/// The level at which `raft-rocks-server` supports transactions.
-pub const TRANSACTIONS: u32 = 2;
-/// The level at which a leader marks forwarded commands, so that the sender finds them in its log.
-pub const TRACED_COMMANDS: u32 = 3;
-/// The level at which a leader checks [`MembershipChange::seen`].
-pub(crate) const CONDITIONAL_CHANGES: u32 = 4;
-/// The level at which the commands of forgotten sessions are refused.
-pub(crate) const EXPIRING_SESSIONS: u32 = 5;
-/// The level at which only conditional changes alter the address of a member.
-pub(crate) const CONDITIONAL_MOVES: u32 = 5;
-/// The level at which followers report their priorities.
-pub(crate) const REPORTED_PRIORITIES: u32 = 5;
-
-/// The ids of a node that has lost its store differ by multiples of this number.
-const REPLACEMENT: u64 = 1_000_000_000;
-
-/// Returns the number that a node keeps when it replaces a lost store: the last nine digits of its
-/// id. Certificates contain this number.
-pub fn node_number(id: u64) -> u64 {
-    id % REPLACEMENT
-}
-
 /// Leaves room for more ids than a cluster ever assigns.
 const ID_MAX: u64 = u64::MAX / 2;
 
@@ -91,8 +65,8 @@ pub struct Membership {
     /// The ids of removed nodes, ascending.
     #[prost(uint64, repeated, tag = "3")]
     pub retired: Vec<u64>,
-    /// The protocol level in force.
-    #[prost(uint32, tag = "4")]
+    /// The [level](crate::NodeOptions::level) in force. Tag 4 had the driver's former protocol levels.
+    #[prost(uint32, tag = "5")]
     pub level: u32,
 }
 
@@ -102,39 +76,34 @@ pub struct Membership {
 pub enum MembershipError {
     /// The id belonged to a node that was removed.
     #[error("node id {0} belonged to a removed node; join with a new id")]
-    RetiredId(u64),
+    RetiredId(NodeId),
     /// The id belongs to a member with another store.
     #[error(
         "node id {0} belongs to a member with another store; remove that member and join with a \
          new id"
     )]
-    StoreMismatch(u64),
+    StoreMismatch(NodeId),
     /// The address of a new node belongs to this member.
     #[error("the address belongs to member {0}; replace or remove it, or use another address")]
-    AddressInUse(u64),
+    AddressInUse(NodeId),
     /// The node is not a member, and the change does not describe it.
     #[error("node {0} is not a member; to add it, include its NodeInfo")]
-    UnknownNode(u64),
+    UnknownNode(NodeId),
     /// No node can have this id.
     #[error("invalid node id {0}; use an id from 1 to 2^63 - 1")]
-    InvalidId(u64),
+    InvalidId(NodeId),
     /// The change describes this node twice, or does not add it.
     #[error("unexpected NodeInfo of node {0}; include exactly one for each new node")]
-    UnexpectedNode(u64),
+    UnexpectedNode(NodeId),
     /// The change would not fit a packet.
     #[error(
         "membership change too large; limits: address 1024 bytes, context 16384 bytes, store id \
          16 bytes, 64 changes, 256 nodes"
     )]
     TooLarge,
-    /// The new node's version does not support the protocol level in force.
+    /// The new node's version does not support the level in force.
     #[error("this node runs an earlier version than the cluster allows; upgrade it")]
     EarlierVersion,
-    /// Another member's version does not support the change.
-    #[error(
-        "a member runs an earlier version, or is down; upgrade and start all members, then retry"
-    )]
-    MixedVersions,
     /// The configuration differs from the one that the caller has seen.
     #[error("the configuration has changed since it was read; read it again")]
     ConfigurationChanged,
@@ -144,8 +113,7 @@ pub enum MembershipError {
 }
 
 /// A part of a membership change. A member keeps its stored address and context, unless a
-/// [conditional change](crate::Node::change_membership_from) repeats its role, as
-/// [`publish_address`](crate::Node::publish_address) does.
+/// [conditional change](crate::Node::change_membership_from) repeats its role.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds a node that replicates the log without a vote, or demotes a voter, which then stays a
@@ -154,14 +122,14 @@ pub enum MemberChange {
     /// Adds a node with a vote.
     Voter(NodeInfo),
     /// Makes a learner a voter.
-    Promote(u64),
+    Promote(NodeId),
     /// Removes a node; its id is never assigned again.
-    Remove(u64),
+    Remove(NodeId),
 }
 
 /// An encoded membership change.
 #[derive(Clone, PartialEq, Eq, Message)]
-pub(crate) struct MembershipChange {
+pub struct MembershipChange {
     /// raft's `ConfChangeV2`; several parts become one joint change.
     #[prost(bytes = "vec", tag = "1")]
     pub change: Vec<u8>,
@@ -179,17 +147,16 @@ pub(crate) struct ChangeContext {
     /// The nodes that it adds.
     #[prost(message, repeated, tag = "1")]
     pub nodes: Vec<NodeInfo>,
-    /// The protocol level that it puts in force, or 0.
-    #[prost(uint32, tag = "2")]
+    /// The level that it puts in force, or 0. Tag 2 had the driver's former protocol levels.
+    #[prost(uint32, tag = "3")]
     pub level: u32,
 }
 
 impl Membership {
-    /// Returns the membership of a new cluster, whose nodes all run this version.
+    /// Returns the membership of a new cluster.
     pub fn new(cluster_id: impl Into<Vec<u8>>, nodes: impl IntoIterator<Item = NodeInfo>) -> Self {
         let mut membership = Membership {
             cluster_id: cluster_id.into(),
-            level: LEVEL,
             ..Membership::default()
         };
         for node in nodes {
@@ -199,23 +166,29 @@ impl Membership {
     }
 
     /// Returns the node with this id.
-    pub fn node(&self, id: u64) -> Option<&NodeInfo> {
+    pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
         self.nodes.get(at)
     }
 
     /// Returns whether a node with this id was removed.
-    pub fn is_retired(&self, id: u64) -> bool {
+    pub fn is_retired(&self, id: NodeId) -> bool {
         self.retired.binary_search(&id).is_ok()
     }
 
     /// Returns whether the node with this id was removed, under this or another of its ids. A new
     /// replacement may not be known here yet, but then the member that it replaces is.
-    pub(crate) fn is_removed(&self, id: u64) -> bool {
+    pub(crate) fn is_removed(&self, id: NodeId) -> bool {
         let is_same = |other: u64| node_number(other) == node_number(id);
         self.is_retired(id)
             || (self.retired.iter().any(|other| is_same(*other))
                 && !self.nodes.iter().any(|node| is_same(node.id)))
+    }
+
+    /// Returns the member that has taken the place of node `id`, with a later store.
+    pub(crate) fn successor(&self, id: NodeId) -> Option<&NodeInfo> {
+        let is_later = |node: &&NodeInfo| node.id > id && node_number(node.id) == node_number(id);
+        self.nodes.iter().rfind(is_later)
     }
 
     /// Returns an id that no node has had.
@@ -225,13 +198,13 @@ impl Membership {
         self.unused(numbers.max().unwrap_or(0) + 1, 1)
     }
 
-    /// Returns an id that no node has had, for a node that has lost its store.
-    pub(crate) fn next_id_of(&self, lost: u64) -> u64 {
-        self.unused(lost.saturating_add(REPLACEMENT), REPLACEMENT)
+    /// Returns an id that no node has had, with the [number](node_number) of `lost`.
+    pub fn next_id_of(&self, lost: NodeId) -> u64 {
+        self.unused(lost.saturating_add(GENERATION), GENERATION)
     }
 
     fn unused(&self, from: u64, step: u64) -> u64 {
-        let is_used = |id: u64| self.node(id).is_some() || self.is_retired(id);
+        let is_used = |id: NodeId| self.node(id).is_some() || self.is_retired(id);
         let mut id = from;
         while is_used(id) {
             id = id.saturating_add(step);
@@ -256,9 +229,10 @@ impl Membership {
     /// # Errors
     /// The reason why not.
     pub fn check(&self, change: &ConfChangeV2, added: &[NodeInfo]) -> Result<(), MembershipError> {
-        let is_added = |id: u64| {
+        let is_added = |id: NodeId| {
             let mut singles = change.get_changes().iter();
-            singles.any(|of| of.node_id == id && of.get_change_type() != ConfChangeType::RemoveNode)
+            singles
+                .any(|one| one.node_id == id && one.get_change_type() != ConfChangeType::RemoveNode)
         };
         let fits = |node: &NodeInfo| {
             node.address.len() <= ADDRESS_BYTES_MAX
@@ -348,7 +322,7 @@ impl Membership {
 }
 
 /// Returns whether a node is in any part of a configuration.
-pub(crate) fn contains(conf_state: &ConfState, id: u64) -> bool {
+pub(crate) fn contains(conf_state: &ConfState, id: NodeId) -> bool {
     [
         conf_state.get_voters(),
         conf_state.get_learners(),
@@ -360,7 +334,7 @@ pub(crate) fn contains(conf_state: &ConfState, id: u64) -> bool {
 }
 
 /// Returns whether a change has a part of this kind for a node.
-pub(crate) fn changes(change: &ConfChangeV2, id: u64, kind: ConfChangeType) -> bool {
+pub(crate) fn changes(change: &ConfChangeV2, id: NodeId, kind: ConfChangeType) -> bool {
     let mut parts = change.get_changes().iter();
     parts.any(|part| part.node_id == id && part.get_change_type() == kind)
 }
@@ -412,12 +386,12 @@ pub(crate) fn decode_conf_state(bytes: &[u8]) -> Result<Option<ConfState>> {
 
 /// Returns whether two configurations have the same nodes in each part, whose order is undefined.
 pub(crate) fn is_same_configuration(one: &ConfState, other: &ConfState) -> bool {
-    let parts = |of: &ConfState| {
+    let parts = |conf: &ConfState| {
         let parts = [
-            of.get_voters(),
-            of.get_learners(),
-            of.get_voters_outgoing(),
-            of.get_learners_next(),
+            conf.get_voters(),
+            conf.get_learners(),
+            conf.get_voters_outgoing(),
+            conf.get_learners_next(),
         ];
         parts.map(|part| BTreeSet::from_iter(part.to_vec()))
     };
@@ -440,7 +414,7 @@ pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, Chang
 mod tests {
     use super::*;
 
-    fn node(id: u64, store: u8) -> NodeInfo {
+    fn node(id: NodeId, store: u8) -> NodeInfo {
         NodeInfo {
             id,
             address: format!("node-{id}"),

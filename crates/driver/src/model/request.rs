@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use prost::Message;
+use raft::eraftpb::ConfState;
+use raft_rocks::RaftMessage;
 
-use crate::model::membership::{Membership, MembershipChange, MembershipError, NodeInfo};
-
-/// Identifies a request within one start of a node.
-pub type RequestId = u64;
+use crate::model::membership::{
+    MemberChange, Membership, MembershipChange, MembershipError, NodeInfo, encode_changes,
+};
 
 /// Identifies a command, so that a repetition of it is applied once. Get the first one from
 /// [`Node::open_session`](crate::Node::open_session).
@@ -71,7 +72,8 @@ impl Proposal {
 
 /// A request that only the leader carries out. Other nodes forward it, or name the leader.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(crate) enum Request {
+#[allow(missing_docs, reason = "public only for simulators")]
+pub enum Request {
     #[prost(message, tag = "4")]
     Propose(Proposal),
     #[prost(message, tag = "5")]
@@ -82,13 +84,30 @@ pub(crate) enum Request {
     /// Transfers leadership to this voter.
     #[prost(uint64, tag = "7")]
     TransferLeader(u64),
-    /// As `Join`, for a member that has lost its store. Earlier versions ignore this request; with
-    /// `Join` they would keep the lost member.
+    /// As `Join`, for a member that has lost its store.
     #[prost(message, tag = "8")]
     Replace(NodeInfo),
+    /// Stores the address and the context of this member.
+    #[prost(message, tag = "9")]
+    Publish(NodeInfo),
 }
 
 impl Request {
+    /// Returns a change of the membership; with `seen`, only in that configuration.
+    pub fn change(
+        changes: Vec<MemberChange>,
+        seen: Option<&ConfState>,
+    ) -> Result<Self, RequestError> {
+        let invalid = |e: std::io::Error| MembershipError::Raft(e.to_string());
+        let (change, nodes) = encode_changes(changes);
+        let seen = seen.map_or(Ok(Vec::new()), RaftMessage::to_bytes);
+        Ok(Request::ChangeMembership(MembershipChange {
+            change: change.to_bytes().map_err(invalid)?,
+            nodes,
+            seen: seen.map_err(invalid)?,
+        }))
+    }
+
     /// Returns the node that asks to become a member.
     pub(crate) fn joining(&self) -> Option<&NodeInfo> {
         match self {
@@ -118,7 +137,8 @@ pub struct Applied {
 
 /// The response to a request that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Response {
+#[allow(missing_docs, reason = "public only for simulators")]
+pub enum Response {
     Applied(Applied),
     /// The node has joined with this id; the membership includes it.
     Joined {
@@ -157,7 +177,7 @@ pub enum RequestError {
     /// The request may have taken effect, or may still do so.
     #[error("outcome unknown: the request may still take effect; repeat it only if that is safe")]
     OutcomeUnknown,
-    /// Nothing has happened: the queue of requests is full.
+    /// Nothing has happened: too many requests are in progress, or the host is at its memory limit.
     #[error("request queue full; retry later")]
     Busy,
     /// Nothing has happened: another membership change is in progress.
@@ -226,4 +246,5 @@ impl RequestError {
     }
 }
 
-pub(crate) type RequestResult = Result<Response, RequestError>;
+/// The end of a request.
+pub type RequestResult = Result<Response, RequestError>;

@@ -1,30 +1,46 @@
 //! The limits of the log, and its use of them. Pure.
 
 use prost::Message;
+use raft::eraftpb::Entry;
 
 /// The parts into which [`LogLimits::keep_bytes_max`] is divided; the log can exceed it by one.
 const SPANS: u64 = 16;
 /// The approximate size of an entry without data and context.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
-/// The options of these names in [`NodeOptions`](crate::NodeOptions).
+/// Returns the memory that entries need, approximately.
+pub(crate) fn bytes_of_entries(entries: &[Entry]) -> usize {
+    let bytes = |entry: &Entry| entry.data.len() + entry.context.len();
+    entries.iter().map(bytes).sum::<usize>() + entries.len() * ENTRY_OVERHEAD_BYTES as usize
+}
+
+/// When snapshots are made, and how much of the log is kept.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LogLimits {
+#[cfg_attr(not(feature = "core"), non_exhaustive)]
+pub struct LogLimits {
+    /// Applied entries between two snapshots. Default: 10,000. With
+    /// [`Durability::Shared`](crate::Durability::Shared): between two compactions of the log.
     pub snapshot_entries: u64,
+    /// The same in bytes of applied entries, if reached earlier. Default: 256 MiB.
     pub snapshot_bytes: u64,
+    /// Entries that remain in the log for slow followers. Default: 10,000.
     pub keep_entries: u64,
+    /// Maximum number of entries kept for live followers. Default: 1,000,000.
     pub keep_entries_max: u64,
+    /// Bytes of applied entries after which earlier ones are removed. A live follower that needs them
+    /// gets a snapshot, and then as many entries as it needs to catch up. The log can exceed this by
+    /// [`snapshot_bytes`](Self::snapshot_bytes), plus a sixteenth. Default: 1 GiB.
     pub keep_bytes_max: u64,
 }
 
 impl Default for LogLimits {
     fn default() -> Self {
         LogLimits {
-            snapshot_entries: u64::MAX,
-            snapshot_bytes: u64::MAX,
-            keep_entries: u64::MAX,
-            keep_entries_max: u64::MAX,
-            keep_bytes_max: u64::MAX,
+            snapshot_entries: 10_000,
+            snapshot_bytes: 256 << 20,
+            keep_entries: 10_000,
+            keep_entries_max: 1_000_000,
+            keep_bytes_max: 1 << 30,
         }
     }
 }

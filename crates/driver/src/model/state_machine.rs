@@ -39,46 +39,9 @@ pub type SnapshotSource = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Sen
 /// It runs in a task and must not block.
 pub type Preprocessor = Arc<dyn Fn(Vec<u8>) -> Result<Vec<u8>, RequestError> + Send + Sync>;
 
-/// A deterministic state machine: its state depends only on the commands and their order. Three
-/// methods are required.
-///
-/// ```
-/// use raft_rocks_driver::StateMachine;
-///
-/// #[derive(Default)]
-/// struct Sum(u64);
-///
-/// impl StateMachine for Sum {
-///     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
-///         self.0 += command.len() as u64;
-///         self.0.to_be_bytes().to_vec()
-///     }
-///
-///     fn snapshot(&self) -> Vec<u8> {
-///         self.0.to_be_bytes().to_vec()
-///     }
-///
-///     fn restore(&mut self, snapshot: &[u8]) -> std::io::Result<()> {
-///         let bytes = snapshot.try_into().map_err(std::io::Error::other)?;
-///         self.0 = u64::from_be_bytes(bytes);
-///         Ok(())
-///     }
-/// }
-/// ```
+/// A deterministic state machine: its state depends only on the commands and their order. Its methods
+/// run one at a time, on any thread of the host's pool. [`MemoryMachine`] is a simpler form.
 pub trait StateMachine: Send + 'static {
-    /// Applies one command and returns its output for the proposer. It cannot fail: an invalid
-    /// command gives the same output on every node.
-    fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8>;
-
-    /// Returns the whole state.
-    fn snapshot(&self) -> Vec<u8>;
-
-    /// Replaces the whole state.
-    ///
-    /// # Errors
-    /// The snapshot is invalid; the node stops.
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()>;
-
     /// Applies several commands and returns one output each, in order. A machine of
     /// [`Durability::Shared`] adds its changes to `writes`.
     ///
@@ -88,32 +51,20 @@ pub trait StateMachine: Send + 'static {
         &mut self,
         commands: &[Command<'_>],
         writes: &mut Writes,
-    ) -> io::Result<Vec<Vec<u8>>> {
-        let _ = writes;
-        let apply = |command: &Command<'_>| self.apply(command.index, command.data);
-        Ok(commands.iter().map(apply).collect())
-    }
+    ) -> io::Result<Vec<Vec<u8>>>;
 
-    /// Freezes the state and returns a function that writes it on another thread: for a state
-    /// that is larger than memory, or slow to write.
+    /// Freezes the state and returns a function that writes it on another thread.
     ///
     /// # Errors
     /// A snapshot is impossible now; the driver tries again later.
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
-        let data = self.snapshot();
-        Ok(Box::new(move |out| out.write_all(&data)))
-    }
+    fn snapshot_source(&self) -> io::Result<SnapshotSource>;
 
     /// Replaces the whole state by the data of a reader. An interrupted restore of a durable
     /// machine is repeated after the restart, so it must leave a state that allows that.
     ///
     /// # Errors
-    /// As [`restore`](StateMachine::restore).
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
-        let mut data = Vec::new();
-        source.read_to_end(&mut data)?;
-        self.restore(&data)
-    }
+    /// The snapshot is invalid, or the machine's storage failed; the node stops.
+    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()>;
 
     /// Returns the applied index of a machine with its own durable storage; entries up to this
     /// index are not applied again.
@@ -140,5 +91,63 @@ pub trait StateMachine: Send + 'static {
     /// Returns the preprocessor of commands; called once, when the node starts.
     fn preprocessor(&self) -> Option<Preprocessor> {
         None
+    }
+}
+
+/// A [`StateMachine`] whose whole state is in memory, and fits there a second time as a snapshot.
+///
+/// ```
+/// use raft_rocks_driver::MemoryMachine;
+///
+/// #[derive(Default)]
+/// struct Sum(u64);
+///
+/// impl MemoryMachine for Sum {
+///     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+///         self.0 += command.len() as u64;
+///         self.0.to_be_bytes().to_vec()
+///     }
+///
+///     fn snapshot(&self) -> Vec<u8> {
+///         self.0.to_be_bytes().to_vec()
+///     }
+///
+///     fn restore(&mut self, snapshot: &[u8]) -> std::io::Result<()> {
+///         let bytes = snapshot.try_into().map_err(std::io::Error::other)?;
+///         self.0 = u64::from_be_bytes(bytes);
+///         Ok(())
+///     }
+/// }
+/// ```
+pub trait MemoryMachine: Send + 'static {
+    /// Applies one command and returns its output for the proposer. It cannot fail: an invalid
+    /// command gives the same output on every node.
+    fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8>;
+
+    /// Returns the whole state.
+    fn snapshot(&self) -> Vec<u8>;
+
+    /// Replaces the whole state.
+    ///
+    /// # Errors
+    /// The snapshot is invalid; the node stops.
+    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()>;
+}
+
+impl<M: MemoryMachine> StateMachine for M {
+    fn apply_batch(&mut self, batch: &[Command<'_>], _: &mut Writes) -> io::Result<Vec<Vec<u8>>> {
+        let apply = |command: &Command<'_>| self.apply(command.index, command.data);
+        Ok(batch.iter().map(apply).collect())
+    }
+
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let data = self.snapshot();
+        Ok(Box::new(move |out| out.write_all(&data)))
+    }
+
+    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+        let mut data = Vec::new();
+        source.read_to_end(&mut data)?;
+        self.restore(&data)
     }
 }

@@ -7,26 +7,28 @@
 //! 3. The data that a machine has from an earlier replica is never read or replicated.
 
 mod force;
+mod join;
 
-use std::sync::{Arc, mpsc};
-use std::time::{Duration, Instant};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 
+use parking_lot::Mutex;
 use raft::eraftpb::ConfState;
-use tokio::sync::oneshot;
 
+use super::{Node, Running};
 use crate::apply::applier::Applier;
-use crate::host::runtime;
-use crate::host::shared::Shared;
-use crate::host::transport_handle::TransportHandle;
+use crate::host::state::{Host, Registration};
+use crate::host::task;
 use crate::model::destruction;
 use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
+use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::log_store::LogStore;
-use crate::model::membership::{Membership, MembershipError, NodeInfo, node_number};
-use crate::model::request::{Request, RequestError, RequestResult, Response};
+use crate::model::membership::{Membership, NodeInfo};
+use crate::model::request::RequestError;
 use crate::model::state_machine::{Durability, StateMachine};
-use crate::node::Node;
-use crate::options::NodeOptions;
+use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::transport::Transport;
 
 /// The reason why a node did not start.
@@ -44,6 +46,9 @@ pub enum StartError {
         /// The rule that it breaks.
         rule: &'static str,
     },
+    /// The host has a node or a builder of this group.
+    #[error("group {0} is in use on this host; shut its node down first")]
+    GroupInUse(GroupId),
     /// The store belongs to a node.
     #[error("store belongs to node {0}; open it, or use an empty directory")]
     HasIdentity(u64),
@@ -105,16 +110,16 @@ fn invalid(name: &'static str, rule: &'static str) -> StartError {
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
     /// Its id; `None` lets the leader assign one.
-    pub id: Option<u64>,
+    pub id: Option<NodeId>,
     /// Whether it becomes a voter once it has caught up. Default: yes.
     pub promote: bool,
     /// The id under which this node was a member before it lost its store. If that is also `id`, and no
     /// member has it, the node joins as usual. Otherwise the leader assigns a new id and the former
     /// role, and removes the former member once this node has caught up. It refuses while that one is
     /// running.
-    pub replaces: Option<u64>,
+    pub replaces: Option<NodeId>,
     /// Whether a future voter without an id [replaces](Self::replaces) a silent member that has its
-    /// address. Other nodes get [`MembershipError::AddressInUse`]. Turn it off if an empty store may
+    /// address. Other nodes get [`AddressInUse`](crate::MembershipError::AddressInUse). Turn it off if an empty store may
     /// be a disk that is not mounted. Default: yes.
     pub replaces_by_address: bool,
 }
@@ -130,40 +135,95 @@ impl Default for JoinOptions {
     }
 }
 
-/// A node that is not started yet. First pass its [`transport_handle`](Builder::transport_handle)
-/// to the transport.
-pub struct Builder<S: LogStore, M: StateMachine> {
-    store: S,
-    machine: M,
-    shared: Arc<Shared>,
-}
-
-impl<S: LogStore, M: StateMachine> Builder<S, M> {
-    /// Prepares a node.
+impl Host {
+    /// Creates a host. Pass its [`transport_handle`](Host::transport_handle) to the transport next.
     ///
     /// # Errors
-    /// [`StartError::InvalidOption`]; [`StartError::Node`]: the store failed, or no random bytes.
-    pub fn new(
-        store: S,
-        machine: M,
-        transport: Arc<dyn Transport>,
-        options: NodeOptions,
-    ) -> Result<Self, StartError> {
+    /// [`StartError::InvalidOption`]; [`StartError::Node`]: a thread could not be started.
+    pub fn new(transport: Arc<dyn Transport>, options: HostOptions) -> Result<Self, StartError> {
         options
             .check()
             .map_err(|(name, rule)| invalid(name, rule))?;
+        Ok(Host::start(transport, options)?)
+    }
+
+    /// Prepares the node of the group in `store`. Groups may have different kinds of machines.
+    ///
+    /// # Errors
+    /// [`StartError::InvalidOption`]; [`StartError::GroupInUse`]; [`StartError::Node`]: the store failed, or
+    /// no random bytes.
+    pub fn builder<S: LogStore, M: StateMachine>(
+        &self,
+        store: S,
+        machine: M,
+        options: NodeOptions,
+    ) -> Result<Builder<S, M>, StartError> {
+        options
+            .check(self.options().tick)
+            .map_err(|(name, rule)| invalid(name, rule))?;
+        let group = store.group_id();
+        let (place, ended) = self
+            .register(group, options.requests_max)
+            .ok_or(StartError::GroupInUse(group))?;
         destruction::adopt_records(&store)?;
-        let shared = Shared::new(options, u64::from_be_bytes(random()?), transport);
+        let incarnation = u64::from_be_bytes(random()?);
         Ok(Builder {
             store,
             machine,
-            shared,
+            launch: Launch {
+                options,
+                incarnation,
+                place,
+                ended,
+            },
         })
     }
+}
 
-    /// Returns the handle for the transport's received packets.
-    pub fn transport_handle(&self) -> TransportHandle {
-        TransportHandle::new(&self.shared)
+/// A node that is not started yet; see [`Host::builder`]. Except for [`join`](Builder::join), its methods
+/// block: they sync, and may restore the machine.
+pub struct Builder<S: LogStore, M: StateMachine> {
+    store: S,
+    machine: M,
+    launch: Launch,
+}
+
+/// What a node needs in addition to its applier and its identity.
+struct Launch {
+    options: NodeOptions,
+    incarnation: u64,
+    place: Registration,
+    ended: Receiver<Infallible>,
+}
+
+impl Launch {
+    fn start<M: StateMachine>(
+        self,
+        applier: Applier<impl LogStore, M>,
+        identity: Identity,
+    ) -> Result<Node<M>, StartError> {
+        let Launch {
+            options,
+            incarnation,
+            place,
+            ended,
+        } = self;
+        Ok(Node(Arc::new(Running {
+            id: identity.node_id,
+            group: place.group,
+            incarnation,
+            host: place.host.clone(),
+            mailbox: Arc::clone(&place.mailbox),
+            ended: Mutex::new(ended),
+            machine: task::start(applier, (identity, incarnation), options, place)?,
+        })))
+    }
+}
+
+impl<S: LogStore, M: StateMachine> Builder<S, M> {
+    /// Returns the host.
+    pub fn host(&self) -> &Host {
+        &self.launch.place.host
     }
 
     /// Returns this node's description for the others, under this id. An empty group is stored first,
@@ -171,12 +231,12 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     ///
     /// # Errors
     /// The store's id could not be read.
-    pub fn node_info(&self, id: u64) -> Result<NodeInfo, StartError> {
+    pub fn node_info(&self, id: NodeId) -> Result<NodeInfo, StartError> {
         Ok(NodeInfo {
             id,
-            address: self.shared.options.address.clone(),
+            address: self.host().options().address.clone(),
             store_id: self.store.store_id()?.to_vec(),
-            context: self.shared.options.context.clone(),
+            context: self.launch.options.context.clone(),
             promote: false,
             replaces: 0,
         })
@@ -195,7 +255,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// # Errors
     /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; [`StartError::LeftoverData`]; or
     /// the store failed.
-    pub fn bootstrap(self, id: u64) -> Result<Node<M>, StartError> {
+    pub fn bootstrap(self, id: NodeId) -> Result<Node<M>, StartError> {
         self.check_founder()?;
         let members = vec![self.node_info(id)?];
         let cluster_id = random()?;
@@ -210,7 +270,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// As [`bootstrap`](Builder::bootstrap); [`StartError::InvalidOption`]: the members.
     pub fn bootstrap_with(
         self,
-        id: u64,
+        id: NodeId,
         cluster_id: [u8; 16],
         members: Vec<NodeInfo>,
     ) -> Result<Node<M>, StartError> {
@@ -242,142 +302,6 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         })
     }
 
-    /// Joins the cluster of the members at these addresses. If the store belongs to a node, opens
-    /// it instead. After a failure the group belongs to no node, but keeps its creation id, by which
-    /// the leader recognises a repeated request.
-    ///
-    /// # Errors
-    /// As [`open`](Builder::open); [`StartError::Join`]. [`StartError::LeftoverData`]: only with
-    /// [`Durability::Own`]. The leader's snapshot replaces data in the store, and reads are
-    /// [dropped](RequestError::Dropped) until then.
-    pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
-        // It blocks, and may restore a machine: unsuited for an executor.
-        let (sender, started) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("raft-join".to_owned());
-        let thread = thread.spawn(move || {
-            // The future may have been dropped.
-            drop(sender.send(self.join_now(&seeds, &join)));
-        });
-        thread.map_err(Error::thread("raft-join"))?;
-        let lost = |_| StartError::Join(RequestError::OutcomeUnknown);
-        started.await.map_err(lost)?
-    }
-
-    fn join_now(self, seeds: &[String], join: &JoinOptions) -> Result<Node<M>, StartError> {
-        if self.identity()?.is_some() {
-            return self.open();
-        }
-        self.check_empty()?;
-        if seeds.is_empty() {
-            return Err(invalid("seeds", "must contain at least one address"));
-        }
-        let mut node = self.node_info(join.id.unwrap_or(0))?;
-        node.promote = join.promote;
-        if join.id.is_none() {
-            node.replaces = join.replaces.unwrap_or(0);
-        }
-        self.shared.network.set_identity(Identity {
-            store_id: node.store_id.clone(),
-            ..Identity::default()
-        });
-        let (id, membership) = self.request_to_join(seeds, node, join)?;
-        self.start_as(Identity {
-            node_id: id,
-            cluster_id: membership.cluster_id,
-            members: membership.nodes,
-            ..Identity::default()
-        })
-    }
-
-    fn request_to_join(
-        &self,
-        seeds: &[String],
-        mut node: NodeInfo,
-        join: &JoinOptions,
-    ) -> Result<(u64, Membership), StartError> {
-        let replaces = join.replaces;
-        let responses = mpsc::channel();
-        let deadline = Instant::now() + self.shared.options.join_timeout;
-        let mut last = RequestError::NotLeader { leader: None };
-        let mut leader = None;
-        while Instant::now() < deadline {
-            for seed in seeds {
-                let address = leader.take().unwrap_or_else(|| seed.clone());
-                match self.request_from(address, &node, &responses) {
-                    Ok(Response::Joined { id, membership }) => return Ok((id, membership)),
-                    Ok(_) => {}
-                    Err(RequestError::NotLeader { leader: Some(node) }) => {
-                        leader = Some(node.address);
-                    }
-                    Err(RequestError::InvalidChange(
-                        MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
-                    )) if node.id == id && replaces == Some(id) => {
-                        (node.id, node.replaces) = (0, id);
-                    }
-                    Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
-                        if !(join.replaces_by_address && join.promote && node.id == 0) {
-                            return Err(StartError::Join(e));
-                        }
-                        (node.replaces, last) = (id, e);
-                    }
-                    // The member at this address is running, or was removed meanwhile.
-                    Err(RequestError::InvalidChange(_))
-                        if node.replaces != 0 && replaces.is_none() =>
-                    {
-                        node.replaces = 0;
-                    }
-                    Err(e @ RequestError::InvalidChange(MembershipError::RetiredId(_))) => {
-                        return Err(StartError::Join(e));
-                    }
-                    Err(e @ RequestError::InvalidChange(_)) if node.id != 0 => {
-                        return Err(StartError::Join(e));
-                    }
-                    // An assigned id may have gone to another new member.
-                    Err(e) => last = e,
-                }
-            }
-        }
-        // Errors of earlier requests may have preceded it.
-        let joined = responses.1.try_iter().find_map(|response| match response {
-            Ok(Response::Joined { id, membership }) => Some((id, membership)),
-            _ => None,
-        });
-        joined.ok_or(StartError::Join(last))
-    }
-
-    /// Sends one request to join and returns the next response. A slow one may belong to an earlier
-    /// request: it counts, or a cluster farther away than this timeout could never be joined.
-    fn request_from(
-        &self,
-        address: String,
-        node: &NodeInfo,
-        (sender, responses): &(mpsc::Sender<RequestResult>, mpsc::Receiver<RequestResult>),
-    ) -> RequestResult {
-        let to = NodeInfo {
-            address,
-            ..NodeInfo::default()
-        };
-        let begun = Instant::now();
-        let sender = sender.clone();
-        // The node may have joined or given up.
-        let responder = Box::new(move |result| drop(sender.send(result)));
-        let request = match node.replaces {
-            0 => Request::Join(node.clone()),
-            _ => Request::Replace(node.clone()),
-        };
-        self.shared.forwarder.forward(&to, 0, request, responder);
-        let tick = self.shared.options.tick;
-        let result = responses.recv_timeout(tick * 10);
-        let result = result.unwrap_or(Err(RequestError::OutcomeUnknown));
-        if result.is_err() {
-            // At most one request per tick.
-            let (_sender, pause) = mpsc::channel::<()>();
-            let rest = tick.saturating_sub(begun.elapsed());
-            let _ = pause.recv_timeout(rest.max(Duration::from_millis(1)));
-        }
-        result
-    }
-
     /// Starts the node that the store belongs to.
     ///
     /// # Errors
@@ -397,7 +321,18 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             let index = identity.diverged;
             return Err(Error::StateDiverged { index }.into());
         }
-        if identity.removed && self.shared.options.alone_when_removed {
+        if let Some(successor) = identity
+            .successor
+            .as_ref()
+            .filter(|node| node.address == self.host().options().address)
+        {
+            return Err(Error::StoreReplaced { by: successor.id }.into());
+        }
+        // An older copy of a replaced store would serve old data next to its cluster.
+        if identity.removed
+            && identity.successor.is_none()
+            && self.launch.options.alone_when_removed
+        {
             return self.force_new_cluster();
         }
         if identity.forcing {
@@ -411,7 +346,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     ///
     /// # Errors
     /// As [`open`](Builder::open); [`StartError::WrongId`].
-    pub fn open_as(self, id: u64) -> Result<Node<M>, StartError> {
+    pub fn open_as(self, id: NodeId) -> Result<Node<M>, StartError> {
         let stored = self.identity()?.ok_or(StartError::NoIdentity)?.node_id;
         if stored != id && node_number(stored) != id {
             let requested = id;
@@ -428,13 +363,13 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 
     fn start(self, identity: Identity) -> Result<Node<M>, StartError> {
-        let level = self.shared.options.peer.level;
-        let applier = load(self.store, self.machine, &identity, level)?;
-        let running = Arc::new(runtime::start(&self.shared, identity, applier)?);
-        Ok(Node {
-            always_forwards: false,
-            running,
-        })
+        let applier = load(
+            self.store,
+            self.machine,
+            &identity,
+            self.launch.options.level,
+        )?;
+        self.launch.start(applier, identity)
     }
 
     /// Checks the store of an initial member, whose machine's state becomes the first snapshot.

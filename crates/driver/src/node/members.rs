@@ -1,56 +1,19 @@
 //! Membership and leadership, from the handle of a node.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use raft::eraftpb::ConfState;
-use raft_rocks::RaftMessage;
 
 use super::Node;
 use crate::consensus::peer::Consistency;
-use crate::host::mailbox::Event;
-use crate::model::membership::{
-    CONDITIONAL_CHANGES, MemberChange, MembershipChange, MembershipError, NodeInfo, encode_changes,
-};
+use crate::model::ids::NodeId;
+use crate::model::membership::{MemberChange, MembershipError, NodeInfo};
 use crate::model::request::{Request, RequestError};
 use crate::model::state_machine::StateMachine;
+use crate::replica::Input;
 
 impl<M: StateMachine> Node<M> {
-    /// Tells all members the address of this node, for instance because it has moved and hears of no leader.
-    pub fn announce(&self) {
-        self.shared().network.announce();
-    }
-
-    /// Sends messages for member `id` to this address, until it or the log reports another one.
-    pub fn learn_address(&self, id: u64, address: &str) {
-        self.shared().network.learn_address(id, address);
-    }
-
-    /// Stores the [address](crate::NodeOptions::address) and the context of this node in the
-    /// membership, and keeps its role. While a member runs a version without conditional changes,
-    /// it can undo a concurrent change of this role.
-    ///
-    /// # Errors
-    /// As [`change_membership_from`](Node::change_membership_from).
-    pub async fn publish_address(&self) -> Result<(), RequestError> {
-        // This node may not know yet that it was promoted.
-        self.read(Consistency::Linearizable).await?;
-        let status = self.status().await?.raft;
-        let known = status.membership.node(status.id);
-        let options = &self.shared().options;
-        let node = NodeInfo {
-            address: options.address.clone(),
-            context: options.context.clone(),
-            ..known.ok_or(RequestError::Removed)?.clone()
-        };
-        let change = if status.conf_state.get_voters().contains(&node.id) {
-            MemberChange::Voter(node)
-        } else {
-            MemberChange::Learner(node)
-        };
-        let seen = (status.membership.level >= CONDITIONAL_CHANGES).then_some(&status.conf_state);
-        self.with_forwarding().change(seen, vec![change]).await
-    }
-
     /// Adds a node without a vote, by [`change_membership`](Node::change_membership).
     pub async fn add_learner(&self, node: NodeInfo) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Learner(node)])
@@ -58,14 +21,14 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Makes a learner a voter, by [`change_membership`](Node::change_membership).
-    pub async fn promote(&self, id: u64) -> Result<(), RequestError> {
+    pub async fn promote(&self, id: NodeId) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Promote(id)])
             .await
     }
 
     /// Removes a node, by [`change_membership`](Node::change_membership). Its id is never assigned
     /// again.
-    pub async fn remove(&self, id: u64) -> Result<(), RequestError> {
+    pub async fn remove(&self, id: NodeId) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Remove(id)]).await
     }
 
@@ -89,15 +52,11 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// As there; [`MembershipError::ConfigurationChanged`]: nothing has happened.
-    /// [`MembershipError::MixedVersions`]: not all members support this yet.
     pub async fn change_membership_from(
         &self,
         seen: &ConfState,
         changes: Vec<MemberChange>,
     ) -> Result<(), RequestError> {
-        if self.shared().network.level_in_force() < CONDITIONAL_CHANGES {
-            return Err(MembershipError::MixedVersions.into());
-        }
         if seen.get_voters().is_empty() {
             // That of a node that has not joined yet.
             return Err(MembershipError::ConfigurationChanged.into());
@@ -113,22 +72,15 @@ impl<M: StateMachine> Node<M> {
         if changes.is_empty() {
             return Ok(());
         }
-        let invalid = |e: std::io::Error| MembershipError::Raft(e.to_string());
-        let (change, nodes) = encode_changes(changes);
-        let request = Request::ChangeMembership(MembershipChange {
-            change: change.to_bytes().map_err(invalid)?,
-            nodes,
-            seen: seen
-                .map_or(Ok(Vec::new()), RaftMessage::to_bytes)
-                .map_err(invalid)?,
-        });
-        self.request(request).await.map(drop)
+        self.request(Request::change(changes, seen)?)
+            .await
+            .map(drop)
     }
 
     /// Lets this node, when it leads, commit entries only if voters of two zones have stored them
     /// ([`PeerOptions::commit_zones`](crate::PeerOptions::commit_zones)). Call it on every node.
     pub fn set_commit_zones(&self, zones: BTreeMap<u64, u64>) {
-        self.shared().mailbox.send(Event::CommitZones(zones));
+        self.0.mailbox.input(Input::CommitZones(zones));
     }
 
     /// Transfers leadership and returns once `to` is the leader. The leader accepts no proposals
@@ -136,7 +88,7 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// [`RequestError::Dropped`]: the transfer took longer than two election timeouts.
-    pub async fn transfer_leader(&self, to: u64) -> Result<(), RequestError> {
+    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), RequestError> {
         self.request(Request::TransferLeader(to)).await.map(drop)
     }
 
@@ -151,12 +103,11 @@ impl<M: StateMachine> Node<M> {
         }
         let removed = self.remove(self.id()).await;
         if removed == Err(RequestError::OutcomeUnknown) {
-            // The others close their connections to a removed node, perhaps before the response
-            // arrives. A read ends when this node knows of the removal.
+            // The response may be lost. A read ends when this node knows of the removal.
             let _ = self.read(Consistency::Linearizable).await;
         }
         match removed {
-            Err(_) if self.shared().is_removed() => Ok(()),
+            Err(_) if self.0.mailbox.is_removed.load(Ordering::Acquire) => Ok(()),
             result => result,
         }
     }

@@ -20,7 +20,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft_rocks::SnapshotReference;
 
 use crate::model::log_store::LogStore;
-use crate::protocol::transport::SnapshotFrame;
+use crate::protocol::transport::{Chunk, SnapshotFrame};
 use crate::protocol::wire;
 
 /// Bytes of data in one frame.
@@ -131,7 +131,7 @@ pub(crate) struct Incoming<S: LogStore> {
 
 /// A snapshot whose first bytes have arrived.
 struct Partial<W> {
-    transfer: u64,
+    stream: u64,
     message: Message,
     reference: SnapshotReference,
     writer: W,
@@ -155,31 +155,33 @@ impl<S: LogStore> Incoming<S> {
     pub(crate) fn on_frame(
         &mut self,
         from: u64,
-        transfer: u64,
+        stream: u64,
         frame: SnapshotFrame,
     ) -> Option<SnapshotFrame> {
         match frame {
-            SnapshotFrame::Begin(message) => self.begin(from, transfer, &message),
-            SnapshotFrame::Chunk { offset, crc, data } => self.chunk(transfer, offset, crc, &data),
+            SnapshotFrame::Begin(message) => self.begin(from, stream, &message),
+            SnapshotFrame::Chunk(Chunk { offset, crc, data }) => {
+                self.chunk(stream, offset, crc, &data)
+            }
             // These are for a sender.
             _ => None,
         }
     }
 
-    fn begin(&mut self, from: u64, transfer: u64, message: &[u8]) -> Option<SnapshotFrame> {
+    fn begin(&mut self, from: u64, stream: u64, message: &[u8]) -> Option<SnapshotFrame> {
         if let Some((last, ok)) = self.last
-            && last == transfer
+            && last == stream
         {
             return Some(SnapshotFrame::Done(ok));
         }
-        if let Err(reason) = self.accept(from, transfer, message) {
+        if let Err(reason) = self.accept(from, stream, message) {
             log::warn!("snapshot of node {from} refused: {reason}");
             return Some(SnapshotFrame::Done(false));
         }
         self.finish_or(SnapshotFrame::Resume)
     }
 
-    fn accept(&mut self, from: u64, transfer: u64, message: &[u8]) -> Result<(), String> {
+    fn accept(&mut self, from: u64, stream: u64, message: &[u8]) -> Result<(), String> {
         let message = wire::message_from(message).map_err(|e| e.to_string())?;
         let snapshot = message.get_snapshot();
         let metadata = snapshot.get_metadata().clone();
@@ -199,7 +201,7 @@ impl<S: LogStore> Incoming<S> {
                 return Err("a snapshot of a later term is being received".to_owned());
             }
             if partial.reference == reference {
-                (partial.transfer, partial.message) = (transfer, message);
+                (partial.stream, partial.message) = (stream, message);
                 partial.gap_at = None;
                 return Ok(());
             }
@@ -212,7 +214,7 @@ impl<S: LogStore> Incoming<S> {
             .stage_snapshot(metadata.index, metadata.term, conf_state)
             .map_err(|e| e.to_string())?;
         self.partial = Some(Partial {
-            transfer,
+            stream,
             message,
             reference,
             writer,
@@ -223,15 +225,9 @@ impl<S: LogStore> Incoming<S> {
         Ok(())
     }
 
-    fn chunk(
-        &mut self,
-        transfer: u64,
-        offset: u64,
-        crc: u32,
-        data: &[u8],
-    ) -> Option<SnapshotFrame> {
+    fn chunk(&mut self, stream: u64, offset: u64, crc: u32, data: &[u8]) -> Option<SnapshotFrame> {
         let partial = self.partial.as_mut();
-        let partial = partial.filter(|partial| partial.transfer == transfer)?;
+        let partial = partial.filter(|partial| partial.stream == stream)?;
         let expected = partial.offset;
         if offset < expected {
             // A repetition: the acknowledgement may be lost.
@@ -246,7 +242,7 @@ impl<S: LogStore> Incoming<S> {
         }
         if let Err(e) = partial.writer.write_all(data) {
             log::warn!("cannot write a received snapshot: {e}");
-            return self.end(transfer, false);
+            return self.end(stream, false);
         }
         partial.offset = end;
         partial.crc = crc32c::crc32c_append(partial.crc, data);
@@ -255,30 +251,30 @@ impl<S: LogStore> Incoming<S> {
 
     /// Finishes a complete snapshot, or replies with the received bytes.
     fn finish_or(&mut self, reply: impl FnOnce(u64) -> SnapshotFrame) -> Option<SnapshotFrame> {
-        let is_complete = |of: &mut Partial<_>| of.offset == of.reference.data_bytes;
+        let is_complete = |part: &mut Partial<_>| part.offset == part.reference.data_bytes;
         let Some(partial) = self.partial.take_if(is_complete) else {
             return self.partial.as_ref().map(|partial| reply(partial.offset));
         };
-        let transfer = partial.transfer;
+        let stream = partial.stream;
         if partial.crc != partial.reference.data_crc {
             log::warn!("checksum mismatch in a received snapshot");
-            return self.end(transfer, false);
+            return self.end(stream, false);
         }
         match self.store.finish_snapshot(partial.writer) {
             Ok(staged) => {
                 self.finished = Some((partial.message, staged));
-                self.end(transfer, true)
+                self.end(stream, true)
             }
             Err(e) => {
                 log::warn!("cannot store a received snapshot: {e}");
-                self.end(transfer, false)
+                self.end(stream, false)
             }
         }
     }
 
-    fn end(&mut self, transfer: u64, ok: bool) -> Option<SnapshotFrame> {
+    fn end(&mut self, stream: u64, ok: bool) -> Option<SnapshotFrame> {
         self.partial = None;
-        self.last = Some((transfer, ok));
+        self.last = Some((stream, ok));
         Some(SnapshotFrame::Done(ok))
     }
 }
@@ -326,7 +322,7 @@ mod tests {
     fn chunk_of(data: &[u8], offset: u64, len: u64) -> SnapshotFrame {
         let data = data[offset as usize..(offset + len) as usize].to_vec();
         let crc = crc32c::crc32c(&data);
-        SnapshotFrame::Chunk { offset, crc, data }
+        SnapshotFrame::Chunk(Chunk { offset, crc, data })
     }
 
     type Receiver = Incoming<RaftMachineStorage>;
@@ -334,7 +330,7 @@ mod tests {
     /// Runs a stream that loses some frames; returns its result and its seconds.
     fn stream(
         incoming: &mut Receiver,
-        transfer: u64,
+        stream: u64,
         data: &[u8],
         mut is_lost: impl FnMut(&SnapshotFrame) -> bool,
     ) -> (bool, u64) {
@@ -356,7 +352,7 @@ mod tests {
             if is_lost(&frame) {
                 continue;
             }
-            let reply = incoming.on_frame(1, transfer, frame);
+            let reply = incoming.on_frame(1, stream, frame);
             if let Some(reply) = reply.filter(|reply| !is_lost(reply))
                 && let Some(ok) = outgoing.on_frame(&reply, at(seconds))
             {
@@ -391,13 +387,13 @@ mod tests {
         let mut incoming = Incoming::new(scratch.store.clone());
         let mut chunks = 0;
         let broken = stream(&mut incoming, 1, &data, |frame| {
-            chunks += usize::from(matches!(frame, SnapshotFrame::Chunk { .. }));
+            chunks += usize::from(matches!(frame, SnapshotFrame::Chunk(Chunk { .. })));
             chunks > 5
         });
         assert_eq!(broken, (false, TIMEOUT.as_secs()));
         let mut offsets = Vec::new();
         let (ok, _) = stream(&mut incoming, 2, &data, |frame| {
-            if let SnapshotFrame::Chunk { offset, .. } = frame {
+            if let SnapshotFrame::Chunk(Chunk { offset, .. }) = frame {
                 offsets.push(*offset);
             }
             false
@@ -456,8 +452,8 @@ mod tests {
     fn offer_is_refused_if_too_large_or_of_earlier_term() {
         let scratch = Scratch::new();
         let mut incoming = Incoming::new(scratch.store.clone());
-        let mut is_refused = |transfer, message: &Message| {
-            incoming.on_frame(1, transfer, begin(message)) == Some(SnapshotFrame::Done(false))
+        let mut is_refused = |stream, message: &Message| {
+            incoming.on_frame(1, stream, begin(message)) == Some(SnapshotFrame::Done(false))
         };
         let mut large = offer(&[], 5);
         let mut reference = SnapshotReference::from_bytes(&large.get_snapshot().data).unwrap();

@@ -1,31 +1,41 @@
 //! Packets between nodes, and the transport that carries them.
 //!
-//! A transport carries packets to the address in a [`NodeInfo`], and passes received ones to the
-//! [`TransportHandle`](crate::TransportHandle) of the node. It may lose packets, must not mix those
-//! of two clusters, and keeps their order per receiver and lane. It also authenticates the sender,
-//! by [`Packet::may_come_from`]: the driver trusts [`Packet::from`].
+//! A transport carries packets to the address of a host, and passes received ones to the
+//! [`TransportHandle`](crate::TransportHandle) of that host. It may lose packets, and keeps their order
+//! per address and lane. It also authenticates the sender, by [`Packet::may_come_from`]: the driver trusts
+//! [`Packet::from`].
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 
 use crate::apply::comparison::DigestReport;
-use crate::model::membership::{NodeInfo, node_number};
+use crate::consensus::peer::CanWait;
+use crate::model::ids::{GroupId, NodeId, node_number};
+use crate::model::membership::NodeInfo;
 use crate::model::request::{Request, RequestKey, RequestResult};
+use crate::model::retention::bytes_of_entries;
+
+/// The version of the protocol between nodes. Packets of earlier ones are refused.
+pub(crate) const PROTOCOL: u32 = 6;
 
 /// The unit of communication between two nodes. Its content is for the driver alone.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Packet {
+    /// The group of sender and receiver.
+    pub group: GroupId,
     /// The sender's cluster, 16 bytes; empty in a request to join.
     pub cluster_id: Vec<u8>,
     /// The sender's id, 0 if it has none yet.
-    pub from: u64,
+    pub from: NodeId,
     /// The id of the sender's store, 16 bytes.
     pub from_store: Vec<u8>,
     /// The sender's address: a node that was down does not know the members added meanwhile.
     pub from_address: String,
-    /// The protocol level that the sender supports.
+    /// The sender's version of the protocol.
+    pub(crate) protocol: u32,
+    /// The [level](crate::NodeOptions::level) that the sender supports.
     pub level: u32,
     /// The receiver's id, 0 if the sender only knows its address.
-    pub to: u64,
+    pub to: NodeId,
     /// The id of the receiver's store, empty if the sender does not know it.
     pub to_store: Vec<u8>,
     pub(crate) body: Body,
@@ -35,41 +45,69 @@ pub struct Packet {
 pub(crate) enum Body {
     /// Messages between the raft cores.
     Raft(Vec<Message>),
-    /// A forwarded request for the leader, which sends the response to `reply_to`.
-    Request {
-        key: RequestKey,
-        reply_to: String,
-        request: Request,
-    },
-    Response {
-        key: RequestKey,
-        result: RequestResult,
-    },
-    /// A part of the snapshot stream `transfer`, a random number of the sender.
-    Snapshot { transfer: u64, frame: SnapshotFrame },
-    /// The receiver is no longer a member.
-    Removed,
+    /// A forwarded request for the leader.
+    Request(RequestKey, Request),
+    Response(RequestKey, RequestResult),
+    /// A part of the snapshot stream with this id, a random number of the sender.
+    Snapshot(u64, SnapshotFrame),
+    /// The receiver is no longer a member; this one has taken its place.
+    Removed(Option<NodeInfo>),
     /// A digest of the sender's state.
     Digest(DigestReport),
+    /// The sender has moved, and looks for the members of its cluster.
+    Moved,
+    /// The response to that.
+    Members(Vec<NodeInfo>),
+    /// A message between the recoveries of two hosts, whose groups need not run.
+    Recovery(Vec<u8>),
+}
+
+/// A packet and the address of its receiver.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Envelope {
+    /// The address of the receiver's host.
+    pub address: String,
+    /// The packet.
+    pub packet: Packet,
+}
+
+impl Envelope {
+    /// Returns an envelope with the same sender and receiver.
+    pub(crate) fn with_body(&self, body: Body) -> Self {
+        let mut envelope = self.clone();
+        envelope.packet.body = body;
+        envelope
+    }
 }
 
 /// A part of a snapshot stream.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum SnapshotFrame {
     /// Offers a snapshot: the encoded raft message, with the length and checksum of the data.
+    #[prost(bytes, tag = "2")]
     Begin(Vec<u8>),
     /// Requests the data from this offset on.
+    #[prost(uint64, tag = "3")]
     Resume(u64),
-    /// Carries data with its CRC-32C.
-    Chunk {
-        offset: u64,
-        crc: u32,
-        data: Vec<u8>,
-    },
+    #[prost(message, tag = "4")]
+    Chunk(Chunk),
     /// Acknowledges the data before this offset.
+    #[prost(uint64, tag = "5")]
     Ack(u64),
     /// Ends the stream: whether the receiver has the whole snapshot, or has refused it.
+    #[prost(bool, tag = "6")]
     Done(bool),
+}
+
+/// Data of a snapshot, with its CRC-32C.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Chunk {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(fixed32, tag = "2")]
+    pub crc: u32,
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: Vec<u8>,
 }
 
 /// A class of packets. Packets of different lanes may overtake each other.
@@ -88,7 +126,7 @@ impl Packet {
     /// Returns the lane of the packet.
     pub fn lane(&self) -> Lane {
         match self.body {
-            Body::Snapshot { .. } => Lane::Snapshots,
+            Body::Snapshot(..) | Body::Recovery(_) => Lane::Snapshots,
             _ => Lane::Messages,
         }
     }
@@ -101,13 +139,35 @@ impl Packet {
         }
     }
 
+    /// Returns the bytes of its entries, command or snapshot data: 0 for heartbeats, votes and the like.
+    pub fn payload_bytes(&self) -> usize {
+        let bytes = |message: &Message| bytes_of_entries(message.get_entries());
+        match &self.body {
+            Body::Raft(messages) => messages
+                .iter()
+                .filter(|one| has_entries(one))
+                .map(bytes)
+                .sum(),
+            Body::Request(_, request) => request.bytes(),
+            Body::Snapshot(_, SnapshotFrame::Chunk(Chunk { data, .. })) | Body::Recovery(data) => {
+                data.len()
+            }
+            _ => 0,
+        }
+    }
+
+    pub(crate) fn can_wait(&self, can_wait: CanWait) -> bool {
+        let messages = self.raft_messages();
+        !messages.is_empty() && messages.iter().all(|message| can_wait.includes(message))
+    }
+
     /// Returns whether the packet may come from the node with this [number](crate::node_number), as
     /// which the transport has authenticated the sender.
     pub fn may_come_from(&self, number: u64) -> bool {
         match &self.body {
             // A joining node has no id yet; it may request the one of its certificate, or replace the
             // member of its certificate.
-            Body::Request { request, .. } if self.from == 0 || self.cluster_id.is_empty() => {
+            Body::Request(_, request) if self.from == 0 || self.cluster_id.is_empty() => {
                 let is_own = match request {
                     // Later ids are assigned by the leader alone.
                     Request::Join(joining) => joining.id == number,
@@ -133,13 +193,16 @@ pub enum SendError {
     Unreachable,
 }
 
-/// The reason why a node refused a packet.
+/// The reason why a host or its node refused a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReceiveError {
-    /// This node is starting and does not know its cluster yet.
-    #[error("this node is not in a cluster yet")]
-    NotStarted,
+    /// No node of this group runs on the host.
+    #[error("packet for a group that does not run here")]
+    UnknownGroup,
+    /// The sender's version of the protocol is no longer supported.
+    #[error("sender runs an earlier version of the protocol; upgrade all nodes")]
+    EarlierProtocol,
     /// The response belongs to no request of this start.
     #[error("response to an unknown request")]
     UnknownRequest,
@@ -158,28 +221,30 @@ pub enum ReceiveError {
     /// The sender's id belongs to another store.
     #[error("sender has a new store; join with a new id after the loss of a disk")]
     ReplacedStore,
-    /// This node has stopped.
-    #[error("this node has stopped")]
+    /// The host no longer exists.
+    #[error("this host has stopped")]
     Stopped,
 }
 
-/// Carries packets to other nodes.
+/// Carries packets to other hosts.
 pub trait Transport: Send + Sync + 'static {
-    /// Accepts a packet for `to` without blocking. Each receiver and lane has its own bounded
-    /// queue, so that a slow receiver delays no other. Lost, repeated or reordered packets cost
-    /// time but do no harm, unless a packet is repeated after a restart of its receiver. Losses after this call are reported to
+    /// Accepts a packet for the host at `address` without blocking. Each address and lane has its own
+    /// bounded queue, so that a slow host delays no other; the packets of all groups should share one
+    /// connection. Lost, repeated or reordered packets cost time but do no harm, unless a packet is repeated
+    /// after a restart of its receiver. Losses after this call are reported to
     /// [`TransportHandle::unreachable`](crate::TransportHandle::unreachable).
     ///
     /// # Errors
     /// The packet was not accepted.
-    fn send(&self, to: &NodeInfo, packet: Packet) -> Result<(), SendError>;
+    fn send(&self, address: &str, packet: Packet) -> Result<(), SendError>;
+}
+
+/// Returns whether a message has entries for the log.
+pub(crate) fn has_entries(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgAppend && !message.get_entries().is_empty()
 }
 
 /// Returns the approximate size of a message in memory.
 pub(crate) fn bytes_of(message: &Message) -> usize {
-    let entries = message.get_entries().iter();
-    let data: usize = entries
-        .map(|entry| entry.data.len() + entry.context.len() + 64)
-        .sum();
-    data + message.context.len() + 128
+    bytes_of_entries(message.get_entries()) + message.context.len() + 128
 }

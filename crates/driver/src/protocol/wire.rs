@@ -10,7 +10,7 @@ use raft_rocks::RaftMessage;
 use crate::apply::comparison::DigestReport;
 use crate::model::membership::{Membership, MembershipError, NodeInfo};
 use crate::model::request::{Applied, Request, RequestError, RequestKey, RequestResult, Response};
-use crate::protocol::transport::{Body, Packet, SnapshotFrame};
+use crate::protocol::transport::{Body, PROTOCOL, Packet, SnapshotFrame};
 
 /// The limit of raft messages in a received packet.
 const MESSAGES_MAX: usize = 4096;
@@ -43,15 +43,16 @@ struct WirePacket {
     #[prost(string, tag = "11")]
     from_address: String,
     #[prost(uint32, tag = "12")]
+    protocol: u32,
+    #[prost(uint64, tag = "13")]
+    group: u64,
+    #[prost(uint32, tag = "14")]
     level: u32,
-    #[prost(oneof = "WireBody", tags = "5, 6, 7, 8, 9")]
+    #[prost(oneof = "WireBody", tags = "5, 6, 7, 21, 22, 23, 24, 25, 26")]
     body: Option<WireBody>,
-    /// With an empty list of messages as body: versions without digests end the connection at an unknown
-    /// body, but ignore a field.
-    #[prost(message, optional, tag = "20")]
-    digest: Option<DigestReport>,
 }
 
+/// Earlier versions of the protocol have used the tags 8, 9 and 20.
 #[derive(Clone, PartialEq, Oneof)]
 enum WireBody {
     #[prost(message, tag = "5")]
@@ -60,10 +61,24 @@ enum WireBody {
     Request(WireRequest),
     #[prost(message, tag = "7")]
     Response(WireResponse),
-    #[prost(message, tag = "8")]
+    #[prost(message, tag = "21")]
     Snapshot(WireFrame),
-    #[prost(bool, tag = "9")]
-    Removed(bool),
+    #[prost(message, tag = "22")]
+    Removed(WireNodes),
+    #[prost(message, tag = "23")]
+    Digest(DigestReport),
+    #[prost(bool, tag = "24")]
+    Moved(bool),
+    #[prost(message, tag = "25")]
+    Members(WireNodes),
+    #[prost(bytes, tag = "26")]
+    Recovery(Vec<u8>),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct WireNodes {
+    #[prost(message, repeated, tag = "1")]
+    nodes: Vec<NodeInfo>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -78,9 +93,7 @@ struct WireRequest {
     incarnation: u64,
     #[prost(uint64, tag = "2")]
     counter: u64,
-    #[prost(string, tag = "3")]
-    reply_to: String,
-    #[prost(oneof = "Request", tags = "4, 5, 6, 7, 8")]
+    #[prost(oneof = "Request", tags = "4, 5, 6, 7, 8, 9")]
     request: Option<Request>,
 }
 
@@ -108,15 +121,9 @@ struct WireResponse {
 #[derive(Clone, PartialEq, prost::Message)]
 struct WireFrame {
     #[prost(fixed64, tag = "1")]
-    transfer: u64,
-    #[prost(uint32, tag = "2")]
-    kind: u32,
-    #[prost(uint64, tag = "3")]
-    offset: u64,
-    #[prost(fixed32, tag = "4")]
-    crc: u32,
-    #[prost(bytes = "vec", tag = "5")]
-    data: Vec<u8>,
+    stream: u64,
+    #[prost(oneof = "SnapshotFrame", tags = "2, 3, 4, 5, 6")]
+    frame: Option<SnapshotFrame>,
 }
 
 impl Packet {
@@ -125,12 +132,9 @@ impl Packet {
     /// # Errors
     /// It exceeds [`Packet::BYTES_MAX`].
     pub fn encode(self) -> Result<Vec<u8>, PacketError> {
-        let digest = match &self.body {
-            Body::Digest(report) => Some(report.clone()),
-            _ => None,
-        };
         let wire = WirePacket {
-            digest,
+            group: self.group,
+            protocol: self.protocol,
             cluster_id: self.cluster_id,
             from: self.from,
             from_store: self.from_store,
@@ -152,21 +156,29 @@ impl Packet {
     /// # Errors
     /// The bytes are invalid, or exceed [`Packet::BYTES_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<Self, PacketError> {
-        Packet::decode_for(bytes, None)
+        Packet::decode_for(bytes, |_, _| true)
     }
 
-    /// Decodes a packet; without its raft messages if it belongs to another cluster than `cluster_id`.
-    pub(crate) fn decode_for(bytes: &[u8], cluster_id: Option<&[u8]>) -> Result<Self, PacketError> {
+    /// Decodes a packet; without its raft messages unless `is_own` accepts its group and cluster, and without
+    /// any content if its protocol is an earlier one.
+    pub(crate) fn decode_for(
+        bytes: &[u8],
+        is_own: impl FnOnce(u64, &[u8]) -> bool,
+    ) -> Result<Self, PacketError> {
         if bytes.len() > Packet::BYTES_MAX {
             return Err(too_long(bytes.len()));
         }
-        let mut wire = WirePacket::decode(bytes).map_err(bad)?;
-        if let Some(WireBody::Raft(raft)) = &mut wire.body
-            && cluster_id.is_some_and(|own| own.is_empty() || own != wire.cluster_id)
-        {
-            raft.messages.clear();
-        }
+        let wire = WirePacket::decode(bytes).map_err(bad)?;
+        let body = match wire.body {
+            _ if (1..PROTOCOL).contains(&wire.protocol) => Body::Raft(Vec::new()),
+            Some(WireBody::Raft(_)) if !is_own(wire.group, &wire.cluster_id) => {
+                Body::Raft(Vec::new())
+            }
+            body => decode_body(body.ok_or_else(|| bad("no body"))?)?,
+        };
         Ok(Packet {
+            group: wire.group,
+            protocol: wire.protocol,
             cluster_id: wire.cluster_id,
             from: wire.from,
             from_store: wire.from_store,
@@ -174,10 +186,7 @@ impl Packet {
             level: wire.level,
             to: wire.to,
             to_store: wire.to_store,
-            body: match wire.digest {
-                Some(report) => Body::Digest(report),
-                None => decode_body(wire.body.ok_or_else(|| bad("no body"))?)?,
-            },
+            body,
         })
     }
 }
@@ -198,20 +207,23 @@ fn encode_body(body: Body) -> Result<WireBody, PacketError> {
                 messages: messages?,
             })
         }
-        Body::Request {
-            key,
-            reply_to,
-            request,
-        } => WireBody::Request(WireRequest {
+        Body::Request(key, request) => WireBody::Request(WireRequest {
             incarnation: key.incarnation,
             counter: key.counter,
-            reply_to,
             request: Some(request),
         }),
-        Body::Response { key, result } => WireBody::Response(encode_response(key, result)),
-        Body::Snapshot { transfer, frame } => WireBody::Snapshot(encode_frame(transfer, frame)),
-        Body::Removed => WireBody::Removed(true),
-        Body::Digest(_) => WireBody::Raft(WireMessages::default()),
+        Body::Response(key, result) => WireBody::Response(encode_response(key, result)),
+        Body::Snapshot(stream, frame) => WireBody::Snapshot(WireFrame {
+            stream,
+            frame: Some(frame),
+        }),
+        Body::Removed(successor) => WireBody::Removed(WireNodes {
+            nodes: Vec::from_iter(successor),
+        }),
+        Body::Digest(report) => WireBody::Digest(report),
+        Body::Moved => WireBody::Moved(true),
+        Body::Members(nodes) => WireBody::Members(WireNodes { nodes }),
+        Body::Recovery(message) => WireBody::Recovery(message),
     })
 }
 
@@ -227,20 +239,26 @@ fn decode_body(body: WireBody) -> Result<Body, PacketError> {
             let messages: Result<_, _> = messages.iter().map(|bytes| message_from(bytes)).collect();
             Body::Raft(messages?)
         }
-        WireBody::Request(wire) => Body::Request {
-            key: RequestKey {
-                incarnation: wire.incarnation,
-                counter: wire.counter,
-            },
-            reply_to: wire.reply_to,
-            request: wire.request.ok_or_else(|| bad("empty request"))?,
-        },
+        WireBody::Request(wire) => {
+            let (incarnation, counter) = (wire.incarnation, wire.counter);
+            let request = wire.request.ok_or_else(|| bad("empty request"))?;
+            Body::Request(
+                RequestKey {
+                    incarnation,
+                    counter,
+                },
+                request,
+            )
+        }
         WireBody::Response(wire) => decode_response(wire)?,
-        WireBody::Snapshot(wire) => Body::Snapshot {
-            transfer: wire.transfer,
-            frame: decode_frame(wire)?,
-        },
-        WireBody::Removed(_) => Body::Removed,
+        WireBody::Snapshot(wire) => {
+            Body::Snapshot(wire.stream, wire.frame.ok_or_else(|| bad("empty frame"))?)
+        }
+        WireBody::Removed(mut wire) => Body::Removed(wire.nodes.pop()),
+        WireBody::Digest(report) => Body::Digest(report),
+        WireBody::Moved(_) => Body::Moved,
+        WireBody::Members(wire) => Body::Members(wire.nodes),
+        WireBody::Recovery(message) => Body::Recovery(message),
     })
 }
 
@@ -284,10 +302,8 @@ fn encode_response(key: RequestKey, result: RequestResult) -> WireResponse {
                 MembershipError::UnexpectedNode(id) => (25, id, String::new()),
                 MembershipError::TooLarge => (26, 0, String::new()),
                 MembershipError::EarlierVersion => (27, 0, String::new()),
-                MembershipError::MixedVersions => (28, 0, String::new()),
                 MembershipError::ConfigurationChanged => (29, 0, String::new()),
-                // Earlier versions know this code, and show the text.
-                e @ MembershipError::AddressInUse(id) => (23, id, e.to_string()),
+                MembershipError::AddressInUse(id) => (30, id, String::new()),
             };
         }
     }
@@ -326,14 +342,13 @@ fn decode_response(wire: WireResponse) -> Result<Body, PacketError> {
         20 => Err(MembershipError::RetiredId(id).into()),
         21 => Err(MembershipError::StoreMismatch(id).into()),
         22 => Err(MembershipError::UnknownNode(id).into()),
-        23 if id != 0 => Err(MembershipError::AddressInUse(id).into()),
         23 => Err(MembershipError::Raft(text).into()),
         24 => Err(MembershipError::InvalidId(id).into()),
         25 => Err(MembershipError::UnexpectedNode(id).into()),
         26 => Err(MembershipError::TooLarge.into()),
         27 => Err(MembershipError::EarlierVersion.into()),
-        28 => Err(MembershipError::MixedVersions.into()),
         29 => Err(MembershipError::ConfigurationChanged.into()),
+        30 => Err(MembershipError::AddressInUse(id).into()),
         31 => Err(RequestError::SessionExpired),
         other => return Err(bad(format!("response of kind {other}"))),
     };
@@ -341,36 +356,7 @@ fn decode_response(wire: WireResponse) -> Result<Body, PacketError> {
         incarnation: wire.incarnation,
         counter: wire.counter,
     };
-    Ok(Body::Response { key, result })
-}
-
-fn encode_frame(transfer: u64, frame: SnapshotFrame) -> WireFrame {
-    let (kind, offset, crc, data) = match frame {
-        SnapshotFrame::Begin(message) => (1, 0, 0, message),
-        SnapshotFrame::Resume(offset) => (2, offset, 0, Vec::new()),
-        SnapshotFrame::Chunk { offset, crc, data } => (3, offset, crc, data),
-        SnapshotFrame::Ack(offset) => (4, offset, 0, Vec::new()),
-        SnapshotFrame::Done(ok) => (5, u64::from(ok), 0, Vec::new()),
-    };
-    WireFrame {
-        transfer,
-        kind,
-        offset,
-        crc,
-        data,
-    }
-}
-
-fn decode_frame(wire: WireFrame) -> Result<SnapshotFrame, PacketError> {
-    let (offset, crc, data) = (wire.offset, wire.crc, wire.data);
-    Ok(match wire.kind {
-        1 => SnapshotFrame::Begin(data),
-        2 => SnapshotFrame::Resume(offset),
-        3 => SnapshotFrame::Chunk { offset, crc, data },
-        4 => SnapshotFrame::Ack(offset),
-        5 => SnapshotFrame::Done(offset == 1),
-        other => return Err(bad(format!("snapshot frame of kind {other}"))),
-    })
+    Ok(Body::Response(key, result))
 }
 
 #[cfg(test)]
@@ -385,6 +371,8 @@ mod tests {
             from: 1,
             from_store: vec![1; 16],
             from_address: "one:1".to_owned(),
+            group: 3,
+            protocol: PROTOCOL,
             level: 1,
             to: 2,
             to_store: vec![2; 16],
@@ -403,7 +391,11 @@ mod tests {
         (message.from, message.to, message.term) = (1, 2, 5);
         let mut bodies = vec![
             Body::Raft(vec![message; 3]),
-            Body::Removed,
+            Body::Removed(None),
+            Body::Removed(Some(node.clone())),
+            Body::Moved,
+            Body::Members(vec![node.clone()]),
+            Body::Recovery(vec![1]),
             Body::Digest(DigestReport::default()),
         ];
         let (client, sequence) = (1, 2);
@@ -425,15 +417,12 @@ mod tests {
             }),
             Request::Join(node.clone()),
             Request::TransferLeader(3),
+            Request::Publish(node.clone()),
             Request::Replace(node.clone()),
         ];
-        bodies.extend(requests.map(|request| Body::Request {
-            key,
-            reply_to: "one:1".to_owned(),
-            request,
-        }));
+        bodies.extend(requests.map(|request| Body::Request(key, request)));
         // Every code, and the gaps between them.
-        let responses = (0..30).filter_map(|code| {
+        let responses = (0..40).filter_map(|code| {
             let wire = WireResponse {
                 code,
                 number: 4,
@@ -447,7 +436,7 @@ mod tests {
         });
         bodies.extend(responses);
         let (offset, crc, data) = (2, 3, vec![4]);
-        let chunk = SnapshotFrame::Chunk { offset, crc, data };
+        let chunk = SnapshotFrame::Chunk(crate::protocol::transport::Chunk { offset, crc, data });
         let frames = [
             SnapshotFrame::Begin(vec![1]),
             SnapshotFrame::Resume(1),
@@ -455,7 +444,7 @@ mod tests {
             SnapshotFrame::Ack(6),
             SnapshotFrame::Done(true),
         ];
-        bodies.extend(frames.map(|frame| Body::Snapshot { transfer: 9, frame }));
+        bodies.extend(frames.map(|frame| Body::Snapshot(9, frame)));
         bodies
     }
 
@@ -464,18 +453,8 @@ mod tests {
         for body in bodies() {
             let sent = packet(body);
             let bytes = sent.clone().encode().unwrap();
-            assert_eq!(Packet::decode(&bytes).unwrap().body, sent.body);
+            assert_eq!(Packet::decode(&bytes).unwrap(), sent);
         }
-    }
-
-    /// They would end the connection at an unknown body.
-    #[test]
-    fn digest_is_an_empty_packet_for_earlier_versions() {
-        let bytes = packet(Body::Digest(DigestReport::default())).encode();
-        let mut wire = WirePacket::decode(&bytes.unwrap()[..]).unwrap();
-        wire.digest = None;
-        let known = Packet::decode(&wire.encode_to_vec()).unwrap();
-        assert_eq!(known.body, Body::Raft(Vec::new()));
     }
 
     #[test]
@@ -521,7 +500,7 @@ mod tests {
     #[test]
     fn packet_over_the_limit_is_refused() {
         let frame = SnapshotFrame::Begin(vec![0; Packet::BYTES_MAX]);
-        let body = Body::Snapshot { transfer: 9, frame };
+        let body = Body::Snapshot(9, frame);
         assert!(packet(body).encode().is_err());
         assert!(Packet::decode(&vec![0; Packet::BYTES_MAX + 1]).is_err());
     }

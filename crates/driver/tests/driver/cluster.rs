@@ -2,14 +2,15 @@
 
 use std::cell::RefCell;
 use std::future::Future;
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Builder, JoinOptions, LogStore, Node, NodeInfo, NodeOptions, NodeStatus, RequestError,
-    StateMachine, Transport, store_options,
+    Builder, Host, HostOptions, JoinOptions, LogStore, Node, NodeInfo, NodeOptions, NodeStatus,
+    RequestError, StartError, StateMachine, Transport, store_options,
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
@@ -27,10 +28,48 @@ pub fn address(id: u64) -> String {
     format!("node-{id}")
 }
 
-pub fn node_options(id: u64) -> NodeOptions {
-    let mut options = NodeOptions::new(address(id));
-    options.tick = TICK;
+/// The options of a host and of its one node.
+#[derive(Clone)]
+pub struct Options {
+    pub host: HostOptions,
+    pub node: NodeOptions,
+}
+
+impl Options {
+    pub fn new(address: &str) -> Self {
+        let (host, node) = (HostOptions::new(address), NodeOptions::default());
+        Options { host, node }
+    }
+}
+
+impl Deref for Options {
+    type Target = NodeOptions;
+
+    fn deref(&self) -> &NodeOptions {
+        &self.node
+    }
+}
+
+impl DerefMut for Options {
+    fn deref_mut(&mut self) -> &mut NodeOptions {
+        &mut self.node
+    }
+}
+
+pub fn node_options(id: u64) -> Options {
+    let mut options = Options::new(&address(id));
+    options.host.tick = TICK;
     options
+}
+
+/// Prepares a node on a host of its own.
+pub fn prepare<S: LogStore, M: StateMachine>(
+    store: S,
+    machine: M,
+    transport: Arc<dyn Transport>,
+    options: Options,
+) -> Result<Builder<S, M>, StartError> {
+    Host::new(transport, options.host)?.builder(store, machine, options.node)
 }
 
 /// Returns the options of a store for tests that do not depend on syncs.
@@ -64,7 +103,7 @@ pub struct Cluster {
     pub network: LocalNetwork,
     pub nodes: Nodes<TestNode>,
     /// Changes the default options.
-    pub adapt: Box<dyn Fn(&mut NodeOptions)>,
+    pub adapt: Box<dyn Fn(&mut Options)>,
     pub machine: Journal,
     pub store_options: StoreOptions,
     pub group: u64,
@@ -121,8 +160,9 @@ impl Cluster {
     ) -> Builder<S, Journal> {
         let mut options = node_options(id);
         (self.adapt)(&mut options);
-        let builder = Builder::new(store, self.machine.clone(), transport, options).unwrap();
-        self.network.listen(address(id), builder.transport_handle());
+        let builder = prepare(store, self.machine.clone(), transport, options).unwrap();
+        self.network
+            .listen(address(id), builder.host().transport_handle());
         builder
     }
 

@@ -12,7 +12,7 @@ async fn with_lagging_node(keep_entries: u64) -> Cluster {
     let mut cluster = Cluster::empty();
     // Only the reads of raft find the damage.
     cluster.store_options.scrub_bytes_per_second = Some(0);
-    cluster.adapt = Box::new(move |options| options.keep_entries = keep_entries);
+    cluster.adapt = Box::new(move |options| options.log.keep_entries = keep_entries);
     let mut cluster = cluster.start(&[1, 2, 3]).await;
     cluster.halt(3).await;
     for n in 0..COMMANDS {
@@ -122,5 +122,6 @@ async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
     .await;
     cluster.reopen(3);
     let node = cluster.node(1);
-    until("the stop", || async { node.is_damaged().then_some(()) }).await;
+    until("the stop", || async { node.stop_cause() }).await;
+    assert!(node.stopped().await.is_damage());
 }

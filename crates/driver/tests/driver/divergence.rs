@@ -40,9 +40,8 @@ async fn replace_wrong_node(is_leader: bool) {
     };
     let id = wrong.id();
     spoil(&cluster, id).await;
-    let stopped = wrong.watch_stopped();
     until("the end of the wrong node", || async {
-        if stopped.borrow().is_none() {
+        if wrong.stop_cause().is_none() {
             // The leader may change.
             let _ = cluster.leader().await.propose("command").await;
             return None;
@@ -50,13 +49,13 @@ async fn replace_wrong_node(is_leader: bool) {
         Some(())
     })
     .await;
-    assert!(wrong.is_damaged());
+    assert!(wrong.stopped().await.is_damage());
     cluster.halt(id).await;
     drop(wrong);
     let refused = cluster.builder(id).open().map(drop).unwrap_err();
     assert!(refused.is_damage(), "{refused}");
     for node in cluster.nodes.values() {
-        assert!(node.watch_stopped().borrow().is_none());
+        assert!(node.stop_cause().is_none());
         let status = node.status().await.unwrap();
         assert_eq!(status.differing_members, [id]);
     }
@@ -117,7 +116,7 @@ async fn nodes_of_other_versions_are_not_compared() {
     cluster.adapt = Box::new(|options| {
         options.digest_entries = 10;
         // Three different ones, as in an upgrade.
-        options.application_version = options.address.clone();
+        options.application_version = options.host.address.clone();
     });
     let cluster = cluster.start(&[1, 2, 3]).await;
     spoil(&cluster, 1).await;

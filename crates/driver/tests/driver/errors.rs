@@ -34,6 +34,10 @@ fn error_texts_match_the_golden_file() {
     };
     let found = [
         texts([
+            Error::ShutDown,
+            Error::RuntimeEnded,
+            Error::Panicked("the transport"),
+            Error::StoreReplaced { by: 1_000_000_003 },
             Error::Store(poisoned()),
             Error::Raft(raft::Error::ProposalDropped),
             Error::StateMachine {
@@ -69,6 +73,7 @@ fn error_texts_match_the_golden_file() {
                 name: "tick",
                 rule: "must be longer than 0",
             },
+            StartError::GroupInUse(7),
             StartError::HasIdentity(1),
             StartError::NoIdentity,
             StartError::WrongId {
@@ -109,14 +114,14 @@ fn error_texts_match_the_golden_file() {
             MembershipError::UnexpectedNode(3),
             MembershipError::TooLarge,
             MembershipError::EarlierVersion,
-            MembershipError::MixedVersions,
             MembershipError::ConfigurationChanged,
             MembershipError::AddressInUse(3),
             MembershipError::Raft("removed all voters".to_owned()),
         ]),
         texts([SendError::Full, SendError::Unreachable]),
         texts([
-            ReceiveError::NotStarted,
+            ReceiveError::UnknownGroup,
+            ReceiveError::EarlierProtocol,
             ReceiveError::UnknownRequest,
             ReceiveError::WrongNode,
             ReceiveError::WrongStore,

@@ -18,11 +18,11 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         options.context = vec![0; rng.usize(..1000)];
         options.command_bytes_max = 1 << rng.u32(4..=22);
         options.requests_max = 1 << rng.u32(0..=12);
-        options.unpersisted_bytes_max = rng.choice([0, 100, 16 << 20]).unwrap();
-        options.apply_bytes_max = rng.choice([0, 500, 32 << 20]).unwrap();
-        options.runtime = rng.bool().then(tokio::runtime::Handle::current);
-        options.snapshot_entries = 40;
-        options.keep_entries = 10;
+        options.host.unpersisted_bytes_max = rng.choice([0, 100, 16 << 20]).unwrap();
+        options.host.apply_bytes_max = rng.choice([0, 500, 32 << 20]).unwrap();
+        options.host.runtime = rng.bool().then(tokio::runtime::Handle::current);
+        options.log.snapshot_entries = 40;
+        options.log.keep_entries = 10;
         options.snapshot_timeout = Duration::from_secs(2);
         options.peer.request_ticks = 25;
     });

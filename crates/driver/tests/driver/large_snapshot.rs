@@ -4,11 +4,12 @@ use std::io::{self, Read, Write};
 
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{
-    Builder, Consistency, JoinOptions, NodeOptions, SnapshotSource, StateMachine, store_options,
+    Command, Consistency, JoinOptions, MemoryMachine, SnapshotSource, StateMachine, Writes,
+    store_options,
 };
 use raft_rocks_testkit::LocalNetwork;
 
-use crate::cluster::{retried, status_when, unsynced, until};
+use crate::cluster::{Options, prepare, retried, status_when, unsynced, until};
 
 const STATE_BYTES: u64 = 1 << 30;
 const MEMORY_MAX: u64 = 64 << 20;
@@ -31,17 +32,15 @@ fn block(seed: u64, at: u64, out: &mut [u8]) {
 }
 
 impl StateMachine for Generated {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
-        self.seed = u64::from_be_bytes(command.try_into().unwrap());
-        Vec::new()
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        unreachable!("it is too large")
-    }
-
-    fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
-        unreachable!("it is too large")
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        _: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        for command in commands {
+            self.seed = u64::from_be_bytes(command.data.try_into().unwrap());
+        }
+        Ok(vec![Vec::new(); commands.len()])
     }
 
     fn snapshot_source(&self) -> io::Result<SnapshotSource> {
@@ -98,15 +97,15 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
     let network = LocalNetwork::new(0);
     let builder = |name: &str| {
         let store = RaftMachineStorage::open(dirs.path().join(name), store_options(unsynced()));
-        let options = NodeOptions::new(name);
+        let options = Options::new(name);
         let transport = network.endpoint(name);
-        let builder = Builder::new(store.unwrap(), Generated::default(), transport, options);
+        let builder = prepare(store.unwrap(), Generated::default(), transport, options);
         let builder = builder.unwrap();
-        network.listen(name, builder.transport_handle());
+        network.listen(name, builder.host().transport_handle());
         builder
     };
     let leader = builder("a").bootstrap(1).unwrap();
-    status_when(&leader, "it leads", |status| status.raft.leader == 1).await;
+    status_when(&leader, "it leads", |status| status.raft.leader == Some(1)).await;
     leader.propose(77_u64.to_be_bytes()).await.unwrap();
     let newcomer = builder("b");
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
@@ -140,7 +139,7 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
 #[derive(Default)]
 struct Count(u64);
 
-impl StateMachine for Count {
+impl MemoryMachine for Count {
     fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
         self.0 += 1;
         Vec::new()
@@ -161,12 +160,12 @@ impl StateMachine for Count {
 async fn restart_with_250_mib_of_unapplied_entries_stays_near_the_apply_limit() {
     const COMMANDS: u64 = 1000;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut options = NodeOptions::new("a");
-    options.snapshot_bytes = u64::MAX;
+    let mut options = Options::new("a");
+    options.log.snapshot_bytes = u64::MAX;
     let builder = || {
         let store = RaftMachineStorage::open(&dir, store_options(unsynced())).unwrap();
         let transport = LocalNetwork::new(0).endpoint("a");
-        Builder::new(store, Count::default(), transport, options.clone()).unwrap()
+        prepare(store, Count::default(), transport, options.clone()).unwrap()
     };
     let node = builder().bootstrap(1).unwrap();
     for _ in 0..COMMANDS {
@@ -185,6 +184,9 @@ async fn restart_with_250_mib_of_unapplied_entries_stays_near_the_apply_limit() 
     .await;
     let taken = memory("VmHWM:").saturating_sub(before);
     eprintln!("{} MiB more resident memory at the most", taken >> 20);
-    assert!(taken < 2 * options.apply_bytes_max as u64, "{taken} bytes");
+    assert!(
+        taken < 2 * options.host.apply_bytes_max as u64,
+        "{taken} bytes"
+    );
     node.shutdown().await;
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{
-    Builder, Consistency, Error, JoinOptions, NodeInfo, NodeStatus, StartError, StateMachine,
+    Consistency, Error, JoinOptions, MemoryMachine, NodeInfo, NodeStatus, StartError,
 };
 use raft_rocks_testkit::{Faults, until};
 
 use crate::cluster::{
-    CLUSTER_ID, Cluster, TICK, address, commands, node_options, retried, status_when,
+    CLUSTER_ID, Cluster, TICK, address, commands, node_options, prepare, retried, status_when,
 };
 use crate::machines::{Durable, Journal};
 
@@ -107,7 +107,7 @@ async fn query_with_last_handle_does_not_deadlock() {
 #[tokio::test]
 async fn join_without_a_member_times_out() {
     let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| options.join_timeout = options.tick * 10);
+    cluster.adapt = Box::new(|options| options.join_timeout = options.host.tick * 10);
     let joined = cluster
         .builder(1)
         .join(vec![address(9)], JoinOptions::default())
@@ -204,7 +204,7 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     let node = cluster.builder(id).force_new_cluster().unwrap();
     cluster.nodes.insert(id, node.clone());
     assert_ne!(node.cluster_id(), old.cluster_id);
-    let status = status_when(&node, "it leads", |status| status.raft.leader == id).await;
+    let status = status_when(&node, "it leads", |status| status.raft.leader == Some(id)).await;
     assert_eq!(status.raft.conf_state.get_voters(), [id]);
     assert_eq!(commands(&node).await.len(), 11);
     // The old members are refused, and their ids are retired.
@@ -259,7 +259,7 @@ async fn removed_node_restarts_alone_if_allowed() {
     removed.shutdown().await;
     drop(removed);
     let alone = cluster.builder(2).open().unwrap();
-    status_when(&alone, "it leads", |status| status.raft.leader == 2).await;
+    status_when(&alone, "it leads", |status| status.raft.leader == Some(2)).await;
     alone.propose("alone again").await.unwrap();
     assert_eq!(
         commands(&alone).await,
@@ -272,7 +272,7 @@ async fn removed_node_restarts_alone_if_allowed() {
 /// Counts commands like [`Durable`], but in memory.
 struct InMemory(u64);
 
-impl StateMachine for InMemory {
+impl MemoryMachine for InMemory {
     fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
         self.0 += 1;
         Vec::new()
@@ -297,14 +297,14 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
         let store = cluster.store(id);
         let (machine, transport) = (Durable::load(&store), cluster.network.endpoint(address(id)));
         let mut options = node_options(id);
-        (options.snapshot_entries, options.keep_entries) = (20, 5);
-        let builder = Builder::new(store, machine, transport, options).unwrap();
-        let handle = builder.transport_handle();
+        (options.log.snapshot_entries, options.log.keep_entries) = (20, 5);
+        let builder = prepare(store, machine, transport, options).unwrap();
+        let handle = builder.host().transport_handle();
         cluster.network.listen(address(id), handle);
         builder
     };
     let first = builder(1).bootstrap(1).unwrap();
-    status_when(&first, "it leads", |status| status.raft.leader == 1).await;
+    status_when(&first, "it leads", |status| status.raft.leader == Some(1)).await;
     for _ in 0..60 {
         first.propose("one more").await.unwrap();
     }
@@ -313,7 +313,7 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     assert_eq!(status.raft.snapshot_index, 1, "made at the bootstrap");
     first.halt().await;
     let transport = cluster.network.endpoint(address(1));
-    let other = Builder::new(cluster.store(1), InMemory(0), transport, node_options(1));
+    let other = prepare(cluster.store(1), InMemory(0), transport, node_options(1));
     let refused = other.unwrap().open().map(drop).unwrap_err();
     let StartError::Node(Error::MissingState { applied: 1, .. }) = refused else {
         panic!("{refused:?}");

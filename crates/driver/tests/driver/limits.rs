@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rocks_driver::{
-    Builder, Durability, Node, NodeOptions, RequestError, Session, SnapshotSource, StartError,
-    StateMachine,
+    Builder, Command, Durability, Node, RequestError, Session, SnapshotSource, StartError,
+    StateMachine, Writes,
 };
 use tokio::task::JoinSet;
 
-use crate::cluster::{Cluster, TICK, address, commands, node_options, retried, status_when};
+use crate::cluster::{
+    Cluster, TICK, address, commands, node_options, prepare, retried, status_when,
+};
 use crate::machines::Journal;
 use crate::replicas::durable;
 
@@ -47,7 +49,7 @@ async fn restart_often<M: StateMachine>(
 async fn log_is_limited_in_entries_over_restarts() {
     let mut cluster = Cluster::empty();
     cluster.adapt =
-        Box::new(|options| (options.snapshot_entries, options.keep_entries) = (100, 100));
+        Box::new(|options| (options.log.snapshot_entries, options.log.keep_entries) = (100, 100));
     restart_often(|| durable(&cluster, 1), 200).await;
 }
 
@@ -55,7 +57,7 @@ async fn log_is_limited_in_entries_over_restarts() {
 async fn log_is_limited_in_bytes_over_restarts() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        (options.snapshot_bytes, options.keep_bytes_max) = (100_000, 200_000);
+        (options.log.snapshot_bytes, options.log.keep_bytes_max) = (100_000, 200_000);
     });
     restart_often(|| cluster.builder(1), 330).await;
     restart_often(|| durable(&cluster, 2), 330).await;
@@ -95,10 +97,10 @@ async fn retry_in_a_forgotten_session_is_refused() {
 #[test]
 fn contradictory_options_are_refused_before_anything_is_written() {
     let cluster = Cluster::empty();
-    let refused = |change: fn(&mut NodeOptions)| {
+    let refused = |change: fn(&mut crate::cluster::Options)| {
         let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
         change(&mut options);
-        match Builder::new(cluster.store(1), Journal::default(), transport, options) {
+        match prepare(cluster.store(1), Journal::default(), transport, options) {
             Err(StartError::InvalidOption { name, .. }) => name,
             built => built.map(|_| "none").unwrap(),
         }
@@ -111,7 +113,7 @@ fn contradictory_options_are_refused_before_anything_is_written() {
     );
     assert_eq!(refused(|o| o.peer.inflight_max = 0), "peer.inflight_max");
     assert_eq!(refused(|o| o.peer.request_ticks = 0), "peer.request_ticks");
-    assert_eq!(refused(|o| o.peer.level += 1), "peer.level");
+    assert_eq!(refused(|o| o.host.apply_threads = 0), "apply_threads");
     let name = refused(|o| o.peer.uncommitted_bytes_max = 1);
     assert_eq!(name, "peer.uncommitted_bytes_max");
     assert_eq!(cluster.store(1).store().groups().unwrap(), [0; 0]);
@@ -123,12 +125,12 @@ struct Large {
 }
 
 impl StateMachine for Large {
-    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
-        Vec::new()
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        Vec::new()
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        _: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        Ok(vec![Vec::new(); commands.len()])
     }
 
     fn snapshot_source(&self) -> io::Result<SnapshotSource> {
@@ -138,7 +140,7 @@ impl StateMachine for Large {
         Ok(Box::new(|_| Err(io::ErrorKind::StorageFull.into())))
     }
 
-    fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
+    fn restore_from(&mut self, _source: &mut dyn io::Read) -> io::Result<()> {
         Ok(())
     }
 
@@ -156,9 +158,9 @@ async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
         free: Arc::clone(&free),
     };
     let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
-    (options.snapshot_entries, options.keep_entries) = (10, 10);
-    let builder = Builder::new(cluster.store(1), machine, transport, options).unwrap();
-    let handle = builder.transport_handle();
+    (options.log.snapshot_entries, options.log.keep_entries) = (10, 10);
+    let builder = prepare(cluster.store(1), machine, transport, options).unwrap();
+    let handle = builder.host().transport_handle();
     cluster.network.listen(address(1), handle);
     let leader = builder.bootstrap(1).unwrap();
     write(&leader, 50, 1).await;

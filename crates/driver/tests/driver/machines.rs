@@ -30,8 +30,8 @@ pub struct Journal {
 /// The command at which the machine panics.
 pub const PANIC: &str = "panic";
 
-impl StateMachine for Journal {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+impl Journal {
+    fn apply(&mut self, command: &[u8]) -> Vec<u8> {
         assert_ne!(command, PANIC.as_bytes(), "on purpose");
         pause(Duration::from_millis(self.pause.load(Ordering::SeqCst)));
         self.commands.push(command.to_vec());
@@ -46,6 +46,19 @@ impl StateMachine for Journal {
         };
         self.commands.iter().flat_map(part).collect()
     }
+}
+
+impl StateMachine for Journal {
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        _: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        Ok(commands
+            .iter()
+            .map(|command| self.apply(command.data))
+            .collect())
+    }
 
     fn snapshot_source(&self) -> io::Result<SnapshotSource> {
         if self.jammed.load(Ordering::SeqCst) {
@@ -55,9 +68,11 @@ impl StateMachine for Journal {
         Ok(Box::new(move |out| out.write_all(&data)))
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
         self.commands.clear();
-        let mut rest = snapshot;
+        let mut snapshot = Vec::new();
+        source.read_to_end(&mut snapshot)?;
+        let mut rest = &snapshot[..];
         while let Some((len, behind)) = rest.split_first_chunk::<4>() {
             let (command, behind) = behind.split_at(u32::from_be_bytes(*len) as usize);
             self.commands.push(command.to_vec());
@@ -104,10 +119,6 @@ impl Durable {
 }
 
 impl StateMachine for Durable {
-    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
-        unreachable!("commands come in batches")
-    }
-
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -118,12 +129,15 @@ impl StateMachine for Durable {
         Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.count.to_be_bytes().to_vec()
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let count = self.count.to_be_bytes();
+        Ok(Box::new(move |out| out.write_all(&count)))
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        self.count = u64::from_be_bytes(snapshot.try_into().unwrap());
+    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
+        let mut count = [0; 8];
+        source.read_exact(&mut count)?;
+        self.count = u64::from_be_bytes(count);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use raft_rocks_driver::{
-    JoinOptions, MemberChange, MembershipError, NodeInfo, RequestError, StartError,
+    Error, JoinOptions, MemberChange, MembershipError, NodeInfo, RequestError, StartError,
 };
 
 use crate::cluster::{Cluster, DEADLINE, TICK, address, commands, retried, status_when, until};
@@ -97,10 +97,10 @@ async fn leadership_is_transferred_on_request() {
     let cluster = Cluster::of(&[1, 2, 3]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     retried("a transfer", || leader.transfer_leader(follower.id())).await;
-    assert_eq!(leader.leader().leader, follower.id());
+    assert_eq!(leader.leader().leader, Some(follower.id()));
     // A follower forwards the request.
     retried("a transfer back", || leader.transfer_leader(leader.id())).await;
-    assert_eq!(leader.leader().leader, leader.id());
+    assert_eq!(leader.leader().leader, Some(leader.id()));
     let refused = leader.transfer_leader(99).await;
     assert_eq!(refused, Err(MembershipError::UnknownNode(99).into()));
 }
@@ -141,26 +141,18 @@ async fn concurrent_changes_of_role_and_address_both_take_effect() {
         })
         .await;
         let change = [MemberChange::Learner, MemberChange::Voter][usize::from(round % 2)];
-        let mut publishing = Box::pin(until("the address", || async {
-            node.publish_address().await.ok()
-        }));
-        // It advances by a different number of steps before the role changes.
-        let mut is_published = false;
-        for _ in 0..round {
-            tokio::select! {
-                biased;
-                () = &mut publishing, if !is_published => is_published = true,
-                () = async {} => {}
-            }
+        // The node publishes its context at a tick, before or after the role changes.
+        for _ in 0..round * 10 {
             cluster.propose("meanwhile").await;
         }
         retried("the role", || {
             leader.change_membership(vec![change(stored.clone())])
         })
         .await;
-        if !is_published {
-            publishing.await;
-        }
+        status_when(&leader, "the context", |status| {
+            status.raft.membership.node(id).unwrap().context == [round]
+        })
+        .await;
         let status = cluster.leader().await.status().await.unwrap().raft;
         assert_eq!(status.conf_state.get_voters().contains(&id), round % 2 == 1);
         retried("a repetition", || {
@@ -372,31 +364,23 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
     assert!(matches!(refused, StartError::Join(e) if e == expected));
 }
 
-/// A leader of an earlier version would not remove the lost member.
 #[tokio::test]
-async fn store_is_replaced_only_by_upgraded_members() {
-    let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| options.peer.level = 0);
-    let mut cluster = cluster.start(&[1, 2, 3]).await;
-    let (leader, lost) = (cluster.leader().await.id(), cluster.follower().await.id());
-    cluster.adapt = Box::new(|options| options.join_timeout = options.tick * 100);
-    let refused = replaced(&mut cluster, lost, leader, lost).await;
-    let expected = RequestError::from(MembershipError::MixedVersions);
-    assert!(matches!(refused, Err(StartError::Join(e)) if e == expected));
-
-    cluster.adapt = Box::new(|_| {});
-    for id in (1..=3).filter(|id| *id != lost) {
+async fn level_comes_into_force_with_the_last_upgrade_and_keeps_earlier_versions_out() {
+    let mut cluster = Cluster::of(&[1, 2, 3]).await;
+    cluster.adapt = Box::new(|options| options.level = 2);
+    for id in 1..=3 {
+        cluster.propose("before an upgrade").await;
+        assert_eq!(cluster.leader().await.membership().level, 0);
         cluster.halt(id).await;
         cluster.reopen(id);
     }
-    let id = replaced(&mut cluster, lost, leader, lost).await.unwrap();
-    status_when(&cluster.node(leader), "it is the third voter", |status| {
-        let voters = status.raft.conf_state.get_voters();
-        voters.contains(&id) && voters.len() == 3
+    let leader = cluster.leader().await;
+    status_when(&leader, "the level", |status| {
+        status.raft.membership.level == 2
     })
     .await;
-
-    cluster.adapt = Box::new(|options| options.peer.level = 0);
+    let leader = leader.id();
+    cluster.adapt = Box::new(|options| options.level = 1);
     let join = JoinOptions {
         id: Some(4),
         ..JoinOptions::default()
@@ -406,12 +390,9 @@ async fn store_is_replaced_only_by_upgraded_members() {
     assert!(matches!(refused, Err(StartError::Join(e)) if e == expected));
 }
 
-/// No level came into force, because a member that was down for good had never reported one.
 #[tokio::test]
-async fn node_that_does_not_know_its_last_id_is_replaced_after_an_upgrade() {
-    let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| options.peer.level = 0);
-    let mut cluster = cluster.start(&[1, 2, 3]).await;
+async fn node_that_does_not_know_its_last_id_is_replaced() {
+    let mut cluster = Cluster::of(&[1, 2, 3]).await;
     let (leader, lost) = (cluster.leader().await, cluster.follower().await.id());
     let last = lost + 1_000_000_000;
     let mut replacement = cluster.builder(9).node_info(last).unwrap();
@@ -427,12 +408,6 @@ async fn node_that_does_not_know_its_last_id_is_replaced_after_an_upgrade() {
     })
     .await;
     let seed = leader.id();
-    drop(leader);
-    cluster.adapt = Box::new(|_| {});
-    for id in (1..=3).filter(|id| *id != lost) {
-        cluster.halt(id).await;
-        cluster.reopen(id);
-    }
     let id = replaced(&mut cluster, lost, seed, lost).await.unwrap();
     assert_eq!(id, lost + 2_000_000_000);
 }
@@ -441,7 +416,7 @@ async fn node_that_does_not_know_its_last_id_is_replaced_after_an_upgrade() {
 async fn running_member_is_not_replaced() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     let (leader, running) = (cluster.leader().await.id(), cluster.follower().await.id());
-    cluster.adapt = Box::new(|options| options.join_timeout = options.tick * 100);
+    cluster.adapt = Box::new(|options| options.join_timeout = options.host.tick * 100);
     std::fs::create_dir(cluster.dir(9)).unwrap();
     let refused = replaced(&mut cluster, 9, leader, running)
         .await
@@ -468,14 +443,14 @@ async fn older_copy_of_a_store_is_recognised() {
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(&copy, &dir).unwrap();
     let node = cluster.reopen(id);
-    let mut stopped = node.watch_stopped();
-    let stopped = tokio::time::timeout(DEADLINE, stopped.wait_for(Option::is_some)).await;
-    let cause = stopped.unwrap().unwrap().clone().unwrap();
+    let cause = tokio::time::timeout(DEADLINE, node.stopped())
+        .await
+        .unwrap();
     assert!(
-        cause.contains("this node has acknowledged entry"),
+        matches!(*cause, Error::AcknowledgedEntriesLost { .. }),
         "{cause}"
     );
-    assert!(node.is_damaged());
+    assert!(cause.is_damage());
     // After a restart it would vote, perhaps for a node without the lost entries.
     cluster.halt(id).await;
     drop(node);
@@ -524,19 +499,19 @@ async fn transfer_to_the_leader_calls_off_another() {
     .await;
     leader.transfer_leader(leader.id()).await.unwrap();
     leader.propose("late").await.unwrap();
-    assert_eq!(leader.leader().leader, leader.id());
+    assert_eq!(leader.leader().leader, Some(leader.id()));
     assert!(transfer.await.unwrap().is_err());
 }
 
-/// As the leader it would ignore the condition of a membership change.
+/// It would ignore the features that the others use.
 #[tokio::test]
 async fn downgraded_member_does_not_start() {
-    let earlier = |options: &mut raft_rocks_driver::NodeOptions| options.peer.level = 0;
+    let earlier = |options: &mut crate::cluster::Options| options.level = 0;
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(earlier);
     let mut cluster = cluster.start(&[1]).await;
     cluster.halt(1).await;
-    cluster.adapt = Box::new(|_| {});
+    cluster.adapt = Box::new(|options| options.level = 1);
     status_when(&cluster.reopen(1), "a level is in force", |status| {
         status.raft.membership.level > 0
     })
@@ -548,10 +523,10 @@ async fn downgraded_member_does_not_start() {
     cluster.adapt = Box::new(earlier);
     let node = cluster.reopen(1);
     let refusal = until("the stop", || async { node.status().await.err() }).await;
-    assert!(refusal.to_string().contains("protocol level"), "{refusal}");
+    assert!(refusal.to_string().contains("uses level 1"), "{refusal}");
     drop(node);
     cluster.halt(1).await;
-    cluster.adapt = Box::new(|_| {});
+    cluster.adapt = Box::new(|options| options.level = 1);
     cluster.reopen(1);
     assert_eq!(cluster.agreed(1).await, [b"before"]);
 }

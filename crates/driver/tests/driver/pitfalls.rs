@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_rocks_driver::{
-    Builder, Consistency, Lane, NodeInfo, NodeOptions, RequestError, StartError,
-};
+use raft_rocks_driver::{Builder, Consistency, Lane, NodeInfo, RequestError, StartError};
 use raft_rocks_testkit::{Faults, LocalNetwork, MemoryLog};
 
 use crate::cluster::{
-    CLUSTER_ID, Cluster, TestNode, address, commands, node_options, retried, status_when, until,
+    CLUSTER_ID, Cluster, TestNode, address, commands, node_options, prepare, retried, status_when,
+    until,
 };
 use crate::machines::{Durable, Journal, pause};
 
@@ -32,9 +31,9 @@ fn keep_syncing(log: &MemoryLog) -> (Arc<AtomicBool>, std::thread::JoinHandle<()
 fn on_memory(log: MemoryLog) -> Builder<MemoryLog, Journal> {
     let network = LocalNetwork::new(0);
     let mut options = node_options(1);
-    options.snapshot_entries = 20;
-    options.keep_entries = 5;
-    Builder::new(
+    options.log.snapshot_entries = 20;
+    options.log.keep_entries = 5;
+    prepare(
         log,
         Journal::default(),
         network.endpoint(address(1)),
@@ -50,7 +49,7 @@ async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
     let log = MemoryLog::with_held_syncs([1; 16]);
     let (on, thread) = keep_syncing(&log);
     let node = on_memory(log.clone()).bootstrap(1).unwrap();
-    status_when(&node, "it leads", |status| status.raft.leader == 1).await;
+    status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
     for number in 0..50_u32 {
         node.propose(number.to_be_bytes()).await.unwrap();
     }
@@ -70,7 +69,7 @@ async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
         let left = log.after_crash(kept);
         let (on, thread) = keep_syncing(&left);
         let again = on_memory(left).open().unwrap();
-        status_when(&again, "it leads", |status| status.raft.leader == 1).await;
+        status_when(&again, "it leads", |status| status.raft.leader == Some(1)).await;
         let seen = again
             .query(Consistency::Linearizable, |of| of.commands.len())
             .await;
@@ -93,12 +92,12 @@ async fn pitfall_2_entries_are_applied_once_over_restarts() {
         let store = cluster.store(1);
         let machine = Durable::load(&store);
         let transport = network.endpoint(address(1));
-        let builder = Builder::new(store, machine, transport, node_options(1)).unwrap();
+        let builder = prepare(store, machine, transport, node_options(1)).unwrap();
         let node = match round {
             0 => builder.bootstrap(1).unwrap(),
             _ => builder.open().unwrap(),
         };
-        status_when(&node, "it leads", |status| status.raft.leader == 1).await;
+        status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
         let seen = node.query(Consistency::Linearizable, |machine| machine.count);
         assert_eq!(seen.await.unwrap(), expected);
         for _ in 0..25 {
@@ -127,8 +126,8 @@ async fn compacted(node: &TestNode) {
 fn compacting() -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        options.snapshot_entries = 20;
-        options.keep_entries = 5;
+        options.log.snapshot_entries = 20;
+        options.log.keep_entries = 5;
     });
     cluster
 }
@@ -207,7 +206,7 @@ async fn pitfall_5_output_belongs_to_its_command_over_leader_changes() {
         }
         let new = until("another leads", || async {
             let others = cluster.nodes.values().filter(|node| node.id() != old.id());
-            let led = |node: &&TestNode| ![0, old.id()].contains(&node.leader().leader);
+            let led = |node: &&TestNode| ![None, Some(old.id())].contains(&node.leader().leader);
             others.clone().find(led).cloned()
         })
         .await;
@@ -245,7 +244,7 @@ async fn pitfall_5_output_belongs_to_its_command_over_leader_changes() {
 async fn pitfall_6_broken_snapshot_stream_blocks_no_peer() {
     let mut cluster = compacting();
     let base = cluster.adapt;
-    cluster.adapt = Box::new(move |options: &mut NodeOptions| {
+    cluster.adapt = Box::new(move |options: &mut crate::cluster::Options| {
         base(options);
         options.snapshot_timeout = Duration::from_millis(300);
     });
@@ -359,14 +358,14 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     let before = leader.status().await.unwrap().packets_refused;
     cluster.halt(third).await;
     status_when(&leader, "it leads no longer", |status| {
-        status.raft.leader == 0
+        status.raft.leader.is_none()
     })
     .await;
     status_when(&leader, "it asks in vain", |status| {
         status.packets_refused > before + 5
     })
     .await;
-    assert_eq!(leader.leader().leader, 0);
+    assert_eq!(leader.leader().leader, None);
     cluster.reopen(third);
     impostor.halt().await;
     drop(impostor);
@@ -386,8 +385,8 @@ async fn pitfall_9_wildcard_is_refused_and_removed_node_is_quiet() {
     let network = LocalNetwork::new(0);
     for wildcard in ["0.0.0.0:7000", "[::]:7000", "http://0.0.0.0:1", ""] {
         let (log, machine) = (MemoryLog::new([1; 16]), Journal::default());
-        let options = NodeOptions::new(wildcard);
-        let refused = Builder::new(log, machine, network.endpoint("x"), options).map(drop);
+        let options = crate::cluster::Options::new(wildcard);
+        let refused = prepare(log, machine, network.endpoint("x"), options).map(drop);
         assert!(
             matches!(refused, Err(StartError::InvalidOption { .. })),
             "{wildcard}"

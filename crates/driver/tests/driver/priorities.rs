@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, address, retried, until};
 async fn with_priorities(priorities: [i64; 3]) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(move |options| {
-        let at = (1..).position(|id| address(id) == options.address);
+        let at = (1..).position(|id| address(id) == options.host.address);
         options.peer.priority = priorities[at.unwrap()];
     });
     cluster.start(&[1, 2, 3]).await

@@ -8,7 +8,7 @@ use raft_rocks_driver::{
 };
 
 use crate::cluster::{
-    CLUSTER_ID, Cluster, TestNode, address, commands, node_options, retried, status_when,
+    CLUSTER_ID, Cluster, TestNode, address, commands, node_options, prepare, retried, status_when,
 };
 use crate::machines::{Durable, FAMILY};
 
@@ -56,10 +56,10 @@ async fn destroyed_replica_returns_as_a_new_member() {
     destroy_group(&cluster, 3);
     cluster.reopen(2);
 
-    cluster.adapt = Box::new(|options| options.join_timeout = 50 * options.tick);
+    cluster.adapt = Box::new(|options| options.join_timeout = 50 * options.host.tick);
     let refused = rejoin(&cluster, 3).await.map(|node| node.id());
     assert!(matches!(refused, Err(StartError::Join(_))), "{refused:?}");
-    assert_eq!(cluster.node(2).leader().leader, 0);
+    assert_eq!(cluster.node(2).leader().leader, None);
 
     cluster.adapt = Box::new(|_| {});
     cluster.reopen(1);
@@ -132,8 +132,8 @@ pub fn durable(cluster: &Cluster, id: u64) -> Builder<RaftMachineStorage, Durabl
     let (store, mut options) = (cluster.store(id), node_options(id));
     (cluster.adapt)(&mut options);
     let (machine, transport) = (Durable::load(&store), cluster.network.endpoint(address(id)));
-    let builder = Builder::new(store, machine, transport, options).unwrap();
-    let handle = builder.transport_handle();
+    let builder = prepare(store, machine, transport, options).unwrap();
+    let handle = builder.host().transport_handle();
     cluster.network.listen(address(id), handle);
     builder
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks_driver::{
-    Builder, Consistency, JoinOptions, NodeInfo, Packet, RequestError, SendError, Session,
-    Transport,
+    Consistency, Error, JoinOptions, Packet, RequestError, SendError, Session, Transport,
 };
 use raft_rocks_testkit::{Faults, LocalNetwork, MemoryLog};
 
 use crate::cluster::{
-    Cluster, DEADLINE, TestNode, address, commands, node_options, retried, status_when, until,
+    Cluster, DEADLINE, TestNode, address, commands, node_options, prepare, retried, status_when,
+    until,
 };
 use crate::machines::{Journal, PANIC, pause};
 
@@ -61,7 +61,10 @@ async fn request_ends_when_its_node_is_unreachable() {
     let asked = tokio::spawn(async move { asking.propose("lost").await });
     status_when(&follower, "it is under way", |status| status.requests > 0).await;
     // A transport reports a broken connection.
-    follower.transport_handle().unreachable(leader.id());
+    follower
+        .host()
+        .transport_handle()
+        .unreachable(leader.address());
     let ended = tokio::time::timeout(DEADLINE, asked).await;
     assert!(ended.unwrap().unwrap().is_err());
     drop(leader);
@@ -266,7 +269,7 @@ async fn request_over_the_limit_waits_or_fails() {
 async fn entries_for_slow_machine_are_read_again() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        options.apply_bytes_max = 10 << 10;
+        options.host.apply_bytes_max = 10 << 10;
         options.peer.committed_bytes_max = 2 << 10;
     });
     let cluster = cluster.start(&[1]).await;
@@ -285,7 +288,7 @@ async fn entries_for_slow_machine_are_read_again() {
     })
     .await;
     assert!(status.raft.applied < status.raft.commit, "{status:?}");
-    assert!(status.apply.1 <= 10 << 10, "{:?}", status.apply);
+    assert!(status.apply.bytes <= 10 << 10, "{:?}", status.apply);
     let answers = proposals.join_all().await;
     let mut places: Vec<_> = answers.into_iter().map(|of| of.unwrap().output).collect();
     places.sort();
@@ -298,16 +301,15 @@ async fn node_with_failed_log_stops_with_cause() {
     let network = LocalNetwork::new(0);
     let log = MemoryLog::new([1; 16]);
     let transport = network.endpoint(address(1));
-    let builder = Builder::new(log.clone(), Journal::default(), transport, node_options(1));
+    let builder = prepare(log.clone(), Journal::default(), transport, node_options(1));
     let node = builder.unwrap().bootstrap(1).unwrap();
-    status_when(&node, "it leads", |status| status.raft.leader == 1).await;
+    status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
     node.propose("before").await.unwrap();
     log.fail();
     // The write of a commit index may have noticed the failure.
     let lost = node.propose("lost").await.unwrap_err();
     assert!(!lost.is_retryable(), "{lost:?}");
-    let mut stopped = node.watch_stopped();
-    stopped.wait_for(Option::is_some).await.unwrap();
+    node.stopped().await;
     let refused = node.propose("after").await.unwrap_err();
     let RequestError::Stopped { cause } = refused else {
         panic!("{refused:?}");
@@ -321,18 +323,15 @@ async fn panic_in_machine_stops_node_and_ends_requests() {
     let cluster = Cluster::of(&[1]).await;
     let node = cluster.node(1);
     until("it leads", || async {
-        (node.leader().leader == 1).then_some(())
+        (node.leader().leader == Some(1)).then_some(())
     })
     .await;
     let lost = node.propose(PANIC).await;
     assert_eq!(lost, Err(RequestError::OutcomeUnknown));
-    let cause: Option<Arc<str>> = until("it has stopped", || async {
-        let stopped = node.watch_stopped();
-        let cause = stopped.borrow().clone();
-        cause.map(Some)
-    })
-    .await;
-    assert!(cause.unwrap().contains("panicked"));
+    assert!(matches!(
+        *node.stopped().await,
+        Error::Panicked("the state machine")
+    ));
 }
 
 fn accepts_entries(message: &Message) -> bool {
@@ -343,7 +342,7 @@ fn accepts_entries(message: &Message) -> bool {
 struct ReturnsLate(Arc<dyn Transport>);
 
 impl Transport for ReturnsLate {
-    fn send(&self, to: &NodeInfo, packet: Packet) -> Result<(), SendError> {
+    fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
         let is_late = packet.raft_messages().iter().any(accepts_entries);
         let sent = self.0.send(to, packet);
         if is_late {
@@ -377,7 +376,7 @@ async fn client_reads_what_its_node_has_forwarded() {
 struct PanicsAt(MessageType, Arc<dyn Transport>);
 
 impl Transport for PanicsAt {
-    fn send(&self, to: &NodeInfo, packet: Packet) -> Result<(), SendError> {
+    fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
         let mut messages = packet.raft_messages().iter();
         assert!(
             !messages.any(|message| message.get_msg_type() == self.0),
@@ -399,9 +398,11 @@ async fn panic_in_transport_stops_node() {
         let builder = cluster.builder_on(2, cluster.store(2), Arc::new(transport));
         let join = JoinOptions::default();
         let node = builder.join(vec![address(1)], join).await.unwrap();
-        let cause = until("it has stopped", || async {
-            node.watch_stopped().borrow().clone()
-        });
-        assert_eq!(&*cause.await, "the transport panicked", "{kind:?}");
+        let cause = until("it has stopped", || async { node.stop_cause() });
+        assert_eq!(
+            cause.await.to_string(),
+            "the transport panicked",
+            "{kind:?}"
+        );
     }
 }

@@ -87,6 +87,10 @@ impl LogStore for SlowStore {
     type Staged = <Inner as LogStore>::Staged;
     type Reader = <Inner as LogStore>::Reader;
 
+    fn group_id(&self) -> u64 {
+        self.inner.group_id()
+    }
+
     fn submit_ready(
         &self,
         ready: &Ready,

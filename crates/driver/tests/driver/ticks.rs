@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver::{NodeInfo, NodeOptions, Packet, SendError, Transport};
+use raft_rocks_driver::{Packet, SendError, Transport};
 
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
 use crate::slow_store::SlowStore;
@@ -22,9 +22,9 @@ struct Listening {
 }
 
 impl Transport for Listening {
-    fn send(&self, to: &NodeInfo, packet: Packet) -> Result<(), SendError> {
+    fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
         let is_heartbeat = |of: &Message| of.get_msg_type() == MessageType::MsgHeartbeat;
-        if to.id == 2 && packet.raft_messages().iter().any(is_heartbeat) {
+        if packet.to == 2 && packet.raft_messages().iter().any(is_heartbeat) {
             self.heartbeats.lock().push(Instant::now());
         }
         self.inner.send(to, packet)
@@ -43,12 +43,12 @@ async fn watched() -> Watched {
     watched_with(|_| {}).await
 }
 
-async fn watched_with(adapt: fn(&mut NodeOptions)) -> Watched {
+async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
     let mut cluster = Cluster::empty();
     cluster.store_options.entry_cache_bytes = 0;
     cluster.adapt = Box::new(move |options| {
         adapt(options);
-        options.tick = TICK;
+        options.host.tick = TICK;
         options.peer.heartbeat_ticks = 1;
     });
     let store = SlowStore::new(cluster.store(1));
@@ -69,12 +69,12 @@ async fn watched_with(adapt: fn(&mut NodeOptions)) -> Watched {
         cluster.nodes.insert(id, node.unwrap());
     }
     until("node 1 leads", || async {
-        if leader.leader().leader == 0 {
+        if leader.leader().leader.is_none() {
             leader.campaign();
-        } else if leader.leader().leader != 1 {
+        } else if leader.leader().leader != Some(1) {
             let _ = leader.transfer_leader(1).await;
         }
-        (leader.leader().leader == 1).then_some(())
+        (leader.leader().leader == Some(1)).then_some(())
     })
     .await;
     leader.propose("warm").await.unwrap();
@@ -130,14 +130,15 @@ async fn slow_sync_does_not_delay_tick() {
         .await;
     assert!(gap <= 2 * TICK, "{gap:?}");
     // It remained the leader.
-    assert_eq!(watched.leader.leader().leader, 1);
+    assert_eq!(watched.leader.leader().leader, Some(1));
     drop(watched.cluster);
 }
 
 /// Of equal followers a leader hands over to node 3. The others refused it for its priority, which
 /// cost another term.
 async fn with_low_priority_of_node_3() -> Watched {
-    let watched = watched_with(|of| of.peer.priority = (of.address != address(3)).into()).await;
+    let watched =
+        watched_with(|of| of.peer.priority = (of.host.address != address(3)).into()).await;
     watched.cluster.agreed(1).await;
     watched
 }
@@ -148,7 +149,7 @@ async fn shutdown_hands_over_despite_priorities() {
     let (term, other) = (watched.leader.leader().term, watched.cluster.node(2));
     watched.leader.shutdown().await;
     let next = until("another node leads", || async {
-        Some(other.leader()).filter(|known| known.leader > 1)
+        Some(other.leader()).filter(|known| known.leader > Some(1))
     });
     assert_eq!(next.await.term, term + 1);
 }
@@ -163,7 +164,7 @@ async fn leader_with_a_hanging_disk_hands_over() {
     let stuck = tokio::spawn(async move { leader.propose("stuck").await });
     until("another node leads", || async {
         let known = other.leader().leader;
-        (known == 2 || known == 3).then_some(())
+        (known == Some(2) || known == Some(3)).then_some(())
     })
     .await;
     assert_eq!(other.leader().term, term + 1, "the transfer has failed");
@@ -183,7 +184,7 @@ async fn leader_applies_entries_before_its_disk_has_them() {
         watched_with(|of| (of.peer.apply_unpersisted_max, of.peer.stall_ticks) = (1_000, 0)).await;
     watched.store.delay_ms.store(600_000, Ordering::SeqCst);
     propose_some(&watched.leader, 10).await;
-    assert_eq!(watched.leader.leader().leader, 1);
+    assert_eq!(watched.leader.leader().leader, Some(1));
 }
 
 /// A leader that applies entries early is in this state after a power cut.
@@ -213,7 +214,7 @@ async fn slow_apply_does_not_delay_tick() {
     watched.cluster.machine.pause.store(1000, Ordering::SeqCst);
     let gap = watched.longest_gap(propose_some(&watched.leader, 3)).await;
     assert!(gap <= 2 * TICK, "{gap:?}");
-    assert_eq!(watched.leader.leader().leader, 1);
+    assert_eq!(watched.leader.leader().leader, Some(1));
 }
 
 /// Regression: the leader read up to 32 MiB between two ticks.
@@ -243,7 +244,7 @@ async fn several_writes_share_one_sync() {
         .bootstrap(1)
         .unwrap();
     until("it leads", || async {
-        (node.leader().leader == 1).then_some(())
+        (node.leader().leader == Some(1)).then_some(())
     })
     .await;
     until("a batch of several writes", || async {

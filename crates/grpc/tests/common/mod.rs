@@ -12,7 +12,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
-use raft_rocks_driver::{Builder, JoinOptions, Node, NodeOptions, StateMachine, store_options};
+use raft_rocks_driver::{
+    Builder, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, store_options,
+};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
 use raft_rocks_testkit::Nodes;
@@ -31,7 +33,7 @@ pub fn free_address() -> String {
 #[derive(Default)]
 pub struct Journal(Vec<u8>);
 
-impl StateMachine for Journal {
+impl MemoryMachine for Journal {
     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
         self.0.extend(command.first());
         self.0.len().to_string().into_bytes()
@@ -111,17 +113,20 @@ impl Cluster {
         let store = RaftMachineStorage::open(dir, store_options(options)).unwrap();
         let transport = GrpcTransport::new(TransportOptions::default(), self.tls(id)).unwrap();
         let transport = Arc::new(transport);
-        let mut options = NodeOptions::new(self.address(id));
-        options.tick = TICK;
-        options.snapshot_entries = 20;
-        options.keep_entries = 10;
-        options.keep_entries_max = 20;
+        let (mut host, mut options) = (HostOptions::new(self.address(id)), NodeOptions::default());
+        host.tick = TICK;
+        options.log.snapshot_entries = 20;
+        options.log.keep_entries = 10;
+        options.log.keep_entries_max = 20;
         if self.redirect {
             options.forward_requests = false;
         }
-        let builder = Builder::new(store, Journal::default(), transport.clone(), options);
+        let builder =
+            Host::new(transport.clone(), host)
+                .unwrap()
+                .builder(store, Journal::default(), options);
         let builder = builder.unwrap();
-        transport.report_to(builder.transport_handle());
+        transport.report_to(builder.host().transport_handle());
         Starting {
             builder,
             listener,
@@ -140,7 +145,7 @@ impl Cluster {
         invitations: Option<&Invitations>,
     ) -> Started {
         let node = Arc::new(OnceLock::new());
-        let mut server = Server::new(starting.builder.transport_handle(), starting.tls);
+        let mut server = Server::new(starting.builder.host().transport_handle(), starting.tls);
         if let Some(invitations) = invitations {
             server = server.with_invitations(invitations);
         }

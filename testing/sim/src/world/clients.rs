@@ -5,8 +5,9 @@ use super::{KEYS, SECOND, Step, World};
 use crate::client::{Call, Client, Pending};
 use crate::machine::{self, answered};
 use crate::network::MILLISECOND;
+use crate::node::Caller;
 use crate::store::SimStore;
-use raft_rocks_driver::core::Proposal;
+use raft_rocks_driver::core::{Input, Proposal, Request, RequestResult, Response};
 use raft_rocks_driver::{Applied, Consistency, RequestError};
 
 impl<S: SimStore> World<S> {
@@ -93,7 +94,6 @@ impl<S: SimStore> World<S> {
     }
 
     pub(super) fn ask_node(&mut self, client: usize, request: u64, to: u64) -> Step {
-        let now = self.now();
         let Some(own) = self.clients.get(client) else {
             return Ok(());
         };
@@ -101,40 +101,33 @@ impl<S: SimStore> World<S> {
         let Some(pending) = own.pending.filter(|pending| pending.request == request) else {
             return Ok(());
         };
-        let forwards = self.node_options.forward_requests && self.rng.bool();
         let Some(running) = self.nodes.get_mut(&to).and_then(|n| n.running.as_mut()) else {
             return Ok(());
         };
-        running.requests.insert(request, client);
-        match pending.call {
+        (running.requests).insert(request, (Caller::Client(client), running.ticks));
+        let input = match pending.call {
             Call::Swap { new } => {
-                let command = machine::swap(pending.key, new);
-                let proposal = Proposal::new(session, command);
-                if forwards && !running.peer.is_leader() && running.peer.leader() != 0 {
-                    return self.forward(to, request, proposal);
-                }
-                running.peer.propose(request, proposal);
+                let proposal = Proposal::new(session, machine::swap(pending.key, new));
+                Input::Request(Request::Propose(proposal), request)
             }
-            Call::Get { consistency } => running.peer.read(request, consistency, now),
-        }
-        self.after(to)
+            Call::Get { consistency } => Input::Read(consistency, request),
+        };
+        self.input(to, input)
     }
 
-    pub(super) fn finish(
-        &mut self,
-        id: u64,
-        request: u64,
-        result: Result<Applied, RequestError>,
-    ) -> Step {
+    /// Passes a response to its caller.
+    pub(super) fn finish(&mut self, id: u64, request: u64, result: RequestResult) -> Step {
         let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
             return Ok(());
         };
-        if let Some(sender) = running.forwarded_here.remove(&request) {
-            self.return_result(id, sender, result);
-            return Ok(());
-        }
-        let Some(client) = running.requests.remove(&request) else {
-            return Ok(());
+        let client = match running.requests.remove(&request) {
+            Some((Caller::Client(client), _)) => client,
+            Some((Caller::Replacement(lost), _)) => return self.finish_replacement(lost, result),
+            Some((Caller::Fault, _)) => return Ok(()),
+            None => {
+                let found = format!("{id} responds to request {request} again: {result:?}");
+                return Err(("every request has one response", found));
+            }
         };
         let Some(pending) = self.clients.get(client).and_then(|own| own.pending) else {
             return Ok(());
@@ -143,7 +136,7 @@ impl<S: SimStore> World<S> {
             return Ok(());
         }
         match (result, pending.call) {
-            (Ok(Applied { output, .. }), Call::Swap { .. }) => {
+            (Ok(Response::Applied(Applied { output, .. })), Call::Swap { .. }) => {
                 let old = output.as_deref().map(answered);
                 if old == Some(None) {
                     return Err((
@@ -154,7 +147,7 @@ impl<S: SimStore> World<S> {
                 self.answer(client, &pending, old.flatten());
                 Ok(())
             }
-            (Ok(_), Call::Get { consistency }) => {
+            (Ok(Response::Applied(_)), Call::Get { consistency }) => {
                 let value = running.applier.machine().get(pending.key);
                 if consistency == Consistency::Lease && self.node_options.peer.lease.is_some() {
                     self.count("lease read");
@@ -168,11 +161,15 @@ impl<S: SimStore> World<S> {
                 }
                 self.again(client)
             }
-            (Err(RequestError::Dropped), _) => self.again(client),
+            (Err(RequestError::Dropped | RequestError::Removed), _) => self.again(client),
+            (Err(RequestError::Busy), _) => {
+                self.count("request refused as busy");
+                self.again(client)
+            }
             (Err(RequestError::OutcomeUnknown), _) => self.unknown(client),
-            (Err(error), _) => Err((
+            (other, _) => Err((
                 "responses fit their requests",
-                format!("{error:?} to {pending:?}"),
+                format!("{other:?} to {pending:?}"),
             )),
         }
     }
@@ -225,7 +222,10 @@ impl<S: SimStore> World<S> {
             if !is_read {
                 self.count("command repeated");
             }
-            return self.request(client);
+            // Not at once: the node may be in the middle of its output.
+            let request = self.new_request(client);
+            self.schedule(self.now, Event::Retry { client, request });
+            return Ok(());
         }
         self.give_up(client);
         self.next_operation(client);

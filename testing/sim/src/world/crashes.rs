@@ -8,18 +8,39 @@ use crate::network::MILLISECOND;
 use crate::node::Node;
 use crate::store::SimStore;
 use raft_rocks_driver::Error;
+use raft_rocks_driver::core::Input;
 
 impl<S: SimStore> World<S> {
     /// Handles a node that has stopped. After an injected fault it is restarted later.
     pub(super) fn stopped(&mut self, id: u64, error: Error) -> Step {
-        let explained = self.nodes.get(&id).is_some_and(|node| {
-            node.disk_failed || node.fault_injected.swap(false, Ordering::Relaxed)
-        });
-        if !explained {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Ok(());
+        };
+        let Some(running) = node.running.as_mut() else {
+            return Ok(());
+        };
+        let has_diverged = running.has_diverged && matches!(error, Error::StateDiverged { .. });
+        if !(node.fault_injected.swap(false, Ordering::Relaxed) || node.disk_failed || has_diverged)
+        {
             return Err(unexplained(id)(error));
         }
+        // A host answers these itself.
+        for input in running.mailbox.drain(..) {
+            if let Input::Request(_, request) | Input::Read(_, request) = input {
+                running.requests.remove(&request);
+            }
+        }
+        let retired = running.replica.peer().membership().retired.clone();
+        let output = running.replica.stop();
+        self.checks.retire(retired);
         self.note(|| format!("node {id} stops: {error}"));
-        self.crash(id, false)
+        self.perform(id, output)?;
+        let running = self.running(id, self.start_of(id));
+        if let Some(running) = running.filter(|running| !running.requests.is_empty()) {
+            let found = format!("{id} has stopped without one for {:?}", running.requests);
+            return Err(("every request has one response", found));
+        }
+        self.crash(id, has_diverged)
     }
 
     /// Crashes a node, and restarts it `soon` or later.
@@ -30,7 +51,7 @@ impl<S: SimStore> World<S> {
         let Some(running) = node.running.as_mut() else {
             return Ok(());
         };
-        let unsynced = running.peer.store().unsynced();
+        let unsynced = running.replica.peer().store().unsynced();
         let kept = self.rng.usize(0..=unsynced);
         node.crash(kept).map_err(io(id))?;
         if kept < unsynced {

@@ -3,18 +3,14 @@
 //! An alteration is invisible to clients and to the other checks, so that a node continues correctly after it
 //! was found and restarted.
 
-use std::time::Duration;
-
-use raft_rocks_driver::core::{Applier, Committed, Digest, DigestReport};
+use raft::eraftpb::{Entry, EntryType};
+use raft_rocks_driver::core::{Applier, Committed};
 
 use super::event::Event;
 use super::{REST, Step, World};
 use crate::machine::Registers;
-use crate::network::MILLISECOND;
 use crate::node::Alteration;
 use crate::store::SimStore;
-
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Alters what a machine is about to apply, or to read.
 pub(super) fn alter<S: SimStore>(
@@ -24,9 +20,12 @@ pub(super) fn alter<S: SimStore>(
 ) {
     match alteration {
         Some(Alteration::Entries) => {
-            if let Some(entry) = committed.entries.last_mut() {
-                // The term has no effect on the machine.
-                entry.term += 1;
+            let is_command = |entry: &&mut Entry| {
+                entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty()
+            };
+            if let Some(entry) = committed.entries.iter_mut().rfind(is_command) {
+                // An unknown protobuf field has no effect on the machine and the responses.
+                entry.context = [&entry.context[..], &[0x78, 1]].concat().into();
             }
         }
         Some(Alteration::Reads) => applier.machine_mut().misread(),
@@ -64,8 +63,10 @@ impl<S: SimStore> World<S> {
         };
         // Earlier alterations no longer have an effect, but the nodes may have objected to them.
         self.days += 1;
-        self.queue
-            .retain(|_, event| !matches!(event, Event::Digest { .. }));
+        self.queue.retain(|_, event| match event {
+            Event::Deliver { envelope, .. } => !envelope.packet.raft_messages().is_empty(),
+            _ => true,
+        });
         for node in self.nodes.values_mut() {
             node.was_altered = false;
         }
@@ -86,56 +87,44 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    pub(super) fn report_digest(&mut self, id: u64, digest: Digest) {
-        let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
-            return;
+    fn was_altered(&self, id: u64) -> bool {
+        self.nodes.get(&id).is_some_and(|node| node.was_altered)
+    }
+
+    /// Checks the members whose digests have begun to differ from those of a node.
+    pub(super) fn check_digests(&mut self, id: u64) -> Step {
+        let Some(running) = self.running(id, self.start_of(id)) else {
+            return Ok(());
         };
-        let report = running.comparison.add(digest);
-        let members = running.peer.membership().nodes.iter();
-        let members: Vec<u64> = members.map(|member| member.id).collect();
-        for to in members.into_iter().filter(|to| *to != id) {
-            self.send_digest(id, to, report.clone());
+        let mut new = running.replica.status().differing_members;
+        new.retain(|other| !running.differing.contains(other));
+        running.differing.extend(&new);
+        let mut unexplained = new.into_iter().filter(|other| !self.was_altered(*other));
+        match unexplained.next().filter(|_| !self.was_altered(id)) {
+            Some(other) => Err((
+                "equal states have equal digests",
+                format!("{other} and {id} differ"),
+            )),
+            None => Ok(()),
         }
     }
 
-    fn send_digest(&mut self, from: u64, to: u64, report: DigestReport) {
-        let is_lost = self.rng.u32(0..1000) < self.network.lost_per_mille;
-        if !is_lost && !self.network.is_cut(from, to) {
-            let delay = self.rng.u64(100..self.network.delay_max + MILLISECOND);
-            self.schedule(self.now + delay, Event::Digest { from, to, report });
-        }
-    }
-
-    /// Compares a received digest.
-    pub(super) fn compare(&mut self, from: u64, to: u64, report: &DigestReport) -> Step {
-        let now = self.now() + self.days * DAY;
-        let was_altered = |id: u64| self.nodes.get(&id).is_some_and(|node| node.was_altered);
-        let (is_own, is_known) = (was_altered(to), was_altered(from) || was_altered(to));
-        let running = self.nodes.get_mut(&to).and_then(|n| n.running.as_mut());
-        let Some(running) = running.filter(|of| of.peer.membership().node(from).is_some()) else {
-            return Ok(());
-        };
-        let compared = running.comparison.receive(from, report, now);
-        if compared.is_new && !is_known {
-            let found = format!("{from} and {to} differ at {}", report.last());
-            return Err(("equal states have equal digests", found));
-        }
-        if let Some(response) = compared.response {
-            self.send_digest(to, from, response);
-        }
-        if !compared.has_diverged {
+    /// Checks a node that stops because its state has diverged at `index`.
+    pub(super) fn check_diverged(&mut self, id: u64, index: u64) -> Step {
+        let running = self.running(id, self.start_of(id));
+        if running.is_none_or(|running| std::mem::replace(&mut running.has_diverged, true)) {
             return Ok(());
         }
-        if !is_own {
-            let found = format!("{to} stops because of {from} at {}", report.last());
+        if !self.was_altered(id) {
+            let found = format!("{id} stops at {index}");
             return Err(("only a node whose state has diverged stops", found));
         }
-        self.note(|| format!("node {to} finds that its state has diverged"));
+        self.note(|| format!("node {id} finds that its state has diverged"));
         self.count(if self.calm {
             "divergence found"
         } else {
             "divergence found under faults"
         });
-        self.crash(to, true)
+        Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! The end of a run: without faults the cluster must come to rest.
 
 use super::{Step, World};
-use crate::node::{TICK, latest_level};
+use crate::node::{LEVEL, TICK};
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
@@ -24,9 +24,9 @@ impl<S: SimStore> World<S> {
                 node.long_apply = false;
                 node.tick = TICK;
                 if let Some(running) = node.running.as_mut() {
-                    running.peer.set_fault_hook(None);
+                    running.replica.peer_mut().set_fault_hook(None);
                 }
-                node.disk_failed || node.was_altered || node.level < latest_level()
+                node.disk_failed || node.was_altered || node.level < LEVEL
             });
             if must_restart {
                 self.crash(id, false)?;
@@ -36,7 +36,7 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    /// Returns whether all operations are complete, and every member has applied the whole log.
+    /// Returns whether all operations and upgrades are complete, and every member has applied the whole log.
     pub(super) fn is_at_rest(&self) -> bool {
         if self.clients.iter().any(|client| client.pending.is_some()) {
             return false;
@@ -45,7 +45,13 @@ impl<S: SimStore> World<S> {
         let Some(running) = leader.and_then(|node| node.running.as_ref()) else {
             return false;
         };
-        let (status, membership) = (running.peer.status(), running.peer.membership());
+        let (status, membership) = (
+            running.replica.peer().status(),
+            running.replica.peer().membership(),
+        );
+        if membership.level < LEVEL {
+            return false;
+        }
         let conf_state = &status.conf_state;
         let mut learners = conf_state.get_learners().iter();
         let is_to_be_promoted = |id: &u64| membership.node(*id).is_none_or(|node| node.promote);

@@ -1,28 +1,26 @@
 //! The events of a simulation.
 
-use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 
 use crate::network::Time;
-use raft_rocks_driver::core::{DigestReport, Proposal, RequestKey};
-use raft_rocks_driver::{Applied, RequestError};
+use raft_rocks_driver::core::{Envelope, Input};
 
 pub(super) enum Event {
     Tick {
         node: u64,
         start: u64,
     },
-    Deliver(Box<Message>),
-    Forwarded(Box<Packet>),
-    DeliverSnapshot {
-        message: Box<Message>,
-        data: Vec<u8>,
-        broken: bool,
+    /// A packet arrives. With `start` it is lost if its receiver has restarted.
+    Deliver {
+        envelope: Box<Envelope>,
+        start: Option<u64>,
     },
-    SnapshotReport {
+    DeliverSnapshot(Box<Stream>),
+    /// The transport reports a loss, or the end of a snapshot stream.
+    Report {
         node: u64,
-        to: u64,
-        status: SnapshotStatus,
+        start: u64,
+        input: Box<Input<u64>>,
     },
     Sync {
         node: u64,
@@ -43,11 +41,6 @@ pub(super) enum Event {
         node: u64,
         start: u64,
         took: Time,
-    },
-    Digest {
-        from: u64,
-        to: u64,
-        report: DigestReport,
     },
     StoreSnapshot {
         node: u64,
@@ -109,17 +102,12 @@ pub(super) enum Then {
     Silence(u64),
 }
 
-/// A packet with a forwarded request or its result. It is lost if the receiver restarts.
-pub(super) struct Packet {
-    pub from: u64,
-    pub to: u64,
-    pub receiver_start: u64,
-    pub key: RequestKey,
-    pub body: Body,
-}
-
-#[derive(Clone)]
-pub(super) enum Body {
-    Request(Proposal),
-    Response(Result<Applied, RequestError>),
+/// A snapshot on its way.
+pub(super) struct Stream {
+    pub message: Message,
+    /// The sender and the receiver in the packets of the stream.
+    pub envelope: Envelope,
+    pub sender_start: u64,
+    pub data: Vec<u8>,
+    pub is_broken: bool,
 }

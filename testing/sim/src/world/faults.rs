@@ -1,12 +1,12 @@
 //! The effects of the faults.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raft::StateRole;
-use raft_rocks_driver::core::Proposal;
+use raft_rocks_driver::core::{Proposal, Request};
 use raft_rocks_driver::{MemberChange, RaftStatus, node_number};
 
 use super::event::{Event, Then};
@@ -15,7 +15,7 @@ use crate::checks::Broken;
 use crate::faults::Fault;
 use crate::machine;
 use crate::network::{MILLISECOND, Time};
-use crate::node::{CLOCK_PERCENT_MAX, CLOCK_PERCENT_MIN, TICK};
+use crate::node::{CLOCK_PERCENT_MAX, CLOCK_PERCENT_MIN, Caller, TICK};
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
@@ -79,7 +79,7 @@ impl<S: SimStore> World<S> {
                 };
                 self.hamper(leader, Fault::Pause, until);
             }
-            Fault::Heal => self.network.cut.clear(),
+            Fault::Heal => self.network.reconnect(),
             Fault::LossyNetwork => {
                 self.network.lost_per_mille = self.rng.u32(0..300);
                 self.network.delay_max = self.rng.u64(1..60) * MILLISECOND;
@@ -91,7 +91,7 @@ impl<S: SimStore> World<S> {
                 }) else {
                     return Ok(false);
                 };
-                running.peer.store().fail();
+                running.replica.peer().store().fail();
                 self.after(id)?;
                 // Without a pending write, the next one fails.
             }
@@ -141,15 +141,18 @@ impl<S: SimStore> World<S> {
         };
         let injected = Arc::clone(&node.fault_injected);
         if let Some(running) = node.running.as_mut() {
-            running.peer.set_fault_hook(Some(Box::new(move |point| {
-                steps = steps.saturating_sub(1);
-                if steps > 0 {
-                    return Ok(());
-                }
-                injected.store(true, Ordering::Relaxed);
-                let cause = format!("fault injected at {point:?}").into();
-                Err(raft_rocks::Error::Poisoned { cause }.into())
-            })));
+            running
+                .replica
+                .peer_mut()
+                .set_fault_hook(Some(Box::new(move |point| {
+                    steps = steps.saturating_sub(1);
+                    if steps > 0 {
+                        return Ok(());
+                    }
+                    injected.store(true, Ordering::Relaxed);
+                    let cause = format!("fault injected at {point:?}").into();
+                    Err(raft_rocks::Error::Poisoned { cause }.into())
+                })));
         }
     }
 
@@ -161,11 +164,8 @@ impl<S: SimStore> World<S> {
             return Ok(false);
         }
         for _ in 0..self.rng.u32(commands) {
-            self.requests += 1;
-            let (request, command) = (self.requests, machine::swap(KEYS + 1, self.requests));
-            if let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) {
-                running.peer.propose(request, Proposal::new(None, command));
-            }
+            let proposal = Proposal::new(None, machine::swap(KEYS + 1, self.requests));
+            self.enqueue(id, Request::Propose(proposal), Caller::Fault);
         }
         self.after(id)?;
         Ok(true)
@@ -188,9 +188,9 @@ impl<S: SimStore> World<S> {
     }
 
     fn cut(&mut self, fault: Fault) -> bool {
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
-        let side: HashSet<u64> = match fault {
-            Fault::Isolate => self.leader().into_iter().collect(),
+        let ids: BTreeSet<u64> = self.nodes.keys().copied().map(node_number).collect();
+        let side: BTreeSet<u64> = match fault {
+            Fault::Isolate => self.leader().map(node_number).into_iter().collect(),
             _ => ids.iter().copied().filter(|_| self.rng.bool()).collect(),
         };
         let one_way = fault == Fault::OneWayCut || (fault == Fault::Isolate && self.rng.bool());
@@ -199,7 +199,7 @@ impl<S: SimStore> World<S> {
             for &to in &ids {
                 let (inside, other) = (side.contains(&from), side.contains(&to));
                 if (inside && !other) || (!one_way && !inside && other) {
-                    self.network.cut.insert((from, to));
+                    self.network.cut(from, to);
                     any = true;
                 }
             }
@@ -216,8 +216,8 @@ impl<S: SimStore> World<S> {
             .filter(|id| *id != leader)
             .collect();
         let follower = self.rng.choice(&others).copied()?;
-        self.network.cut.insert((leader, follower));
-        self.network.cut.insert((follower, leader));
+        self.network.cut(leader, follower);
+        self.network.cut(follower, leader);
         Some((leader, follower))
     }
 
@@ -228,9 +228,9 @@ impl<S: SimStore> World<S> {
             .copied()
             .filter(|other| *other != id)
             .collect();
-        self.network
-            .cut
-            .extend(others.iter().map(|other| (*other, id)));
+        for other in &others {
+            self.network.cut(*other, id);
+        }
         !others.is_empty()
     }
 
@@ -240,9 +240,7 @@ impl<S: SimStore> World<S> {
         let Some(id) = leader.filter(|id| !self.is_paused(*id)) else {
             return Ok(false);
         };
-        if let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) {
-            running.peer.transfer_leader(to);
-        }
+        self.enqueue(id, Request::TransferLeader(to), Caller::Fault);
         if self.rng.u32(0..4) != 0 {
             // It does not hear of its successor.
             self.then(0..3, Then::Deafen(id));
@@ -258,14 +256,15 @@ impl<S: SimStore> World<S> {
         let Some(running) = self.nodes.get(&leader).and_then(|n| n.running.as_ref()) else {
             return Ok(false);
         };
-        let conf_state = running.peer.conf_state().clone();
+        let conf_state = running.replica.peer().conf_state().clone();
+        let membership = running.replica.peer().membership().clone();
         let numbers = self.nodes.keys().copied().map(node_number);
         let new = numbers.max().unwrap_or(0) + 1;
         let members = conf_state.get_voters().len() + conf_state.get_learners().len();
         let leaving = self.rng.choice(conf_state.get_voters()).copied();
         let adds = !matches!(fault, Fault::RemoveNode | Fault::Demote);
         let removes = !matches!(fault, Fault::AddNode | Fault::Rejoin);
-        let stored = leaving.and_then(|id| running.peer.membership().node(id).cloned());
+        let stored = leaving.and_then(|id| membership.node(id).cloned());
         if removes && self.misses_a_member(&conf_state) {
             // The rest might not be a quorum.
             return Ok(false);
@@ -275,26 +274,25 @@ impl<S: SimStore> World<S> {
         }
         let mut changes = Vec::new();
         if adds {
-            if fault != Fault::Rejoin {
-                self.create(new)?;
+            let store = if fault != Fault::Rejoin {
+                self.new_store()?
             } else if let Some(old) = self.unneeded_node() {
-                self.recreate(old, new)?;
+                self.destroy(old)?
             } else {
                 return Ok(false);
-            }
+            };
+            changes.push(MemberChange::Learner(info(new, &store)?));
+            self.create(new, store, &membership)?;
             self.start(new)?;
-            changes.push(MemberChange::Learner(info(new)));
         }
         if fault == Fault::Demote {
             changes.extend(stored.map(MemberChange::Learner));
         } else if let Some(leaving) = leaving.filter(|_| removes) {
             changes.push(MemberChange::Remove(leaving));
         }
-        self.requests += 1;
-        let request = self.requests;
-        if let Some(running) = self.nodes.get_mut(&leader).and_then(|n| n.running.as_mut()) {
-            running.peer.propose_change(request, changes);
-        }
+        let request = Request::change(changes, None);
+        let request = request.map_err(|e| ("a change can be encoded", e.to_string()))?;
+        self.enqueue(leader, request, Caller::Fault);
         self.after(leader)?;
         if let [one, other] = *conf_state.get_voters()
             && !adds

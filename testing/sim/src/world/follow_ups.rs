@@ -11,6 +11,7 @@ use crate::network::{MILLISECOND, Time};
 use crate::node::LONG_SYNC;
 use crate::store::SimStore;
 use raft_rocks_driver::RaftStatus;
+use raft_rocks_driver::core::Input;
 
 impl<S: SimStore> World<S> {
     /// Schedules a step at a random time within these milliseconds.
@@ -32,7 +33,7 @@ impl<S: SimStore> World<S> {
                 }
                 self.then(45..200, Then::Heal);
             }
-            Then::Heal => self.network.cut.clear(),
+            Then::Heal => self.network.reconnect(),
             Then::Rejoin => self.cause(Fault::Rejoin)?,
             Then::Deafen(id) => {
                 if self.deafen(id) {
@@ -81,7 +82,7 @@ impl<S: SimStore> World<S> {
             follower
         };
         for id in others {
-            self.network.cut.insert((leader, id));
+            self.network.cut(leader, id);
             let restarts = if id == follower { 1 } else { 3 };
             if self.rng.u32(0..4) < restarts {
                 self.crash(id, true)?;
@@ -115,10 +116,7 @@ impl<S: SimStore> World<S> {
         if self.is_paused(id) {
             return Ok(false);
         }
-        if let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) {
-            running.peer.campaign();
-        }
-        self.after(id)?;
+        self.input(id, Input::Campaign)?;
         Ok(true)
     }
 }

@@ -1,7 +1,8 @@
 //! Snapshots and compactions, and the limits of logs, outputs and retries.
 
 use raft_rocks::RaftMessage;
-use raft_rocks_driver::core::{Output, SnapshotOutcome};
+use raft_rocks_driver::Error;
+use raft_rocks_driver::core::{Action, Input, Output, SnapshotOutcome};
 
 use super::event::Event;
 use super::{Step, World, unexplained};
@@ -16,31 +17,54 @@ impl<S: SimStore> World<S> {
     /// Asks a node for a snapshot, as an application does.
     pub(super) fn request_snapshot(&mut self, id: u64) -> Step {
         let running = self.running(id, self.start_of(id));
-        if let Some(running) = running.filter(|running| running.snapshot.is_none()) {
+        if let Some(running) = running.filter(|running| !running.is_making_snapshot) {
             running.snapshot_retry_at = None;
-            running.peer.request_snapshot();
+            running.mailbox.push(Input::MakeSnapshot);
         }
         self.after(id)
     }
 
+    /// Checks that a replica may ask for a snapshot now.
+    pub(super) fn begin_snapshot(&mut self, id: u64) -> Step {
+        let now = self.now;
+        let Some(running) = self.running(id, self.start_of(id)) else {
+            return Ok(());
+        };
+        if std::mem::replace(&mut running.is_making_snapshot, true) {
+            return Err((
+                "one snapshot is made at a time",
+                format!("{id} begins another one"),
+            ));
+        }
+        if let Some(due) = running.snapshot_retry_at.take().filter(|due| *due > now) {
+            let found = format!("{id} begins another one {} us early", due - now);
+            return Err(("failed snapshots are repeated after a pause", found));
+        }
+        Ok(())
+    }
+
+    /// Freezes the machine, which has applied the earlier entries.
     pub(super) fn make_snapshot(&mut self, id: u64) -> Step {
         let (now, start) = (self.now, self.start_of(id));
         let at = now + self.rng.u64(MILLISECOND..40 * MILLISECOND);
         let Some(running) = self.running(id, start) else {
             return Ok(());
         };
-        if let Some(due) = running.snapshot_retry_at.take().filter(|due| *due > now) {
-            let found = format!("{id} begins another one {} us early", due - now);
-            return Err(("failed snapshots are repeated after a pause", found));
-        }
         running.snapshot = running.applier.snapshot().map_err(unexplained(id))?;
-        if running.snapshot.is_some() {
-            self.schedule(at, Event::StoreSnapshot { node: id, start });
-        } else {
+        if running.snapshot.is_none() {
             running.snapshot_retry_at = Some(now);
-            running.peer.on_snapshot(SnapshotOutcome::Skipped);
+            return self.end_snapshot(id, SnapshotOutcome::Skipped);
         }
+        self.schedule(at, Event::StoreSnapshot { node: id, start });
+        self.go_on(id);
         Ok(())
+    }
+
+    fn end_snapshot(&mut self, id: u64, outcome: SnapshotOutcome) -> Step {
+        if let Some(running) = self.running(id, self.start_of(id)) {
+            running.is_making_snapshot = false;
+        }
+        self.input(id, Input::SnapshotMade(outcome))
     }
 
     pub(super) fn store_snapshot(&mut self, id: u64, start: u64) -> Step {
@@ -57,45 +81,50 @@ impl<S: SimStore> World<S> {
         };
         let index = job.index();
         if is_full {
-            running.peer.on_snapshot(SnapshotOutcome::Failed);
             let ticks = 2 * election_ticks - 1;
             running.snapshot_retry_at = Some(now + ticks * TICK * CLOCK_PERCENT_MIN / 100);
             self.count("snapshot failed");
-        } else if let Err(e) = job.run(running.peer.store()) {
-            return self.stopped(id, e);
+            self.end_snapshot(id, SnapshotOutcome::Failed)
+        } else if let Err(e) = job.run(running.replica.peer().store()) {
+            self.stopped(id, e)
         } else {
-            running.peer.on_snapshot(SnapshotOutcome::Stored);
             self.count("snapshot stored");
             self.note(|| format!("node {id} stores a snapshot at {index}"));
+            self.end_snapshot(id, SnapshotOutcome::Stored)
         }
-        self.after(id)
     }
 
-    pub(super) fn compact(&mut self, id: u64, to: u64) -> Step {
+    pub(super) fn compact(&mut self, id: u64, to: u64) -> Result<(), Error> {
         let Some(running) = self.running(id, self.start_of(id)) else {
             return Ok(());
         };
-        if let Err(e) = running.peer.store().compact(to) {
-            return self.stopped(id, e.into());
-        }
-        if running.peer.status().snapshot_index + 1 < to {
+        running.replica.peer().store().compact(to)?;
+        if running.replica.peer().status().snapshot_index + 1 < to {
             self.count("compacted without a snapshot");
         }
         Ok(())
     }
 
-    /// Checks that an output has at most two parts of committed entries of the allowed size.
-    pub(super) fn check_output_size(&self, id: u64, output: &Output) -> Step {
-        let entries = output.committed.iter().flat_map(|part| &part.entries);
+    /// Checks that each turn adds at most two parts of committed entries of the allowed size.
+    pub(super) fn check_output_size(&mut self, id: u64, output: &Output<u64>) -> Step {
+        let entries = output.actions.iter().flat_map(|action| match action {
+            Action::Apply(committed) => committed.entries.as_slice(),
+            _ => &[],
+        });
         let sizes = entries.map(RaftMessage::size);
         let part_max = sizes
             .clone()
             .fold(self.node_options.peer.committed_bytes_max, u64::max);
         let bytes: u64 = sizes.sum();
-        if bytes <= 2 * part_max {
+        let running = self.running(id, self.start_of(id)).filter(|_| bytes > 0);
+        let turns = running.map_or(0, |running| {
+            // The last part may wait for the next output.
+            std::mem::replace(&mut running.collected_turns, 1)
+        });
+        if bytes <= 2 * part_max * turns {
             return Ok(());
         }
-        let found = format!("{id} outputs {bytes} bytes, in parts of {part_max}");
+        let found = format!("{id} outputs {bytes} bytes of {turns} turns, in parts of {part_max}");
         Err(("committed entries in memory stay within their limit", found))
     }
 
@@ -105,18 +134,18 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         let needs_snapshots = self.durability != raft_rocks_driver::Durability::Shared;
-        if running.snapshot.is_some() || (needs_snapshots && running.snapshot_retry_at.is_some()) {
+        if running.is_making_snapshot || (needs_snapshots && running.snapshot_retry_at.is_some()) {
             return Ok(());
         }
-        let options = &self.node_options;
+        let options = &self.node_options.log;
         // Only leaders keep entries for others.
-        let kept_max = if running.led_term == 0 && !running.peer.is_leader() {
+        let kept_max = if running.led_term == 0 && !running.replica.peer().is_leader() {
             let by_bytes = options.keep_bytes_max * 17 / 16 / ENTRY_BYTES_MIN + 2;
             options.keep_entries.min(by_bytes)
         } else {
             options.keep_entries_max
         };
-        let first = running.peer.store().first_index().unwrap_or(0);
+        let first = running.replica.peer().store().first_index().unwrap_or(0);
         let applied = running.applier.applied();
         if applied < first + kept_max + options.snapshot_entries {
             return Ok(());

@@ -3,8 +3,9 @@
 use super::{SECOND, Step, World};
 use crate::checks::Broken;
 use crate::network::Time;
-use crate::node::TICK;
+use crate::node::{Caller, TICK};
 use crate::store::SimStore;
+use raft_rocks_driver::core::Request;
 
 /// Election timeouts within which a quorum commits a write.
 const WRITE_ELECTIONS: u64 = 50;
@@ -116,9 +117,7 @@ impl<S: SimStore> World<S> {
         for _ in 0..TRANSFER_ATTEMPTS {
             self.rest()?;
             let leader = self.leader().unwrap_or(0);
-            if let Some(running) = self.running(leader, self.start_of(leader)) {
-                running.peer.transfer_leader(to);
-            }
+            self.enqueue(leader, Request::TransferLeader(to), Caller::Fault);
             self.after(leader)?;
             if self.run_until(2, |world| world.leader() == Some(to))? {
                 self.count("transfer completed");

@@ -1,14 +1,14 @@
 //! Nodes that lose their stores, and the new ones that take their places.
 
 use raft::eraftpb::{ConfState, EntryType};
-use raft_rocks_driver::core::load_identity;
-use raft_rocks_driver::{MemberChange, MembershipError, NodeInfo};
+use raft_rocks_driver::core::{Request, RequestResult, Response, load_identity};
+use raft_rocks_driver::{MembershipError, NodeInfo, RequestError};
 
 use super::event::Event;
 use super::{SECOND, Step, World, info, unexplained};
 use crate::checks::Broken;
 use crate::network::MILLISECOND;
-use crate::node::{Node, latest_level};
+use crate::node::{Caller, LEVEL, Node};
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
@@ -46,6 +46,12 @@ impl<S: SimStore> World<S> {
             node.is_lost = true;
         }
         self.note(|| format!("node {lost} loses its store"));
+        let store = if self.rng.bool() {
+            self.new_store()?
+        } else {
+            self.destroy(lost)?
+        };
+        self.joining.insert(lost, store);
         self.schedule(self.now + SECOND / 10, Event::Replace { lost });
         Ok(true)
     }
@@ -83,9 +89,8 @@ impl<S: SimStore> World<S> {
         voters.all(knows).then_some(removed.id)
     }
 
-    /// Destroys the group of node `old`, and creates node `new` on its store. The data of a machine
-    /// in the store remains.
-    pub(super) fn recreate(&mut self, old: u64, new: u64) -> Step {
+    /// Destroys the group of node `old`, and returns its store. The data of a machine in the store remains.
+    pub(super) fn destroy(&mut self, old: u64) -> Result<S, Broken> {
         self.crash(old, false)?;
         let store = self.nodes.get_mut(&old).and_then(|node| {
             node.is_lost = true;
@@ -93,7 +98,7 @@ impl<S: SimStore> World<S> {
             node.store.take()
         });
         let Some(store) = store else {
-            return self.create(new);
+            return self.new_store();
         };
         let failed = |e: raft_rocks::Error| unexplained(old)(e.into());
         let old_id = store.store_id().map_err(failed)?;
@@ -105,7 +110,7 @@ impl<S: SimStore> World<S> {
             let found = format!("{old} would return without log and vote");
             return Err(("a destroyed replica joins as a new member", found));
         }
-        self.create_on(new, store)
+        Ok(store)
     }
 
     /// Returns whether a member has lost its store and is not replaced yet.
@@ -117,61 +122,48 @@ impl<S: SimStore> World<S> {
 
     /// Asks the leader to replace a node, until it is done.
     pub(super) fn replace(&mut self, lost: u64) -> Step {
-        if let Some(node) = self.nodes.get_mut(&lost) {
-            // The leader counts the version that asks.
-            node.level = latest_level();
-        }
-        let again = self.now + self.rng.u64(20 * MILLISECOND..SECOND / 2);
-        let leader = self.leader().filter(|id| !self.is_paused(*id));
-        let Some(leader) = leader else {
-            self.schedule(again, Event::Replace { lost });
+        let (Some(store), Some(node)) = (self.joining.get(&lost), self.nodes.get_mut(&lost)) else {
             return Ok(());
         };
-        let Some(running) = self.nodes.get(&leader).and_then(|n| n.running.as_ref()) else {
-            return Ok(());
-        };
-        let mut members = running.peer.membership().nodes.iter();
-        if members.any(|member| member.replaces == lost) {
-            self.count("lost node joined again");
-            return Ok(());
-        }
-        let described = running.peer.replacement(NodeInfo {
+        // The leader counts the version that asks.
+        node.level = LEVEL;
+        let node = NodeInfo {
+            id: 0,
             replaces: lost,
-            ..info(0)
-        });
-        let node = match described {
-            Ok(node) => node,
-            // It was removed on request.
-            Err(MembershipError::RetiredId(_)) => return Ok(()),
-            // The leader has heard of it recently.
-            Err(_) => {
-                self.schedule(again, Event::Replace { lost });
-                return Ok(());
-            }
+            ..info(lost, store)?
         };
-        let id = node.id;
-        if !self.nodes.contains_key(&id) {
-            if self.rng.bool() {
-                self.create(id)?;
-            } else {
-                self.recreate(lost, id)?;
-            }
-            self.start(id)?;
-        }
-        self.note(|| format!("node {id} replaces {lost}"));
-        self.requests += 1;
-        let request = self.requests;
-        if let Some(running) = self.nodes.get_mut(&leader).and_then(|n| n.running.as_mut()) {
-            let node = NodeInfo {
-                replaces: node.replaces,
-                promote: node.promote,
-                ..info(id)
-            };
-            running
-                .peer
-                .propose_change(request, vec![MemberChange::Learner(node)]);
-        }
+        let again = self.now + self.rng.u64(20 * MILLISECOND..SECOND / 2);
         self.schedule(again, Event::Replace { lost });
+        let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) else {
+            return Ok(());
+        };
+        self.enqueue(leader, Request::Replace(node), Caller::Replacement(lost));
         self.after(leader)
+    }
+
+    /// Starts the replacement of a node under the id that the leader has assigned.
+    pub(super) fn finish_replacement(&mut self, lost: u64, result: RequestResult) -> Step {
+        match result {
+            Ok(Response::Joined { id, membership }) => {
+                let Some(store) = self.joining.remove(&lost) else {
+                    return Ok(());
+                };
+                self.count("lost node joined again");
+                self.note(|| format!("node {id} replaces {lost}"));
+                self.create(id, store, &membership)?;
+                self.start(id)
+            }
+            // It was removed on request.
+            Err(RequestError::InvalidChange(MembershipError::RetiredId(id))) if id == lost => {
+                self.joining.remove(&lost);
+                Ok(())
+            }
+            // The leader has heard of it recently, for instance.
+            Err(_) => Ok(()),
+            Ok(other) => Err((
+                "responses fit their requests",
+                format!("{other:?} to a join"),
+            )),
+        }
     }
 }

@@ -1,94 +1,105 @@
-//! The outputs of a node after every event.
-
-use std::collections::HashMap;
-use std::io::Read;
-
-use raft::eraftpb::{ConfState, Message, MessageType};
+//! The turns of a node: its inputs, and its outputs after every event.
 
 use super::event::{Event, Then};
-use super::{Step, World, io, unexplained};
-use crate::network::MILLISECOND;
-use crate::node::{LONG_APPLY, LONG_SYNC, Node, ToApply};
+use super::{DAY, Step, World};
+use crate::checks::Broken;
+use crate::network::{MILLISECOND, Time};
+use crate::node::{Caller, LONG_APPLY, LONG_SYNC, Node, ToApply};
 use crate::store::SimStore;
-use raft_rocks_driver::core::Output;
-
-/// Returns whether there is anything to carry out, or a result for one of these requests.
-fn has_effect(output: &Output, requests: &HashMap<u64, usize>) -> bool {
-    let Output {
-        messages,
-        snapshots,
-        restore,
-        committed,
-        finished,
-        compact,
-        snapshot_wanted,
-        removed,
-    } = output;
-    !(messages.is_empty() && snapshots.is_empty() && committed.is_empty())
-        || finished
-            .iter()
-            .any(|(request, _)| requests.contains_key(request))
-        || *restore
-        || compact.is_some()
-        || *snapshot_wanted
-        || *removed
-}
+use raft_rocks_driver::core::{Action, Committed, Input, Output, Request, save_identity};
+use raft_rocks_driver::{Error, Identity};
 
 impl<S: SimStore> World<S> {
-    /// Carries out a node's outputs after an event, and checks the rules.
+    /// Passes an input to a node, if it runs.
+    pub(super) fn input(&mut self, id: u64, input: Input<u64>) -> Step {
+        if let Some(running) = self.running(id, self.start_of(id)) {
+            running.mailbox.push(input);
+        }
+        self.after(id)
+    }
+
+    /// Adds a request to the next turn of a node.
+    pub(super) fn enqueue(&mut self, id: u64, request: Request, caller: Caller) {
+        self.requests += 1;
+        let number = self.requests;
+        if let Some(running) = self.running(id, self.start_of(id)) {
+            running.requests.insert(number, (caller, running.ticks));
+            running.mailbox.push(Input::Request(request, number));
+        }
+    }
+
+    /// Runs a turn of a node after an event, and more while its outputs sync the store.
     pub(super) fn after(&mut self, id: u64) -> Step {
         loop {
-            self.acknowledge(id)?;
-            let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
-                return Ok(());
-            };
-            let before = running.peer.conf_state().clone();
-            let reports: Vec<_> = running.persisted.lock().drain(..).collect();
-            let none = reports.is_empty();
-            let mut outcome = Ok(());
-            let mut could_wait =
-                std::mem::take(&mut running.could_wait) && !running.peer.has_more();
-            for (number, result) in reports {
-                could_wait &= running.peer.can_wait().persisted && result.is_ok();
-                let result = result.map(drop);
-                outcome = outcome.and_then(|()| running.peer.on_persisted(number, result));
-            }
-            let output = match outcome.and_then(|()| running.peer.drain()) {
-                Ok(output) => output,
-                Err(e) => return self.stopped(id, e),
-            };
-            if could_wait && has_effect(&output, &running.requests) {
-                let found = format!("{id}: {output:?}");
-                return Err(("inputs that can wait have no effect", found));
-            }
-            self.check_log(id)?;
-            self.check_output_size(id, &output)?;
-            self.carry_out(id, output, &before)?;
-            self.check_log_length(id)?;
-            self.check_campaign(id)?;
-            self.check_role(id)?;
-            self.check_ticks(id)?;
-            self.go_on(id);
-            if none {
+            self.turn(id)?;
+            let running = self.running(id, self.start_of(id));
+            if running.is_none_or(|running| running.persisted.lock().is_empty()) {
                 return Ok(());
             }
         }
+    }
+
+    /// Passes the waiting inputs to a replica, carries out its output, and checks the rules.
+    fn turn(&mut self, id: u64) -> Step {
+        self.acknowledge(id)?;
+        let now = self.now();
+        let Some(running) = self.running(id, self.start_of(id)) else {
+            return Ok(());
+        };
+        let reports = std::mem::take(&mut *running.persisted.lock()).into_iter();
+        let reports = reports.map(|(number, result)| Input::Persisted(number, result.map(drop)));
+        let inputs: Vec<_> = reports.chain(running.mailbox.drain(..)).collect();
+        let replica = &mut running.replica;
+        let (can_wait, deadline) = (replica.can_wait(), replica.deadline());
+        // The notice to a removed node is an effect, but may come a tick later.
+        let membership = replica.peer().membership();
+        let is_refused = |input: &Input<u64>| matches!(input, Input::Packet(packet) if membership.is_retired(packet.from));
+        // A host would not have run this turn.
+        let could_wait = !std::mem::take(&mut running.has_received_snapshot)
+            && !replica.has_more()
+            && deadline.is_none_or(|due| due > now)
+            && (inputs.iter()).all(|input| input.can_wait(can_wait) && !is_refused(input));
+        running.collected_turns = deadline.map_or(0, |_| running.collected_turns) + 1;
+        let mut inputs = inputs.into_iter();
+        let handled = inputs.try_for_each(|input| replica.handle(input, now));
+        running.mailbox.extend(inputs);
+        let output = match handled.and_then(|()| replica.drain(now)) {
+            Ok(output) => output,
+            Err(e) => return self.stopped(id, e),
+        };
+        if could_wait && !output.is_empty() {
+            let found = format!("{id}: {output:?}");
+            return Err(("inputs that can wait have no effect", found));
+        }
+        let (is_holding, peer) = (replica.is_holding(), replica.peer());
+        let retired = peer.membership().retired.clone();
+        self.checks.retire(retired);
+        if is_holding {
+            self.count("turn at the memory limit");
+        }
+        self.check_log(id)?;
+        self.check_output_size(id, &output)?;
+        self.carry_out(id, output)?;
+        self.check_log_length(id)?;
+        self.check_campaign(id)?;
+        self.check_role(id)?;
+        self.check_ticks(id)?;
+        self.go_on(id);
+        Ok(())
     }
 
     /// Sends the acknowledgements of durable entries.
     pub(super) fn acknowledge(&mut self, id: u64) -> Step {
-        let mut messages = Vec::new();
-        if let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) {
+        let mut envelopes = Vec::new();
+        if let Some(running) = self.running(id, self.start_of(id)) {
             for (_, result) in running.persisted.lock().iter_mut() {
-                messages.extend(result.as_mut().map(std::mem::take).unwrap_or_default());
+                envelopes.extend(result.as_mut().map(std::mem::take).unwrap_or_default());
             }
         }
-        messages
-            .into_iter()
-            .try_for_each(|message| self.send(message))
+        (envelopes.into_iter()).try_for_each(|envelope| self.send(id, envelope))
     }
 
-    /// Schedules the syncs, deferred reads and applies of a node.
+    /// Schedules the syncs, deferred reads, applies and next turn of a node.
     pub(super) fn go_on(&mut self, id: u64) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
@@ -101,11 +112,17 @@ impl<S: SimStore> World<S> {
         let Some(running) = node.running.as_mut() else {
             return;
         };
-        let syncs = !running.is_syncing && running.peer.store().unsynced() > 0;
+        let syncs = !running.is_syncing && running.replica.peer().store().unsynced() > 0;
         let applies = !running.is_applying && !running.to_apply.is_empty();
-        let fetches = !running.is_fetching && running.peer.store().deferred() > 0;
-        let drains = !running.is_draining && running.peer.has_more();
-        running.is_draining |= drains;
+        let fetches = !running.is_fetching && running.replica.peer().store().deferred() > 0;
+        let due = if running.replica.has_more() || !running.mailbox.is_empty() {
+            Some(self.now + self.rng.u64(10..MILLISECOND / 2))
+        } else {
+            let deadline = running.replica.deadline();
+            deadline.map(|due| (due.as_micros() as Time).saturating_sub(self.days * DAY))
+        };
+        let drain_at = due.filter(|due| running.drain_at.is_none_or(|at| *due < at));
+        running.drain_at = drain_at.or(running.drain_at);
         running.is_fetching |= fetches;
         running.is_syncing |= syncs;
         running.is_applying |= applies;
@@ -124,8 +141,7 @@ impl<S: SimStore> World<S> {
             };
             self.schedule(self.now + took, event);
         }
-        if drains {
-            let at = self.now + self.rng.u64(10..MILLISECOND / 2);
+        if let Some(at) = drain_at {
             self.schedule(at, Event::Drain { node: id, start });
         }
         if fetches {
@@ -147,100 +163,94 @@ impl<S: SimStore> World<S> {
         }
     }
 
-    fn carry_out(&mut self, id: u64, output: Output, before: &ConfState) -> Step {
-        for message in output.messages {
-            self.send(message)?;
+    pub(super) fn carry_out(&mut self, id: u64, output: Output<u64>) -> Step {
+        match self.perform(id, output)? {
+            Some(error) => self.stopped(id, error),
+            None => Ok(()),
         }
-        for message in output.snapshots {
-            self.stream(message)?;
-        }
-        if output.restore
-            && let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut())
-        {
-            running.to_apply.push_back(ToApply::Restore);
-        }
-        let term = self.status(id).map_or(0, |status| status.term);
-        for committed in output.committed {
-            for entry in &committed.entries {
-                if self.checks.commits(id, entry, term)? {
-                    self.check_quorum(id, before, entry.index, entry.term)?;
-                    self.check_promotion(id, entry.index, &committed, before)?;
-                }
-            }
-            for (index, change) in &committed.changes {
-                if let Ok((conf_state, membership)) = change {
-                    self.checks.changes(id, *index, conf_state)?;
-                    self.check_levels(id, *index, membership)?;
-                }
-            }
-            if let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) {
-                running.to_apply.push_back(ToApply::Committed(committed));
-            }
-        }
-        for (request, result) in output.finished {
-            self.finish(id, request, result)?;
-        }
-        if output.snapshot_wanted {
-            self.make_snapshot(id)?;
-        }
-        if output.removed
-            && let Some(node) = self.nodes.get_mut(&id)
-        {
-            node.removed = true;
-            self.note(|| format!("node {id} has left"));
-            self.then(50..300, Then::Rejoin);
-        }
-        output.compact.map_or(Ok(()), |to| self.compact(id, to))
     }
 
-    fn send(&mut self, message: Message) -> Step {
-        self.check_vote(&message)?;
-        let voted =
-            message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject;
-        if voted && !self.calm && self.rng.u32(0..8) == 0 {
-            // It must remember its vote.
-            self.count("crash after a vote");
-            let at = self.now + self.rng.u64(0..3 * MILLISECOND);
-            let (node, start) = (message.from, self.start_of(message.from));
-            self.schedule(at, Event::Crash { node, start });
+    /// Carries out a whole output. Returns the first failure of the store, which a host meets on another thread.
+    pub(super) fn perform(
+        &mut self,
+        id: u64,
+        output: Output<u64>,
+    ) -> Result<Option<Error>, Broken> {
+        let mut failure = None;
+        for action in output.actions {
+            match action {
+                Action::Send(envelope) => self.send(id, envelope)?,
+                Action::SendSnapshot(message, envelope) => self.stream(id, *message, envelope)?,
+                Action::Apply(committed) => {
+                    self.check_committed(id, &committed)?;
+                    self.push_to_apply(id, ToApply::Committed(committed));
+                }
+                Action::Restore => self.push_to_apply(id, ToApply::Restore),
+                Action::MakeSnapshot => {
+                    self.begin_snapshot(id)?;
+                    self.push_to_apply(id, ToApply::Snapshot);
+                }
+                Action::Compact(to) => failure = failure.or(self.compact(id, to).err()),
+                Action::SaveIdentity(identity) => {
+                    self.follow_identity(id, &identity)?;
+                    let store = self.nodes.get(&id).and_then(Node::log);
+                    failure = failure.or(store.and_then(|log| save_identity(log, &identity).err()));
+                }
+                // Streams have no frames here, and the checks ask the replica for the rest.
+                Action::SnapshotFrame(..) | Action::Leadership(_) | Action::Membership(_) => {}
+            }
         }
-        let fate = self.network.send(&mut self.rng, self.now, &message);
-        for what in fate.counted {
-            self.count(what);
+        for (request, result) in output.responses {
+            self.finish(id, request, result)?;
         }
-        for at in fate.arrivals {
-            self.schedule(at, Event::Deliver(Box::new(message.clone())));
+        Ok(failure)
+    }
+
+    fn push_to_apply(&mut self, id: u64, task: ToApply) {
+        if let Some(running) = self.running(id, self.start_of(id)) {
+            running.to_apply.push_back(task);
+        }
+    }
+
+    fn check_committed(&mut self, id: u64, committed: &Committed) -> Step {
+        let running = self.running(id, self.start_of(id));
+        let term = running.map_or(0, |running| running.replica.peer().term());
+        let first = committed.entries.first().map_or(1, |entry| entry.index);
+        let before = self.checks.configuration_before(first);
+        for entry in &committed.entries {
+            let index = entry.index;
+            if self.checks.commits(id, entry, term)? {
+                self.check_quorum(id, &before, index, entry.term)?;
+                self.check_promotion(id, index, committed)?;
+            }
+            if let Some(Ok((conf_state, membership))) = committed.changes.get(&index) {
+                self.checks.changes(id, index, conf_state)?;
+                self.check_levels(id, index, membership)?;
+            }
         }
         Ok(())
     }
 
-    /// Reads the data of a snapshot and sends it; the stream may break.
-    fn stream(&mut self, message: Message) -> Step {
-        let (from, to) = (message.from, message.to);
-        let index = message.get_snapshot().get_metadata().index;
-        let mut data = Vec::new();
-        let mut found = 0;
-        if let Some(store) = self.nodes.get(&from).and_then(Node::log) {
-            let opened = store
-                .open_snapshot()
-                .map_err(|e| unexplained(from)(e.into()))?;
-            if let Some((at, mut reader)) = opened {
-                found = at;
-                reader.read_to_end(&mut data).map_err(io(from))?;
-            }
+    /// Checks and adopts what a node has learned about itself.
+    fn follow_identity(&mut self, id: u64, identity: &Identity) -> Step {
+        if identity.diverged != 0 {
+            self.check_diverged(id, identity.diverged)?;
         }
-        let lost = self.network.is_cut(from, to) || self.rng.u32(0..10) == 0;
-        let broken = lost || found != index;
-        let at = self.now + self.rng.u64(MILLISECOND..100 * MILLISECOND);
-        self.note(|| format!("snapshot {index} from {from} to {to}, broken off: {broken}"));
-        self.schedule(
-            at,
-            Event::DeliverSnapshot {
-                message: Box::new(message),
-                data,
-                broken,
-            },
-        );
+        let node = self.nodes.get_mut(&id);
+        let Some(node) = node.filter(|node| identity.removed && !node.removed) else {
+            return Ok(());
+        };
+        node.removed = true;
+        if !self.checks.is_retired(id) {
+            let found = format!("no committed change has removed {id}");
+            return Err(("only a removed node leaves", found));
+        }
+        let running = self.running(id, self.start_of(id));
+        if running.is_some_and(|running| !running.replica.peer().membership().is_retired(id)) {
+            self.count("removal notice");
+        }
+        self.note(|| format!("node {id} has left"));
+        self.then(50..300, Then::Rejoin);
         Ok(())
     }
 }

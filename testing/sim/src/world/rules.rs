@@ -34,7 +34,7 @@ impl<S: SimStore> World<S> {
             durable.is_some_and(|found| found.is_none_or(|found| found == term))
         };
         let running = self.nodes.get(&id).and_then(|node| node.running.as_ref());
-        let after = running.map(|running| running.peer.conf_state());
+        let after = running.map(|running| running.replica.peer().conf_state());
         if is_quorum(before, has) || after.is_some_and(|after| is_quorum(after, has)) {
             return Ok(());
         }
@@ -54,16 +54,11 @@ impl<S: SimStore> World<S> {
     }
 
     /// Checks that a promoted learner has nearly caught up, and was not demoted.
-    pub(super) fn check_promotion(
-        &mut self,
-        id: u64,
-        index: u64,
-        committed: &Committed,
-        before: &ConfState,
-    ) -> Step {
+    pub(super) fn check_promotion(&mut self, id: u64, index: u64, committed: &Committed) -> Step {
         let Some(Ok((conf_state, _))) = committed.changes.get(&index) else {
             return Ok(());
         };
+        let before = self.checks.configuration_before(index);
         for node in self.nodes.values_mut() {
             node.is_demoted |= before.get_voters().contains(&node.id)
                 && conf_state.get_learners().contains(&node.id);
@@ -101,11 +96,12 @@ impl<S: SimStore> World<S> {
         let Some(running) = node.running.as_mut() else {
             return Ok(());
         };
-        let store = running.peer.store().clone();
+        let store = running.replica.peer().store().clone();
         let raft = |e: raft::Error| ("a log can be read", format!("{id}: {e}"));
         let first = store.first_index().map_err(raft)?;
         let last = store.last_index().map_err(raft)?;
-        let earlier_commit = std::mem::replace(&mut running.commit, running.peer.commit());
+        let earlier_commit =
+            std::mem::replace(&mut running.commit, running.replica.peer().commit());
         // The first entry after a snapshot must follow it.
         let joins = running.first_index != first && last >= first;
         running.first_index = first;
@@ -168,8 +164,8 @@ impl<S: SimStore> World<S> {
             let Some(running) = node.running.as_mut() else {
                 continue;
             };
-            if running.peer.term() < latest && running.peer.serves_alone(now) {
-                let (id, term) = (node.id, running.peer.term());
+            if running.replica.peer().term() < latest && running.replica.peer().has_lease(now) {
+                let (id, term) = (node.id, running.replica.peer().term());
                 return Err((
                     "a lease keeps other leaders away",
                     format!("{id} holds one in term {term}, and {latest} has a leader"),
@@ -177,6 +173,22 @@ impl<S: SimStore> World<S> {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the oldest request of a node has not outlived its timeout.
+    pub(super) fn check_responses(&self, id: u64) -> Step {
+        let Some(running) = self.nodes.get(&id).and_then(|node| node.running.as_ref()) else {
+            return Ok(());
+        };
+        let options = &self.node_options.peer;
+        let timeout = options.request_ticks.max(2 * options.election_ticks as u64);
+        match running.requests.first_key_value() {
+            Some((request, (caller, since))) if running.ticks > since + timeout + 1 => {
+                let found = format!("{id} has none for request {request} of {caller:?}");
+                Err(("every request has one response", found))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks that neither the disk nor the machine delays the ticks.
@@ -205,7 +217,7 @@ impl<S: SimStore> World<S> {
         let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
             return Ok(());
         };
-        let status = running.peer.status();
+        let status = running.replica.peer().status();
         let follows = status.role == StateRole::Follower;
         let has_begun = std::mem::replace(&mut running.followed, follows) && !follows;
         // A new leader has already added an entry.
@@ -216,7 +228,7 @@ impl<S: SimStore> World<S> {
             .rev()
             .filter(|(_, term)| !is_own(**term));
         let last = earlier.next().filter(|_| has_begun);
-        let store = running.peer.store();
+        let store = running.replica.peer().store();
         let is_durable = |(index, term): (&u64, &u64)| {
             let durable = store.durable_term(*index);
             durable.is_some_and(|found| found.is_none_or(|found| found == *term))
@@ -234,14 +246,14 @@ impl<S: SimStore> World<S> {
         let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
             return Ok(());
         };
-        if !running.peer.is_leader() {
+        if !running.replica.peer().is_leader() {
             return Ok(());
         }
-        let status = running.peer.status();
+        let status = running.replica.peer().status();
         if running.led_term == status.term {
             return self.check_leases();
         }
-        let store = running.peer.store().clone();
+        let store = running.replica.peer().store().clone();
         if store.durable_hard_state().term < status.term {
             // No message leaves in a term that is not durable. A sole voter may forget that it led.
             return Ok(());

@@ -25,6 +25,7 @@ pub struct SnapshotJob {
 
 impl SnapshotJob {
     /// Returns the index of the snapshot.
+    #[cfg(feature = "core")]
     pub fn index(&self) -> u64 {
         self.index
     }

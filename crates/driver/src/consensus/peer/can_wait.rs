@@ -8,12 +8,11 @@ use crate::model::log_store::LogStore;
 
 impl<S: LogStore> Peer<S> {
     /// Returns the inputs that can wait.
-    pub fn can_wait(&self) -> CanWait {
+    pub(crate) fn can_wait(&self) -> CanWait {
         if self.has_more {
             return CanWait::default();
         }
         CanWait {
-            applied: !self.reads.await_machine(),
             persisted: self.persisted_can_wait(),
             acknowledged: self.acknowledged_can_wait(),
         }
@@ -30,7 +29,7 @@ impl<S: LogStore> Peer<S> {
             && log.committed <= log.persisted
             && unpersisted.all(|ready| ready.messages.is_empty() && ready.snapshot.index == 0)
             && (!self.is_leader()
-                || progress.all(|(id, of)| *id == self.options.id || of.matched <= log.committed))
+                || progress.all(|(id, follower)| *id == self.id() || follower.matched <= log.committed))
     }
 
     /// Nothing happens if the entries are committed, and no others are to be sent.
@@ -38,10 +37,11 @@ impl<S: LogStore> Peer<S> {
         let log = &self.raw.raft.raft_log;
         let last = log.last_index();
         let mut progress = self.raw.raft.prs().iter();
-        let has_sent_all = progress.all(|(id, of)| {
-            let is_sent =
-                of.state == ProgressState::Replicate && of.next_idx > last && !of.is_paused();
-            *id == self.options.id || is_sent
+        let has_sent_all = progress.all(|(id, follower)| {
+            let is_sent = follower.state == ProgressState::Replicate
+                && follower.next_idx > last
+                && !follower.is_paused();
+            *id == self.id() || is_sent
         });
         let is_idle = self.is_leader() && has_sent_all && self.raw.raft.lead_transferee.is_none();
         if is_idle { log.committed } else { 0 }

@@ -5,44 +5,25 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
+use raft_rocks::EntryId;
 
 use super::Peer;
 use super::output::ChangeResult;
+use crate::model::ids::node_number;
 use crate::model::log_store::LogStore;
 use crate::model::membership::{
-    self, ChangeContext, MemberChange, MembershipError, NodeInfo, REPLACEMENTS, encode_changes,
-    is_same_configuration, node_number,
+    self, ChangeContext, MemberChange, MembershipError, NodeInfo, encode_changes,
+    is_same_configuration,
 };
-use crate::model::request::{RequestError, RequestId};
+use crate::model::request::RequestError;
 
 /// Election timeouts without a message after which a node counts as lost, if another one claims to
 /// replace it.
 const SILENT_ELECTIONS: u64 = 2;
 
 impl<S: LogStore> Peer<S> {
-    /// Proposes a change of the membership; an empty one leaves a joint configuration. The result
-    /// is in [`Output::finished`](super::Output::finished).
-    pub fn propose_change(&mut self, id: RequestId, changes: Vec<MemberChange>) {
-        let (change, nodes) = encode_changes(changes);
-        self.propose_conf_change(id, &change, nodes, None);
-    }
-
-    /// Proposes a change in raft's form; `nodes` describes the nodes that it adds. With `seen`, the
-    /// configuration must still be that one.
-    pub(crate) fn propose_conf_change(
-        &mut self,
-        id: RequestId,
-        change: &ConfChangeV2,
-        nodes: Vec<NodeInfo>,
-        seen: Option<&ConfState>,
-    ) {
-        if let Err(error) = self.try_propose(id, change, nodes, seen) {
-            self.finish(id, Err(error));
-        }
-    }
-
     /// Adds the removals of nodes that are replacing removed members.
-    pub(crate) fn remove_replacements(&self, mut change: ConfChangeV2) -> ConfChangeV2 {
+    fn remove_replacements(&self, mut change: ConfChangeV2) -> ConfChangeV2 {
         let mut singles = change.get_changes().to_vec();
         let is_removed = |id| membership::changes(&change, id, ConfChangeType::RemoveNode);
         for node in &self.membership.nodes {
@@ -58,16 +39,14 @@ impl<S: LogStore> Peer<S> {
         change
     }
 
-    fn try_propose(
+    /// Proposes a change on the leader; `nodes` describes the nodes that it adds. An empty one leaves a
+    /// joint configuration. With `seen`, the configuration must still be that one.
+    pub(crate) fn propose_change(
         &mut self,
-        id: RequestId,
-        change: &ConfChangeV2,
-        nodes: Vec<NodeInfo>,
+        (change, nodes): (ConfChangeV2, Vec<NodeInfo>),
         seen: Option<&ConfState>,
-    ) -> Result<(), RequestError> {
-        if !self.is_leader() {
-            return Err(self.not_leader());
-        }
+    ) -> Result<EntryId, RequestError> {
+        let change = &self.remove_replacements(change);
         if !self.raw.raft.apply_to_current_term() {
             // A new leader may not have applied an earlier change yet.
             return Err(RequestError::Dropped);
@@ -83,8 +62,7 @@ impl<S: LogStore> Peer<S> {
             return Err(RequestError::ChangeInProgress);
         }
         self.membership.check_addresses(change, &nodes)?;
-        // Earlier versions publish their addresses without a condition.
-        let may_move = seen.is_some() || self.membership.level < membership::CONDITIONAL_MOVES;
+        let may_move = seen.is_some();
         let nodes = nodes
             .into_iter()
             .map(|node| self.merged(change, node, may_move))
@@ -92,8 +70,7 @@ impl<S: LogStore> Peer<S> {
         let context = ChangeContext { nodes, level: 0 };
         let proposed = self.pass_change(&context, change.clone());
         proposed.map_err(|_| RequestError::Dropped)?;
-        self.proposed(id);
-        Ok(())
+        Ok(self.last_entry())
     }
 
     /// Returns the description to store for a node. The caller's one of a member may be outdated,
@@ -132,7 +109,7 @@ impl<S: LogStore> Peer<S> {
         let conf_state = self.raw.apply_conf_change(change);
         let conf_state = conf_state.map_err(|e| MembershipError::Raft(e.to_string()))?;
         self.membership.follow(&conf_state, context);
-        let id = self.options.id;
+        let id = self.id();
         self.out.removed |=
             membership::contains(&self.conf_state, id) && !membership::contains(&conf_state, id);
         let votes = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
@@ -145,7 +122,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Replaces the zones of [`PeerOptions::commit_zones`](super::PeerOptions::commit_zones).
-    pub fn set_commit_zones(&mut self, zones: BTreeMap<u64, u64>) {
+    pub(crate) fn set_commit_zones(&mut self, zones: BTreeMap<u64, u64>) {
         self.options.commit_zones = zones;
         self.assign_commit_zones();
     }
@@ -185,7 +162,6 @@ impl<S: LogStore> Peer<S> {
     /// # Errors
     /// [`MembershipError::StoreMismatch`]: the member is running.
     /// [`MembershipError::RetiredId`], [`MembershipError::UnknownNode`]: it is none.
-    /// [`MembershipError::MixedVersions`]: a later leader might not remove it.
     pub fn replacement(&self, mut node: NodeInfo) -> Result<NodeInfo, MembershipError> {
         let lost = node.replaces;
         let membership = &self.membership;
@@ -203,9 +179,6 @@ impl<S: LogStore> Peer<S> {
         if self.may_be_running(member.id) {
             return Err(MembershipError::StoreMismatch(member.id));
         }
-        if membership.level < REPLACEMENTS {
-            return Err(MembershipError::MixedVersions);
-        }
         node.id = membership.next_id_of(member.id);
         node.replaces = member.id;
         node.promote = member.promote || !self.conf_state.get_learners().contains(&member.id);
@@ -219,7 +192,7 @@ impl<S: LogStore> Peer<S> {
         let heard = self.heard.get(&id).copied().unwrap_or(0);
         let silent_since = heard.max(self.followed_at);
         let silent_ticks = SILENT_ELECTIONS * self.options.election_ticks as u64;
-        id == self.options.id || self.ticks < silent_since + silent_ticks
+        id == self.id() || self.ticks < silent_since + silent_ticks
     }
 
     /// Returns whether this leader can begin a change on its own initiative.
@@ -232,25 +205,21 @@ impl<S: LogStore> Peer<S> {
             && self.conf_state.get_voters_outgoing().is_empty()
     }
 
-    /// Puts the highest protocol level in force that all members support. `level_of` returns the level
-    /// that another member has reported.
-    pub fn raise_level(&mut self, level_of: impl Fn(u64) -> u32) {
-        let own = self.options.level;
-        if own <= self.membership.level || !self.can_change() {
-            return;
-        }
-        let others = self.membership.nodes.iter().map(|node| node.id);
-        let levels = others.filter(|id| *id != self.options.id).map(level_of);
-        let level = levels.fold(own, u32::min);
-        if level > self.membership.level {
+    /// Puts a level in force that all members support.
+    pub(crate) fn raise_level(&mut self, level: u32) {
+        if level > self.membership.level && self.can_change() {
             // It changes nothing in the configuration.
-            let (change, _) = encode_changes(vec![MemberChange::Promote(self.options.id)]);
-            let context = ChangeContext {
-                level,
-                ..ChangeContext::default()
-            };
+            let (change, nodes) = encode_changes(vec![MemberChange::Promote(self.id())]);
             // A dropped proposal is repeated.
-            let _ = self.pass_change(&context, change);
+            let _ = self.pass_change(&ChangeContext { nodes, level }, change);
+        }
+    }
+
+    /// Leaves a joint configuration. raft-rs does so by itself, but not after an election in it.
+    pub(super) fn leave_joint(&mut self) {
+        if self.is_leader() && !self.conf_state.get_voters_outgoing().is_empty() {
+            // A refused proposal is repeated.
+            let _ = self.propose_change(Default::default(), None);
         }
     }
 
@@ -274,10 +243,7 @@ impl<S: LogStore> Peer<S> {
         let changes = self.membership.nodes.iter().find_map(|node| {
             let is_learner = self.conf_state.get_learners().contains(&node.id);
             let promoted = (node.promote && is_learner).then_some(MemberChange::Promote(node.id));
-            let replaced = match self.options.level {
-                ..REPLACEMENTS => Vec::new(),
-                _ => self.membership.replaced_by(node),
-            };
+            let replaced = self.membership.replaced_by(node);
             // A member that is running was not lost.
             let is_due = (promoted.is_some() || !replaced.is_empty())
                 && has_caught_up(node.id)

@@ -10,7 +10,7 @@ use crate::model::log_store::LogStore;
 
 impl<S: LogStore> Peer<S> {
     /// Sets whether the followers get each commit at once, in a message of its own. Default: no.
-    pub fn share_commits_at_once(&mut self, at_once: bool) {
+    pub(crate) fn share_commits_at_once(&mut self, at_once: bool) {
         self.raw.skip_bcast_commit(!at_once);
     }
 
@@ -21,16 +21,16 @@ impl<S: LogStore> Peer<S> {
 
     /// Returns the commit that messages have carried to all followers, as far as they can receive
     /// one now; `u64::MAX` without such a follower.
-    pub fn shared_commit(&self) -> u64 {
+    pub(crate) fn shared_commit(&self) -> u64 {
         if !self.is_leader() {
             return u64::MAX;
         }
         let last = self.raw.raft.raft_log.last_index();
         let progress = self.raw.raft.prs().iter();
-        let receivers = progress.filter(|(id, of)| {
-            let is_next = of.state == ProgressState::Replicate && !of.is_paused();
+        let receivers = progress.filter(|(id, follower)| {
+            let is_next = follower.state == ProgressState::Replicate && !follower.is_paused();
             // The entries that the others lack will carry it.
-            **id != self.options.id && is_next && of.next_idx > last
+            **id != self.id() && is_next && follower.next_idx > last
         });
         let shared = receivers.map(|(id, _)| self.shared_commits.get(id).copied());
         shared
@@ -40,7 +40,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Sends the commit to the followers, if one of them lacks it.
-    pub fn share_commit(&mut self) {
+    pub(crate) fn share_commit(&mut self) {
         if self.commit() > self.shared_commit() {
             self.raw.raft.bcast_append();
         }

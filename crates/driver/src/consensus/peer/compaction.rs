@@ -43,29 +43,32 @@ impl Backoff {
 
 impl<S: LogStore> Peer<S> {
     /// Reports a checkpoint of the applier: the last one at the start, and then each new one.
-    pub fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
+    pub(crate) fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
         self.compaction.checkpoint = checkpoint;
         self.compaction.is_due = true;
     }
 
     /// Asks for a snapshot, also during the pause after a failed one.
-    pub fn request_snapshot(&mut self) {
+    pub(crate) fn request_snapshot(&mut self) {
         self.compaction.is_requested = true;
     }
 
     /// Reports the end of the work for [`Output::snapshot_wanted`](super::Output::snapshot_wanted).
-    pub fn on_snapshot(&mut self, outcome: SnapshotOutcome) {
+    pub(crate) fn on_snapshot(&mut self, outcome: SnapshotOutcome) {
         let (state, options) = (&mut self.compaction, &self.options);
         state.is_making = false;
         match outcome {
             SnapshotOutcome::Stored => (state.making, state.is_due) = (Backoff::default(), true),
-            SnapshotOutcome::Skipped => state.making.until = state.making.until.max(self.ticks + 1),
+            SnapshotOutcome::Skipped => {
+                (state.making.until, state.has_renewed) =
+                    (state.making.until.max(self.ticks + 1), false);
+            }
             SnapshotOutcome::Failed => state.making.fail(self.ticks, options.election_ticks, 0),
         }
     }
 
     /// Reports the end of a snapshot stream.
-    pub fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
+    pub(crate) fn report_snapshot(&mut self, id: u64, status: SnapshotStatus) {
         let backoff = self.compaction.streams.entry(id).or_default();
         backoff.is_delivered = status == SnapshotStatus::Finish;
         if !backoff.is_delivered {
@@ -87,7 +90,7 @@ impl<S: LogStore> Peer<S> {
     pub(super) fn is_serving_snapshot(&self) -> bool {
         let first = self.raw.raft.raft_log.first_index();
         let mut progress = self.raw.raft.prs().iter();
-        progress.any(|(id, of)| of.matched + 1 < first && self.is_recent_active(*id))
+        progress.any(|(id, follower)| follower.matched + 1 < first && self.is_recent_active(*id))
             && self.snapshot_failures() == 0
     }
 
@@ -124,7 +127,10 @@ impl<S: LogStore> Peer<S> {
         let (first, is_leader) = (self.raw.raft.raft_log.first_index(), self.is_leader());
         let progress = self.raw.raft.prs();
         for (id, backoff) in &mut self.compaction.streams {
-            if progress.get(*id).is_some_and(|of| of.next_idx < first) {
+            if progress
+                .get(*id)
+                .is_some_and(|follower| follower.next_idx < first)
+            {
                 backoff.repeat(self.ticks, self.options.election_ticks);
             }
         }
@@ -159,7 +165,8 @@ impl<S: LogStore> Peer<S> {
                 stored = stored.max(checkpoint.index);
             }
             let to = self.compact_to(stored);
-            self.out.compact = (to > self.raw.raft.raft_log.first_index()).then_some(to);
+            let to = (to > self.raw.raft.raft_log.first_index()).then_some(to);
+            self.out.compact = self.out.compact.max(to);
         }
         let state = &mut self.compaction;
         let is_due =
@@ -183,7 +190,7 @@ impl<S: LogStore> Peer<S> {
         let sent = std::mem::take(&mut self.compaction.sent);
         for (&id, follower) in self.raw.raft.prs().iter() {
             let is_live = self.is_recent_active(id) || follower.state != ProgressState::Probe;
-            if !self.is_leader() || id == self.options.id || !is_live {
+            if !self.is_leader() || id == self.id() || !is_live {
                 continue;
             }
             let needs_snapshot = follower.next_idx < first && follower.pending_snapshot == 0;

@@ -26,14 +26,14 @@ impl<S: LogStore> Peer<S> {
             (self.compaction.is_needed, self.compaction.has_renewed) = (true, true);
         }
         let followers = self.raw.raft.prs().iter();
-        let live =
-            followers.filter(|(id, _)| **id != self.options.id && self.is_recent_active(**id));
-        let unreadable =
-            live.filter_map(|(_, of)| Some((of.next_idx, self.read_error(of.next_idx)?)));
+        let live = followers.filter(|(id, _)| **id != self.id() && self.is_recent_active(**id));
+        let unreadable = live.filter_map(|(_, follower)| {
+            Some((follower.next_idx, self.read_error(follower.next_idx)?))
+        });
         let Some((next, error)) = unreadable.min_by_key(|(next, _)| *next) else {
             return;
         };
-        let (id, stored) = (self.options.id, self.snapshot_index());
+        let (id, stored) = (self.id(), self.snapshot_index());
         if next <= stored {
             log::warn!(
                 "node {id} sends a snapshot in place of the entries from {next} on: {error}"

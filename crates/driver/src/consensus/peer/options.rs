@@ -5,17 +5,11 @@ use std::time::Duration;
 
 use raft::Config;
 
-use crate::model::membership::LEVEL;
-
 /// The options of the raft core.
 #[derive(Clone, Debug)]
 // A simulator must name every option.
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct PeerOptions {
-    /// The node's id, never 0 and never that of a former member.
-    pub id: u64,
-    /// A random number per start, which separates its reads from those of earlier starts.
-    pub incarnation: u64,
     /// Ticks without a leader until an election; a random part adds up to as many. Default: 10.
     pub election_ticks: usize,
     /// Ticks between heartbeats. Default: 2.
@@ -51,24 +45,15 @@ pub struct PeerOptions {
     pub request_ticks: u64,
     /// Missing entries with which a learner may be promoted. Default: 100.
     pub promote_lag_max: u64,
-    /// The protocol level that this node supports. Default: that of this version. Lower it to simulate
-    /// an earlier version.
-    pub level: u32,
-    /// Derives the random part of election timeouts from this seed, the id and the term, to repeat
-    /// a simulation. Default: `None`, random numbers of raft-rs.
-    pub election_seed: Option<u64>,
     /// Committed entries that a leader may apply before they are on its own disk. A slow disk then does not
     /// delay the responses, as long as a majority of the others is fast. Default: 0.
     #[cfg(feature = "unreleased-raft")]
     pub apply_unpersisted_max: u64,
 }
 
-impl PeerOptions {
-    /// Returns the defaults for a node.
-    pub fn new(id: u64) -> Self {
+impl Default for PeerOptions {
+    fn default() -> Self {
         PeerOptions {
-            id,
-            incarnation: 0,
             election_ticks: 10,
             heartbeat_ticks: 2,
             message_bytes_max: 1 << 20,
@@ -81,13 +66,13 @@ impl PeerOptions {
             stall_ticks: 10,
             request_ticks: 100,
             promote_lag_max: 100,
-            level: LEVEL,
-            election_seed: None,
             #[cfg(feature = "unreleased-raft")]
             apply_unpersisted_max: 0,
         }
     }
+}
 
+impl PeerOptions {
     /// Returns the name of an option that contradicts the others or this tick, and its rule.
     pub(crate) fn check(&self, tick: Duration) -> Result<(), (&'static str, &'static str)> {
         // A follower's first tick may come directly after its promise.
@@ -112,17 +97,15 @@ impl PeerOptions {
                 "peer.uncommitted_bytes_max",
                 "must be at least message_bytes_max",
             )
-        } else if self.level > LEVEL {
-            ("peer.level", "must not exceed its default")
         } else {
             return Ok(());
         };
         Err(broken)
     }
 
-    pub(super) fn raft_config(&self, applied: u64) -> Config {
+    pub(super) fn raft_config(&self, id: u64, applied: u64) -> Config {
         Config {
-            id: self.id,
+            id,
             applied,
             election_tick: self.election_ticks,
             heartbeat_tick: self.heartbeat_ticks,

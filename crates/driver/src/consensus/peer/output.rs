@@ -1,16 +1,14 @@
 //! The inputs and outputs of a peer.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use raft::StateRole;
 use raft::eraftpb::{ConfState, Entry, Message, MessageType};
 
 use crate::model::error::Result;
+use crate::model::ids::NodeId;
 use crate::model::membership::{Membership, MembershipError};
-use crate::model::request::{Applied, RequestError, RequestId, RequestKey};
-use crate::model::retention::ENTRY_OVERHEAD_BYTES;
-use crate::model::sessions::CommandResult;
+use crate::model::retention::bytes_of_entries;
 
 /// A point between two steps of a Ready, for injected faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -29,11 +27,12 @@ pub enum FaultPoint {
 /// Called at every fault point; an error stops the node there.
 pub type FaultHook = Box<dyn FnMut(FaultPoint) -> Result<()> + Send>;
 
-/// Called with the number of a Ready when it is durable or has failed. It has to send the messages,
-/// which acknowledge the entries, and to cause a call of
-/// [`Peer::on_persisted`](super::Peer::on_persisted). It must not block: it runs on the thread that
-/// syncs the log store.
-pub type PersistedHook = Arc<dyn Fn(u64, raft_rocks::Result<Vec<Message>>) + Send + Sync>;
+/// Called when a Ready is durable or has failed, on the thread that syncs the log store.
+pub(crate) type OnDurable = Box<dyn FnOnce(raft_rocks::Result<()>) + Send>;
+
+/// Returns the callback for the Ready with this number. That has to send the messages, which acknowledge
+/// the entries, and to cause a call of [`Peer::on_persisted`](super::Peer::on_persisted).
+pub(crate) type Acknowledge<'a> = &'a dyn Fn(u64, Vec<Message>) -> OnDurable;
 
 /// How recent the state of a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -59,24 +58,17 @@ pub struct Committed {
     pub entries: Vec<Entry>,
     /// The results of the configuration changes among them, by index.
     pub changes: BTreeMap<u64, ChangeResult>,
-    /// The requests of this node that wait for one of them, by index. The caller may end them as
-    /// soon as their entry is applied; otherwise [`Peer::on_applied`](super::Peer::on_applied) does.
-    pub requests: Vec<(u64, RequestId)>,
 }
 
 impl Committed {
-    /// Returns the memory that the entries need, approximately.
     pub(crate) fn bytes(&self) -> usize {
-        let bytes =
-            |entry: &Entry| entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES as usize;
-        self.entries.iter().map(bytes).sum()
+        bytes_of_entries(&self.entries)
     }
 
     /// Adds the entries that directly follow.
     pub(crate) fn append(&mut self, next: Committed) {
         self.entries.extend(next.entries);
         self.changes.extend(next.changes);
-        self.requests.extend(next.requests);
     }
 }
 
@@ -84,10 +76,7 @@ impl Committed {
 /// because a turn costs more than handling them. Valid until the next input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CanWait {
-    /// [`Peer::on_applied`](super::Peer::on_applied), if the caller has ended the
-    /// [`requests`](Committed::requests).
-    pub applied: bool,
-    /// [`Peer::on_persisted`](super::Peer::on_persisted) without an error.
+    /// The report that a Ready is durable.
     pub persisted: bool,
     /// The index up to which acknowledgements of other nodes can wait.
     pub acknowledged: u64,
@@ -103,17 +92,6 @@ impl CanWait {
     }
 }
 
-/// An entry that the state machine has applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedEntry {
-    /// Its index in the log.
-    pub index: u64,
-    /// The key of a command that was forwarded.
-    pub key: Option<RequestKey>,
-    /// The output of a command, if it is kept, or the reason why the entry had no effect.
-    pub result: CommandResult,
-}
-
 /// The end of an attempt to make a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotOutcome {
@@ -127,18 +105,17 @@ pub enum SnapshotOutcome {
 
 /// Work for the caller of [`Peer::drain`](super::Peer::drain); `restore` comes before `committed`.
 #[derive(Debug, Default)]
-pub struct Output {
+pub(crate) struct Output {
     /// Messages to send, in order per receiver.
     pub messages: Vec<Message>,
-    /// Snapshots to stream, each with a
-    /// [`Peer::report_snapshot`](super::Peer::report_snapshot) at its end.
+    /// Snapshots to stream, each with a [`Peer::report_snapshot`](super::Peer::report_snapshot) at its end.
     pub snapshots: Vec<Message>,
     /// Whether to restore the machine from the stored snapshot.
     pub restore: bool,
     /// Entries to apply, in order.
     pub committed: Vec<Committed>,
-    /// The results of requests.
-    pub finished: Vec<(RequestId, Result<Applied, RequestError>)>,
+    /// Rounds of reads that a quorum has confirmed, with the index that the machine must reach.
+    pub confirmed: Vec<(u64, u64)>,
     /// The index before which to remove the entries of the log.
     pub compact: Option<u64>,
     /// Whether to make a snapshot, with a [`Peer::on_snapshot`](super::Peer::on_snapshot) at its end.
@@ -151,13 +128,13 @@ pub struct Output {
 #[derive(Clone, Debug, PartialEq)]
 pub struct RaftStatus {
     /// The node's id.
-    pub id: u64,
+    pub id: NodeId,
     /// Its role.
     pub role: StateRole,
     /// Its term.
     pub term: u64,
-    /// The leader's id, 0 if unknown.
-    pub leader: u64,
+    /// The leader, if it is known.
+    pub leader: Option<NodeId>,
     /// The highest index known to be committed.
     pub commit: u64,
     /// The highest index that the state machine has applied.
@@ -187,7 +164,7 @@ pub struct RaftStatus {
 
 impl RaftStatus {
     /// Returns the live voter with the longest log, other than this leader.
-    pub(crate) fn successor(&self) -> Option<u64> {
+    pub(crate) fn successor(&self) -> Option<NodeId> {
         let voters = self.conf_state.get_voters();
         let others = self.progress.iter().filter(|progress| {
             progress.id != self.id && progress.recent_active && voters.contains(&progress.id)
@@ -201,7 +178,7 @@ impl RaftStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerProgress {
     /// The node's id.
-    pub id: u64,
+    pub id: NodeId,
     /// The highest index that is durable there.
     pub matched: u64,
     /// Whether it has responded within an election timeout.

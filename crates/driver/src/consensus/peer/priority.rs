@@ -18,7 +18,6 @@ use raft::eraftpb::{Message, MessageType};
 use super::Peer;
 use super::state::Priorities;
 use crate::model::log_store::LogStore;
-use crate::model::membership::REPORTED_PRIORITIES;
 
 const HEALTHY_ELECTIONS: u64 = 5;
 const DOUBLINGS_MAX: u32 = 6;
@@ -37,8 +36,6 @@ impl Priorities {
         message.priority = match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse if self.is_healthy => priority,
             MessageType::MsgHeartbeatResponse => i64::MIN,
-            // Earlier versions of the driver compare it with their own.
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => i64::MAX,
             _ => 0,
         };
     }
@@ -54,19 +51,18 @@ impl<S: LogStore> Peer<S> {
             (self.options.priority, HEALTHY_ELECTIONS)
         };
         let (commit, leader) = (self.commit(), self.leader());
+        let id = self.id();
         let can_change = if is_damaged {
             // A change of the members may wait for data that this node cannot send.
             self.is_leader() && self.raw.raft.lead_transferee.is_none()
         } else {
-            self.can_change()
-                && self.membership.level >= REPORTED_PRIORITIES
-                && !self.is_serving_snapshot()
+            self.can_change() && !self.is_serving_snapshot()
         };
         let has_stalled = self.has_left_stalled_disk();
         let state = &mut self.priorities;
         let earlier_commit = std::mem::replace(&mut state.commit, commit);
         state.is_healthy = self.applied >= earlier_commit && !has_stalled && !is_damaged;
-        state.led_rounds += u64::from(leader == state.target);
+        state.led_rounds += u64::from(leader == Some(state.target));
         if state.led_rounds >= HEALTHY_ELECTIONS {
             state.attempts = 0;
         }
@@ -97,9 +93,9 @@ impl<S: LogStore> Peer<S> {
         state.attempts = state.attempts.saturating_add(1);
         (state.target, state.led_rounds) = (to, 0);
         if is_damaged {
-            log::warn!("node {leader} hands over to node {to}, because its store is damaged");
+            log::warn!("node {id} hands over to node {to}, because its store is damaged");
         } else {
-            log::info!("node {leader} hands over to node {to}, which has a higher priority");
+            log::info!("node {id} hands over to node {to}, which has a higher priority");
         }
         self.transfer_leader(to);
         true

@@ -1,29 +1,63 @@
-//! The order of a Ready.
+//! The order of a Ready, from top to bottom:
+//!
+//! 1. [`handle_ready`](Peer::handle_ready) takes it, and holds back the messages that promise durability.
+//! 2. [`submit`](Peer::submit) passes its snapshot, entries and hard state to the store as one write.
+//! 3. raft continues. The other messages, confirmed reads and committed entries are output.
+//! 4. The store syncs. Acknowledgements leave from its thread, and [`on_persisted`](Peer::on_persisted)
+//!    follows.
+//! 5. [`release_persisted`](Peer::release_persisted) tells raft, and outputs the held messages and the
+//!    snapshot.
+//!
+//! Invariants:
+//! 1. A message that promises durability leaves only when its Ready and all earlier ones are
+//!    durable. raft-rs releases a leader's messages at once, because responses to a durable vote
+//!    elected it; but a single voter elects itself without any. So no message leaves in a term
+//!    that is not durable: after a crash that term could have another leader and other entries.
+//! 2. The whole content of a Ready is submitted before raft continues. Only a commit without
+//!    entries waits for the next write.
+//! 3. Configuration changes reach raft in log order when they are committed. Their configuration
+//!    and membership are output with the entries, so that the applier records those of its index.
+//! 4. After a failed write no message leaves, and every call returns the error.
+//! 5. No entry is durable before the commits that raft output earlier. In raft-rs a configuration
+//!    counts once it is committed. Nodes that keep the entries of two changes but forget the commits
+//!    would elect a leader with the old voters, without the entries committed by the new ones.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use raft::Ready;
 use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
 
-use super::output::{Committed, FaultPoint};
+use super::output::{Acknowledge, Committed, FaultPoint, Output};
 use super::{Peer, Unpersisted};
 use crate::model::error::{Error, Result};
 use crate::model::log_store::LogStore;
 use crate::model::membership::decode_change;
-use crate::model::request::RequestError;
+use crate::model::retention::bytes_of_entries;
 use crate::model::snapshot_data;
 
 impl<S: LogStore> Peer<S> {
-    pub(super) fn handle_readies(&mut self) -> Result<()> {
+    /// Handles the Readies since the last call, and returns their work.
+    pub(crate) fn drain(&mut self, acknowledge: Acknowledge<'_>) -> Result<Output> {
+        let drained = self.handle_readies(acknowledge);
+        self.failed |= drained.is_err();
+        drained?;
+        self.plan_compaction();
+        Ok(std::mem::take(&mut self.out))
+    }
+
+    fn handle_readies(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
+        if let Some((acknowledged, last)) = self.lost {
+            return Err(Error::AcknowledgedEntriesLost { acknowledged, last });
+        }
+        if let Some(error) = self.unreadable.take() {
+            return Err(error.into());
+        }
         if self.failed {
-            return Err(Error::Store(raft_rocks::Error::Poisoned {
-                cause: "an earlier step of this node failed".into(),
-            }));
+            let cause = "an earlier step of this node failed".into();
+            return Err(Error::Store(raft_rocks::Error::Poisoned { cause }));
         }
         loop {
             self.release_persisted()?;
-            self.check_level()?;
             if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
                 self.campaign();
             }
@@ -33,11 +67,11 @@ impl<S: LogStore> Peer<S> {
             if !self.has_more || is_full {
                 return Ok(());
             }
-            self.handle_ready()?;
+            self.handle_ready(acknowledge)?;
         }
     }
 
-    /// Returns whether [`drain`](Peer::drain) has more work without another input. One output has
+    /// Returns whether there is more work without another input. One output has
     /// about [`committed_bytes_max`](super::PeerOptions::committed_bytes_max) of entries.
     pub fn has_more(&self) -> bool {
         self.has_more
@@ -49,7 +83,7 @@ impl<S: LogStore> Peer<S> {
         self.has_more && log.has_next_entries_since(log.applied)
     }
 
-    fn handle_ready(&mut self) -> Result<()> {
+    fn handle_ready(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
         #[cfg(feature = "unreleased-raft")]
         if self.is_leader() {
             // raft-rs aafb07c resets the limit in `become_follower`, also at its start. It adds the limit to an
@@ -66,7 +100,7 @@ impl<S: LogStore> Peer<S> {
         }
         let read_states = ready.take_read_states();
         let committed = ready.take_committed_entries();
-        self.submit(&ready, held)?;
+        self.submit(&ready, held, acknowledge)?;
         self.fault(FaultPoint::AfterSubmit)?;
         self.raw.advance_append_async(ready);
         // raft must not change before this point.
@@ -78,7 +112,12 @@ impl<S: LogStore> Peer<S> {
         self.fault(FaultPoint::AfterCommitted)
     }
 
-    fn submit(&mut self, ready: &Ready, mut messages: Vec<Message>) -> Result<()> {
+    fn submit(
+        &mut self,
+        ready: &Ready,
+        mut messages: Vec<Message>,
+        acknowledge: Acknowledge<'_>,
+    ) -> Result<()> {
         let number = ready.number();
         let snapshot = ready.snapshot().get_metadata().clone();
         let staged = self.staged.take_if(|(index, _)| *index == snapshot.index);
@@ -97,10 +136,7 @@ impl<S: LogStore> Peer<S> {
         }
         // A commit alone is written with the next entries, or with an applied index.
         if must_sync {
-            let on_persisted = Arc::clone(&self.on_persisted);
-            let on_durable = move |result: raft_rocks::Result<()>| {
-                on_persisted(number, result.map(|()| acknowledgements));
-            };
+            let on_durable = acknowledge(number, acknowledgements);
             let commit = self.ready_commit;
             self.store()
                 .submit_ready(ready, commit, staged, on_durable)?;
@@ -116,17 +152,31 @@ impl<S: LogStore> Peer<S> {
                 .for_each(|message| waiting.add(message));
             return Ok(());
         }
-        let bytes = |entry: &Entry| (entry.data.len() + entry.context.len()) as u64;
         self.unpersisted.push_back(Unpersisted {
             number,
             tick: self.ticks,
             last: ready.entries().last().map_or(0, |entry| entry.index),
-            bytes: ready.entries().iter().map(bytes).sum(),
+            bytes: bytes_of_entries(ready.entries()),
             is_durable: !must_sync,
             messages,
             term: ready.hs().map_or(0, |hard_state| hard_state.term),
             snapshot,
         });
+        Ok(())
+    }
+
+    /// Reports that the Ready with this number is durable, or has failed.
+    pub(crate) fn on_persisted(
+        &mut self,
+        number: u64,
+        result: raft_rocks::Result<()>,
+    ) -> Result<()> {
+        self.failed |= result.is_err();
+        result?;
+        let mut unpersisted = self.unpersisted.iter_mut();
+        if let Some(ready) = unpersisted.find(|ready| ready.number == number) {
+            ready.is_durable = true;
+        }
         Ok(())
     }
 
@@ -187,15 +237,7 @@ impl<S: LogStore> Peer<S> {
         }
         // For raft an entry is applied once its configuration change is; the machine may lag.
         self.raw.advance_apply_to(last);
-        let (requests, dropped) = self.proposals.commit(&entries);
-        for id in dropped {
-            self.finish(id, Err(RequestError::Dropped));
-        }
-        self.out.committed.push(Committed {
-            entries,
-            changes,
-            requests,
-        });
+        self.out.committed.push(Committed { entries, changes });
         Ok(())
     }
 

@@ -16,7 +16,7 @@ const PAUSE: u64 = 10;
 
 impl<S: LogStore> Peer<S> {
     /// Returns for how many whole ticks the oldest write that is not durable has been waiting.
-    pub fn stalled_ticks(&self) -> u64 {
+    pub(crate) fn stalled_ticks(&self) -> u64 {
         let waited = |ready: &Unpersisted| self.ticks - ready.tick;
         // It began during a tick.
         self.oldest_write().map_or(0, waited).saturating_sub(1)
@@ -58,7 +58,7 @@ impl<S: LogStore> Peer<S> {
             let tick = self.ticks;
             self.handover = Some(Handover { tick, term });
             self.transfer_leader(to);
-            let id = self.options.id;
+            let id = self.id();
             log::warn!(
                 "node {id}: a write has waited for the disk for {ticks} ticks; node {to} leads"
             );

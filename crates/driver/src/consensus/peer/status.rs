@@ -11,10 +11,10 @@ impl<S: LogStore> Peer<S> {
         let responded = self.responded.get(&id).copied().unwrap_or(0);
         // A new leader has no responses yet.
         let last = responded.max(self.followed_at);
-        id == self.options.id || self.ticks <= last + self.options.election_ticks as u64
+        id == self.id() || self.ticks <= last + self.options.election_ticks as u64
     }
 
-    /// Returns the status of this node.
+    /// Returns the status of this node, without the requests, which its replica has.
     pub fn status(&self) -> RaftStatus {
         let raft = &self.raw.raft;
         let mut progress = Vec::new();
@@ -28,7 +28,7 @@ impl<S: LogStore> Peer<S> {
             progress.sort_unstable_by_key(|progress| progress.id);
         }
         RaftStatus {
-            id: self.options.id,
+            id: self.id(),
             role: raft.state,
             term: raft.term,
             leader: self.leader(),
@@ -38,8 +38,8 @@ impl<S: LogStore> Peer<S> {
             last_index: raft.raft_log.last_index(),
             snapshot_index: self.snapshot_index(),
             snapshot_failures: self.snapshot_failures(),
-            proposals: self.proposals.len(),
-            reads: self.reads.len(),
+            proposals: 0,
+            reads: 0,
             stalled_ticks: self.stalled_ticks(),
             conf_state: self.conf_state.clone(),
             membership: self.membership.clone(),

@@ -1,12 +1,10 @@
 //! Tests of a single peer.
 
-use std::sync::Arc;
-
 use raft_rocks::RaftMachineStorage;
 
 use super::*;
 use crate::apply::applier::Applier;
-use crate::model::membership::MemberChange;
+use crate::model::membership::{MemberChange, NodeInfo, encode_changes};
 use crate::scratch::{Count, Scratch};
 
 /// Starts one of three nodes.
@@ -15,10 +13,14 @@ fn started(scratch: &Scratch, lease: Option<Duration>) -> Peer<RaftMachineStorag
     let mut applier = Applier::open(store.clone(), Count(0)).unwrap();
     let conf_state = ConfState::from((vec![1, 2, 3], vec![]));
     applier.begin(&conf_state, Membership::default()).unwrap();
-    let mut options = PeerOptions::new(1);
+    let mut options = PeerOptions::default();
     options.lease = lease;
     let (applied, membership) = (applier.applied(), applier.membership().clone());
-    Peer::new(options, store, applied, membership, Arc::new(|_, _| {})).unwrap()
+    Peer::new((1, 0), options, store, (applied, membership)).unwrap()
+}
+
+fn never_durable(_number: u64, _acknowledgements: Vec<Message>) -> OnDurable {
+    Box::new(drop)
 }
 
 /// Returns the number of votes that it requests when it campaigns after this many ticks.
@@ -28,9 +30,9 @@ fn requested_votes(lease: Option<Duration>, ticks: u64) -> usize {
     for tick in 0..ticks {
         peer.tick(Duration::from_millis(tick));
     }
-    peer.drain().unwrap();
+    peer.drain(&never_durable).unwrap();
     peer.campaign();
-    let messages = peer.drain().unwrap().messages;
+    let messages = peer.drain(&never_durable).unwrap().messages;
     let is_vote = |message: &&Message| message.get_msg_type() == MessageType::MsgRequestPreVote;
     messages.iter().filter(is_vote).count()
 }
@@ -65,10 +67,10 @@ fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
     append.set_entries(vec![entry].into());
     peer.step(append);
     for _ in 0..100 {
-        peer.drain().unwrap();
+        peer.drain(&never_durable).unwrap();
         peer.step(message(MessageType::MsgHeartbeat));
     }
-    assert!(peer.drain().unwrap().messages.is_empty());
+    assert!(peer.drain(&never_durable).unwrap().messages.is_empty());
     let waiting = peer.unpersisted.iter();
     let messages = waiting.map(|ready| ready.messages.len());
     assert_eq!(messages.collect::<Vec<_>>(), [0, 1]);
@@ -77,7 +79,6 @@ fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
 /// A node without others.
 struct Alone {
     peer: Peer<RaftMachineStorage>,
-    persisted: std::sync::mpsc::Receiver<u64>,
 }
 
 impl Alone {
@@ -86,27 +87,29 @@ impl Alone {
         let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
         let conf_state = ConfState::from((vec![1], vec![]));
         applier.begin(&conf_state, Membership::default()).unwrap();
-        let (reports, persisted) = std::sync::mpsc::channel();
-        let on_persisted = Arc::new(move |number, _| reports.send(number).unwrap());
         let (applied, membership) = (applier.applied(), applier.membership().clone());
         let store = scratch.store.clone();
-        let peer = Peer::new(options, store, applied, membership, on_persisted).unwrap();
-        let mut alone = Alone { peer, persisted };
+        let peer = Peer::new((1, 0), options, store, (applied, membership)).unwrap();
+        let mut alone = Alone { peer };
         alone.peer.campaign();
         alone.settle();
         assert!(alone.peer.is_leader());
         alone
     }
 
-    /// Returns the results when everything is durable.
-    fn settle(&mut self) -> Vec<(RequestId, Result<Applied, RequestError>)> {
-        let mut results = self.peer.drain().unwrap().finished;
+    /// Waits until everything is durable.
+    fn settle(&mut self) {
+        let (reports, persisted) = std::sync::mpsc::channel();
+        let acknowledge = |number, _| -> OnDurable {
+            let reports = reports.clone();
+            Box::new(move |_| reports.send(number).unwrap())
+        };
+        self.peer.drain(&acknowledge).unwrap();
         while self.peer.unpersisted.iter().any(|ready| !ready.is_durable) {
-            let number = self.persisted.recv().unwrap();
+            let number = persisted.recv().unwrap();
             self.peer.on_persisted(number, Ok(())).unwrap();
-            results.extend(self.peer.drain().unwrap().finished);
+            self.peer.drain(&acknowledge).unwrap();
         }
-        results
     }
 }
 
@@ -115,10 +118,10 @@ impl Alone {
 #[test]
 fn refused_change_does_not_block_the_next() {
     let scratch = Scratch::new();
-    let mut options = PeerOptions::new(1);
+    let mut options = PeerOptions::default();
     (options.message_bytes_max, options.uncommitted_bytes_max) = (10, 11);
     let mut alone = Alone::lead(&scratch, options);
-    let change = |alone: &mut Alone, id| {
+    let change = |alone: &mut Alone| {
         let node = NodeInfo {
             id: 2,
             address: "b".to_owned(),
@@ -126,12 +129,15 @@ fn refused_change_does_not_block_the_next() {
             ..NodeInfo::default()
         };
         let change = vec![MemberChange::Learner(node)];
-        alone.peer.propose_change(id, change);
+        alone.peer.propose_change(encode_changes(change), None)
     };
-    alone.peer.propose(1, Proposal::new(None, vec![0; 100]));
-    change(&mut alone, 2);
-    assert_eq!(alone.settle(), [(2, Err(RequestError::Dropped))]);
-    change(&mut alone, 3);
+    alone
+        .peer
+        .propose(Proposal::new(None, vec![0; 100]))
+        .unwrap();
+    assert_eq!(change(&mut alone), Err(RequestError::Dropped));
+    alone.settle();
+    change(&mut alone).unwrap();
     alone.settle();
     assert_eq!(alone.peer.conf_state().get_learners(), [2]);
 }
@@ -140,7 +146,7 @@ fn refused_change_does_not_block_the_next() {
 #[test]
 fn new_members_and_replacements_get_their_commit_zones() {
     let scratch = Scratch::new();
-    let mut options = PeerOptions::new(1);
+    let mut options = PeerOptions::default();
     options.commit_zones = [(1, 7), (2, 8)].into();
     let mut alone = Alone::lead(&scratch, options);
     let added = [2, 1_000_000_002, 3].map(|id| {
@@ -151,8 +157,11 @@ fn new_members_and_replacements_get_their_commit_zones() {
             ..NodeInfo::default()
         })
     });
-    for (id, change) in (1..).zip(added) {
-        alone.peer.propose_change(id, vec![change]);
+    for change in added {
+        alone
+            .peer
+            .propose_change(encode_changes(vec![change]), None)
+            .unwrap();
         alone.settle();
     }
     let progress = alone.peer.raw.raft.prs().iter();
@@ -161,60 +170,52 @@ fn new_members_and_replacements_get_their_commit_zones() {
     assert_eq!(zones, [(1, 8), (2, 9), (3, 0), (1_000_000_002, 9)]);
 }
 
-/// Otherwise its sender could take it for dropped, and repeat it.
-#[test]
-fn forwarded_command_of_another_term_is_refused() {
-    let scratch = Scratch::new();
-    let mut alone = Alone::lead(&scratch, PeerOptions::new(1));
-    let now = alone.peer.term();
-    for (term, is_accepted) in [(now - 1, false), (now, true), (0, true)] {
-        let proposal = Proposal {
-            term,
-            ..Proposal::new(None, vec![1])
-        };
-        alone.peer.propose(term, proposal);
-        assert_eq!(alone.settle().is_empty(), is_accepted, "term {term}");
-    }
-}
-
 /// After a restart, one output had all committed entries of the log.
 #[test]
 fn unapplied_entries_are_output_in_bounded_parts() {
     let scratch = Scratch::new();
-    let mut options = PeerOptions::new(1);
+    let mut options = PeerOptions::default();
     options.committed_bytes_max = 4000;
     let mut alone = Alone::lead(&scratch, options.clone());
-    for id in 0..250 {
-        alone.peer.propose(id, Proposal::new(None, vec![0; 1000]));
+    for _ in 0..250 {
+        alone
+            .peer
+            .propose(Proposal::new(None, vec![0; 1000]))
+            .unwrap();
         alone.settle();
     }
-    let (store, hook) = (scratch.store.clone(), Arc::new(|_, _| {}));
-    let mut peer = Peer::new(options, store, 1, Membership::default(), hook).unwrap();
+    let mut peer = Peer::new(
+        (1, 0),
+        options,
+        scratch.store.clone(),
+        (1, Membership::default()),
+    )
+    .unwrap();
     // raft-rs would read all of them at once for it.
     peer.campaign();
     let mut entries = 0;
     while entries < 250 {
         let was_leader = peer.is_leader();
-        let committed = peer.drain().unwrap().committed;
+        let committed = peer.drain(&never_durable).unwrap().committed;
         let part: usize = committed.iter().map(|part| part.entries.len()).sum();
         assert!((1..=8).contains(&part), "{part} entries");
         assert!(!was_leader);
         entries += part;
     }
-    peer.drain().unwrap();
+    peer.drain(&never_durable).unwrap();
     assert!(peer.is_leader());
 }
 
 #[test]
 fn pauses_between_failed_snapshots_grow() {
     let scratch = Scratch::new();
-    let mut peer = Alone::lead(&scratch, PeerOptions::new(1)).peer;
+    let mut peer = Alone::lead(&scratch, PeerOptions::default()).peer;
     let mut checkpoint = crate::model::retention::Checkpoint::default();
     (checkpoint.index, checkpoint.needs_snapshot) = (2, true);
     peer.on_checkpoint(checkpoint);
     let mut attempts = Vec::new();
     for tick in 0..2000 {
-        if peer.drain().unwrap().snapshot_wanted {
+        if peer.drain(&never_durable).unwrap().snapshot_wanted {
             attempts.push(tick);
             peer.on_snapshot(SnapshotOutcome::Failed);
         }
@@ -234,7 +235,7 @@ fn stream_ticks(status: raft::SnapshotStatus) -> Vec<u64> {
     let mut attempts = Vec::new();
     for tick in 0..250 {
         peer.send_snapshot(message.clone());
-        if !peer.drain().unwrap().snapshots.is_empty() {
+        if !peer.drain(&never_durable).unwrap().snapshots.is_empty() {
             attempts.push(tick);
             peer.report_snapshot(2, status);
         }
@@ -264,7 +265,6 @@ fn hands_over(matched: u64, is_joint: bool, is_damaged: bool) -> bool {
         peer.conf_state.set_voters(vec![1, 3]);
         peer.conf_state.set_voters_outgoing(vec![1, 2, 3]);
     }
-    peer.membership.level = crate::model::membership::LEVEL;
     let raft = &mut peer.raw.raft;
     raft.become_candidate();
     raft.become_leader();
@@ -302,14 +302,14 @@ fn granted_votes(quiet_ticks: usize) -> usize {
     vote.set_msg_type(MessageType::MsgRequestPreVote);
     (vote.from, vote.to, vote.term) = (2, 1, 2);
     peer.step(vote);
-    peer.drain().unwrap().messages.len()
+    peer.drain(&never_durable).unwrap().messages.len()
 }
 
 /// One of two nodes removed itself, and the other missed the commit, so that it needed the vote
 /// of the removed one. That one's clock had stopped: it refused as after a start.
 #[test]
 fn removed_node_still_votes() {
-    let options = PeerOptions::new(1);
+    let options = PeerOptions::default();
     assert_eq!(granted_votes(options.election_ticks - 1), 0);
     assert_eq!(granted_votes(options.election_ticks), 1);
 }

@@ -1,16 +1,12 @@
 //! A new cluster from the last survivor of an old one.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use raft::GetEntriesContext;
 use raft::eraftpb::ConfState;
 
 use super::{Builder, StartError, load, random};
 use crate::apply::applier::Applier;
 use crate::consensus::peer::Committed;
-use crate::host::apply_thread::READ_BYTES;
-use crate::host::runtime;
 use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
 use crate::model::log_store::LogStore;
@@ -40,12 +36,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         );
         old.forcing = true;
         identity::save(&self.store, &old)?;
-        let mut applier = load(
-            self.store,
-            self.machine,
-            &old,
-            self.shared.options.peer.level,
-        )?;
+        let mut applier = load(self.store, self.machine, &old, self.launch.options.level)?;
         let added = apply_all(&mut applier)?;
         if applier.applied() == 0 {
             return Err(StartError::NoState);
@@ -61,11 +52,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         let conf_state = ConfState::from((vec![id], vec![]));
         applier.begin_anew(&conf_state, membership)?;
         identity::save(applier.store(), &identity)?;
-        let running = Arc::new(runtime::start(&self.shared, identity, applier)?);
-        Ok(Node {
-            always_forwards: false,
-            running,
-        })
+        self.launch.start(applier, identity)
     }
 }
 
@@ -74,9 +61,13 @@ fn apply_all<S: LogStore, M: StateMachine>(applier: &mut Applier<S, M>) -> Resul
     let last = applier.store().last_index()?;
     let mut added = Vec::new();
     while applier.applied() < last {
-        let context = GetEntriesContext::empty(false);
-        let (low, high) = (applier.applied() + 1, last + 1);
-        let entries = applier.store().entries(low, high, READ_BYTES, context)?;
+        let entries = applier.read_log(applier.applied() + 1, last + 1)?;
+        if entries.is_empty() {
+            return Err(Error::format(
+                "log",
+                "compacted entries that are not applied",
+            ));
+        }
         let mut changes = BTreeMap::new();
         for entry in &entries {
             if let Some((_, context)) = decode_change(entry)? {
@@ -86,11 +77,7 @@ fn apply_all<S: LogStore, M: StateMachine>(applier: &mut Applier<S, M>) -> Resul
                 changes.insert(entry.index, Ok(unchanged));
             }
         }
-        applier.apply(&Committed {
-            entries,
-            changes,
-            ..Committed::default()
-        })?;
+        applier.apply(&Committed { entries, changes })?;
     }
     Ok(added)
 }
@@ -105,6 +92,7 @@ fn sole_member(
     let mut membership = Membership::new(random::<16>()?, [info]);
     let nodes = old.nodes.iter().map(|node| node.id);
     let retired = old.retired.iter().copied().chain(nodes).chain(added);
+    membership.level = old.level;
     membership.retired = retired.filter(|retired| *retired != id).collect();
     membership.retired.sort_unstable();
     membership.retired.dedup();

@@ -1,0 +1,42 @@
+//! Passes the log of raft-rs to the `log` crate.
+
+use std::fmt::{Arguments, Write as _};
+
+use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
+
+/// Returns the logger of a group. raft-rs reports each step of an election, also as a warning, so only
+/// its errors keep their level; the rest is `debug` or `trace`.
+pub(super) fn logger(group: u64) -> Logger {
+    Logger::root(Forward, slog::o!("group" => group))
+}
+
+struct Forward;
+
+impl Drain for Forward {
+    type Ok = ();
+    type Err = Never;
+
+    fn log(&self, record: &Record<'_>, context: &OwnedKVList) -> Result<(), Never> {
+        let level = match record.level() {
+            Level::Critical | Level::Error => log::Level::Error,
+            Level::Warning | Level::Info => log::Level::Debug,
+            Level::Debug | Level::Trace => log::Level::Trace,
+        };
+        if log::log_enabled!(target: "raft", level) {
+            let mut line = Line(record.msg().to_string());
+            // A line without some of its values is still useful.
+            let _ = record.kv().serialize(record, &mut line);
+            let _ = context.serialize(record, &mut line);
+            log::log!(target: "raft", level, "{}", line.0);
+        }
+        Ok(())
+    }
+}
+
+struct Line(String);
+
+impl Serializer for Line {
+    fn emit_arguments(&mut self, key: Key, value: &Arguments<'_>) -> slog::Result {
+        Ok(write!(self.0, ", {key}: {value}")?)
+    }
+}

@@ -1,0 +1,215 @@
+//! What the groups of a store share: transport, threads, clock and memory limits.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use parking_lot::RwLock;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::mailbox::Mailbox;
+use super::worker::{Threads, catch};
+use crate::model::budget::Budget;
+use crate::model::error::Result;
+use crate::model::ids::GroupId;
+use crate::options::HostOptions;
+use crate::protocol::transport::{Envelope, Packet, SendError, Transport};
+use crate::replica::{Input, MemoryLimits, Refusal};
+
+/// Snapshots that a host sends at the same time. Further ones wait.
+const STREAMS_MAX: usize = 16;
+
+/// Receives the packets of other hosts' recoveries, without blocking.
+pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
+
+/// Runs the nodes of any number of groups on one store, with one transport and a fixed number of threads.
+/// A clone is another handle. The host lasts as long as a handle or a node.
+///
+/// [`builder`](Host::builder) starts a node at any time, and [`Node::shutdown`](crate::Node::shutdown) and
+/// [`destroy_replica`](crate::destroy_replica) end one. A replica moves to another host by a
+/// [join](crate::Builder::join) there and a [leave](crate::Node::leave) here.
+///
+/// Invariants:
+/// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates nothing.
+/// 2. A group's task waits neither for a write, nor for a machine, nor for a snapshot.
+/// 3. An error or a panic stops only its group. A failed store stops each group at its next write.
+/// 4. All groups tick at the same instants, so that their heartbeats leave together.
+#[derive(Clone)]
+pub struct Host(pub(crate) Arc<HostState>);
+
+pub(crate) struct HostState {
+    pub options: HostOptions,
+    transport: Arc<dyn Transport>,
+    pub groups: RwLock<HashMap<GroupId, Arc<Mailbox>>>,
+    pub recovery: RwLock<Option<RecoveryHandler>>,
+    pub runtime: Handle,
+    _own_runtime: Option<Threads>,
+    pub apply_pool: Threads,
+    pub snapshot_pool: Threads,
+    pub streams: Semaphore,
+    pub memory: MemoryLimits,
+    /// Packets in mailboxes.
+    pub received: Arc<Budget>,
+    /// Entries that wait for machines.
+    pub unapplied: Arc<Budget>,
+    pub packets_dropped: AtomicU64,
+    started: Instant,
+}
+
+/// The load of a host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostStatus {
+    /// The groups that are starting, running or stopping, ascending.
+    pub groups: Vec<GroupId>,
+    /// Packets for other groups, or of an earlier protocol.
+    pub packets_dropped: u64,
+    /// Bytes of commands in progress.
+    pub request_bytes: usize,
+    /// Bytes of submitted entries that are not durable.
+    pub unpersisted_bytes: usize,
+}
+
+impl Host {
+    /// Creates a host with checked options.
+    pub(crate) fn start(transport: Arc<dyn Transport>, options: HostOptions) -> Result<Self> {
+        let (runtime, _own_runtime) = match &options.runtime {
+            Some(runtime) => (runtime.clone(), None),
+            None => Threads::executor("raft").map(|own| (own.handle.clone(), Some(own)))?,
+        };
+        Ok(Host(Arc::new(HostState {
+            transport,
+            groups: RwLock::default(),
+            recovery: RwLock::default(),
+            runtime,
+            _own_runtime,
+            apply_pool: Threads::pool("raft-apply", options.apply_threads)?,
+            snapshot_pool: Threads::pool("raft-snapshot", options.snapshot_threads)?,
+            streams: Semaphore::new(STREAMS_MAX),
+            memory: MemoryLimits::new(&options),
+            received: Budget::new(options.received_bytes_max),
+            unapplied: Budget::new(options.apply_bytes_max),
+            packets_dropped: AtomicU64::new(0),
+            started: Instant::now(),
+            options,
+        })))
+    }
+
+    /// Returns the options.
+    pub fn options(&self) -> &HostOptions {
+        &self.0.options
+    }
+
+    /// Returns the load.
+    pub fn status(&self) -> HostStatus {
+        let mut groups: Vec<_> = self.0.groups.read().keys().copied().collect();
+        groups.sort_unstable();
+        HostStatus {
+            groups,
+            packets_dropped: self.0.packets_dropped.load(Ordering::Relaxed),
+            request_bytes: self.0.memory.requests.used(),
+            unpersisted_bytes: self.0.memory.unpersisted.used(),
+        }
+    }
+
+    /// Sends a packet. Fails if the transport panics.
+    pub(crate) fn send(
+        &self,
+        Envelope { address, packet }: Envelope,
+    ) -> Result<Result<(), SendError>> {
+        catch("the transport", || {
+            Ok(self.0.transport.send(&address, packet))
+        })
+    }
+
+    /// Sends a packet of the group with this mailbox, and tells it if the packet has not left.
+    pub(crate) fn send_for(&self, mailbox: &Mailbox, envelope: Envelope) {
+        let refusal = Refusal::of(&envelope.packet);
+        match (self.send(envelope), refusal) {
+            (Err(panic), _) => mailbox.close(panic),
+            (Ok(Err(_)), Some(refusal)) => drop(mailbox.input(Input::Refused(refusal))),
+            // The receiver asks again, or has a timeout.
+            (Ok(_), _) => {}
+        }
+    }
+
+    /// Returns the first tick after `now`.
+    pub(crate) fn tick_after(&self, now: Instant) -> Instant {
+        let tick = self.0.options.tick;
+        let passed = now.saturating_duration_since(self.0.started).as_nanos() % tick.as_nanos();
+        now + (tick - Duration::from_nanos(passed as u64))
+    }
+
+    /// Reserves a group and gives it a mailbox, unless it has one. The receiver is disconnected at the end.
+    pub(crate) fn register(
+        &self,
+        group: GroupId,
+        requests_max: usize,
+    ) -> Option<(Registration, mpsc::Receiver<Infallible>)> {
+        let mailbox = match self.0.groups.write().entry(group) {
+            Entry::Occupied(_) => return None,
+            Entry::Vacant(place) => Arc::clone(place.insert(Arc::new(Mailbox::new(requests_max)))),
+        };
+        let (host, (_alive, ended)) = (self.clone(), mpsc::channel());
+        Some((
+            Registration {
+                host,
+                group,
+                mailbox,
+                _alive,
+            },
+            ended,
+        ))
+    }
+}
+
+/// The place of a group on its host. Its drop reports that the group has finished.
+pub(crate) struct Registration {
+    pub host: Host,
+    pub group: GroupId,
+    pub mailbox: Arc<Mailbox>,
+    _alive: mpsc::Sender<Infallible>,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.host.0.groups.write().remove(&self.group);
+        self.mailbox.finished.send_replace(true);
+    }
+}
+
+/// Returns the time of a clock that counts pauses of the process and sleep of the machine, where
+/// the system has one.
+pub(crate) fn clock() -> Duration {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    if let Ok(time) = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME) {
+        return time.into();
+    }
+    static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
+    START.get_or_init(Instant::now).elapsed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Nowhere;
+
+    impl Transport for Nowhere {
+        fn send(&self, _: &str, _: Packet) -> Result<(), SendError> {
+            Err(SendError::Unreachable)
+        }
+    }
+
+    #[test]
+    fn missed_ticks_are_skipped() {
+        let host = Host::start(Arc::new(Nowhere), HostOptions::new("a")).unwrap();
+        let at = |ms| host.0.started + Duration::from_millis(ms);
+        let ticks = [0, 30, 100, 1030].map(|now| host.tick_after(at(now)));
+        assert_eq!(ticks, [100, 100, 200, 1100].map(at));
+    }
+}

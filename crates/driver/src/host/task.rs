@@ -1,0 +1,269 @@
+//! The task of a group: it passes inputs and ticks to the replica, and carries out its outputs. It waits only
+//! for its mailbox, its timer and room in the host's limit.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::sleep_until;
+
+use super::group::{ApplyTask, Group, Query, StoreTask};
+use super::mailbox::{Event, Mail, Permit, Responder};
+use super::state::{Registration, clock};
+use super::worker::{Queue, catch};
+use crate::apply::applier::Applier;
+use crate::consensus::peer::CanWait;
+use crate::model::error::{Error, Result};
+use crate::model::identity::Identity;
+use crate::model::log_store::LogStore;
+use crate::model::state_machine::StateMachine;
+use crate::options::NodeOptions;
+use crate::protocol::snapshot_stream::Incoming;
+use crate::protocol::transport::Envelope;
+use crate::replica::{Action, Input, NodeStatus, Output, Replica, ReplicaConfig};
+
+/// A group as its handles know it, without the type of its store.
+pub(crate) trait Machine<M>: Send + Sync {
+    fn query(self: Arc<Self>, query: Query<M>, permit: Permit);
+}
+
+impl<S: LogStore, M: StateMachine> Machine<M> for Group<S, M> {
+    fn query(self: Arc<Self>, query: Query<M>, permit: Permit) {
+        self.push_apply_task(ApplyTask::Query(query, permit));
+        self.release();
+    }
+}
+
+/// Starts the task of a node whose machine has the state in the store.
+pub(crate) fn start<S: LogStore, M: StateMachine>(
+    mut applier: Applier<S, M>,
+    (identity, incarnation): (Identity, u64),
+    mut options: NodeOptions,
+    place: Registration,
+) -> Result<Weak<dyn Machine<M>>> {
+    let (host, mailbox) = (place.host.clone(), Arc::clone(&place.mailbox));
+    let committed_bytes_max = &mut options.peer.committed_bytes_max;
+    *committed_bytes_max = (host.options().apply_bytes_max as u64).min(*committed_bytes_max);
+    mailbox
+        .cluster_id
+        .get_or_init(|| identity.cluster_id.clone());
+    mailbox
+        .is_removed
+        .store(identity.removed, Ordering::Release);
+    *mailbox.membership.lock() = applier.membership().clone();
+    // The store may outlive the node.
+    let (store, fetched) = (applier.store().clone(), Arc::downgrade(&mailbox));
+    store.set_async_fetch(Arc::new(move |context| {
+        fetched
+            .upgrade()
+            .map(|mailbox| mailbox.input(Input::Fetched(context)));
+    }))?;
+    let snapshot_timeout = options.snapshot_timeout;
+    let config = ReplicaConfig {
+        group: place.group,
+        identity,
+        incarnation,
+        address: host.options().address.clone(),
+        options,
+        memory: host.0.memory.clone(),
+        on_persisted: Arc::new(move |number, result: raft_rocks::Result<Vec<Envelope>>| {
+            let mut envelopes = Vec::new();
+            let result = result.map(|acknowledgements| envelopes = acknowledgements);
+            // Before the packets: the leader may commit the entries at once, and a client that learns
+            // of that reads them here.
+            mailbox.input(Input::Persisted(number, result));
+            envelopes
+                .into_iter()
+                .for_each(|envelope| host.send_for(&mailbox, envelope));
+        }),
+    };
+    let group = Arc::new(Group {
+        replica: Mutex::new(Replica::new(config, &mut applier)?),
+        applier: Mutex::new(applier),
+        incoming: Mutex::new(Incoming::new(store.clone())),
+        apply_tasks: Queue::new(),
+        store_tasks: Queue::new(),
+        frames: Queue::new(),
+        outgoing: Mutex::default(),
+        snapshot_timeout,
+        store,
+        place,
+    });
+    let (machine, runtime) = (Arc::downgrade(&group), group.place.host.0.runtime.clone());
+    let task = Task(Some(group));
+    runtime.spawn(async move { task.run().await });
+    Ok(machine)
+}
+
+/// Stops its group when it is dropped, which also happens if the runtime ends first.
+struct Task<S: LogStore, M: StateMachine>(Option<Arc<Group<S, M>>>);
+
+impl<S: LogStore, M: StateMachine> Task<S, M> {
+    async fn run(&self) {
+        let Some(group) = &self.0 else { return };
+        let (host, mailbox) = (&group.place.host, &group.place.mailbox);
+        let mut next_tick = host.tick_after(Instant::now());
+        let mut timer = pin!(sleep_until(next_tick.into()));
+        while let Some(mail) = mailbox.take() {
+            // Missed ticks are skipped.
+            let now = Instant::now();
+            let ticks = now >= next_tick;
+            if ticks {
+                next_tick = host.tick_after(now);
+            }
+            let Some(pause) = group.turn(mail, ticks) else {
+                return;
+            };
+            let wake_at = pause
+                .timeout
+                .map_or(next_tick, |timeout| next_tick.min(now + timeout));
+            // An early turn costs less than a timer that is set again in each one.
+            if wake_at < timer.deadline().into() || timer.deadline() <= now.into() {
+                timer.as_mut().reset(wake_at.into());
+            }
+            if pause.timeout != Some(Duration::ZERO) {
+                tokio::select! {
+                    biased;
+                    () = mailbox.wait(pause.can_wait) => {}
+                    () = &mut timer => {}
+                    () = host.0.memory.unpersisted.room(), if pause.is_holding => {}
+                }
+            }
+            yield_once().await;
+        }
+    }
+}
+
+impl<S: LogStore, M: StateMachine> Drop for Task<S, M> {
+    fn drop(&mut self) {
+        let Some(group) = self.0.take() else { return };
+        let (mailbox, id) = (&group.place.mailbox, group.place.group);
+        mailbox.close(Error::RuntimeEnded);
+        match mailbox.stopped.borrow().as_deref() {
+            None | Some(Error::ShutDown) => log::info!("the node of group {id} stops"),
+            Some(cause) => {
+                log::error!("the node of group {id} stops, and must be opened again: {cause}")
+            }
+        }
+        // The streams end with their channels.
+        group.outgoing.lock().clear();
+        let output = group.replica.lock().stop();
+        group.carry_out(output);
+        group.release();
+    }
+}
+
+/// Lets the ready tasks of the runtime run first: they may add inputs, and must not starve. Unlike
+/// `yield_now`, this polls no sockets, which would cost a system call.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// What ends the pause after a turn, other than a tick.
+struct Pause {
+    timeout: Option<Duration>,
+    can_wait: CanWait,
+    is_holding: bool,
+}
+
+impl<S: LogStore, M: StateMachine> Group<S, M> {
+    /// Handles the inputs of one turn. Returns `None` if the node stops.
+    fn turn(self: &Arc<Self>, mail: Mail, ticks: bool) -> Option<Pause> {
+        let (mut replica, now, mut asked) = (self.replica.lock(), clock(), Vec::new());
+        let output = catch("the raft core", || {
+            for event in mail.events {
+                match event {
+                    Event::Input(input) => replica.handle(input, now)?,
+                    Event::Status(sender) => asked.push((sender, self.status(&replica))),
+                    Event::Wake => {}
+                }
+            }
+            // After the events: a write that is durable no longer prevents a campaign. Before the packets: a
+            // promise in a response lasts from the next tick on.
+            if ticks {
+                replica.handle(Input::Tick, now)?;
+            }
+            for (packet, _) in mail.packets {
+                replica.handle(Input::Packet(packet), now)?;
+            }
+            replica.drain(now)
+        });
+        let output = output
+            .map_err(|cause| self.place.mailbox.close(cause))
+            .ok()?;
+        let due = if replica.has_more() {
+            Some(now)
+        } else {
+            replica.deadline()
+        };
+        let pause = Pause {
+            timeout: due.map(|due| due.saturating_sub(now)),
+            can_wait: replica.can_wait(),
+            is_holding: replica.is_holding(),
+        };
+        drop(replica);
+        self.carry_out(output);
+        // A caller may have given up.
+        asked
+            .into_iter()
+            .for_each(|(sender, status)| drop(sender.send(status)));
+        Some(pause)
+    }
+
+    pub(super) fn carry_out(self: &Arc<Self>, output: Output<Responder>) {
+        let (host, mailbox) = (&self.place.host, &self.place.mailbox);
+        for action in output.actions {
+            match action {
+                Action::Send(envelope) => host.send_for(mailbox, envelope),
+                Action::Apply(committed) => self.push_entries(committed),
+                Action::Restore => self.push_apply_task(ApplyTask::Restore),
+                Action::MakeSnapshot => self.push_apply_task(ApplyTask::Snapshot),
+                Action::Compact(to) => self.push_store_task(StoreTask::Compact(to)),
+                Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
+                Action::SnapshotFrame(packet, reply) => self.on_frame(*packet, reply),
+                Action::SaveIdentity(identity) => {
+                    mailbox
+                        .is_removed
+                        .store(identity.removed, Ordering::Release);
+                    self.push_store_task(StoreTask::SaveIdentity(Box::new(identity)));
+                }
+                Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
+                Action::Membership(membership) => *mailbox.membership.lock() = membership,
+            }
+        }
+        for ((sender, permit), result) in output.responses {
+            // First the place: the caller may need it at once. It may also have given up.
+            drop(permit);
+            drop(sender.send(result));
+        }
+    }
+
+    fn status(&self, replica: &Replica<S, Responder>) -> NodeStatus {
+        let (mut status, mailbox) = (replica.status(), &self.place.mailbox);
+        let ticks = u32::try_from(status.raft.stalled_ticks).unwrap_or(u32::MAX);
+        status.disk_stall = self.place.host.options().tick.saturating_mul(ticks);
+        status.packets = mailbox.backlog();
+        status.messages_dropped += mailbox.messages_dropped.load(Ordering::Relaxed);
+        self.apply_tasks.inspect(|tasks| {
+            status.apply.count = tasks.len();
+            for task in tasks {
+                if let ApplyTask::Entries(_, reservation) = task {
+                    status.apply.bytes += reservation.bytes();
+                }
+            }
+        });
+        status
+    }
+}

@@ -1,0 +1,107 @@
+//! Fixed pools of threads, and the queues in which a group's work waits for them.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use parking_lot::Mutex;
+use tokio::runtime::{self, Handle, Runtime};
+
+use crate::model::error::{Error, Result};
+
+thread_local! {
+    /// Whether this thread belongs to a host, and so must not wait for one.
+    pub(crate) static IS_HOST_THREAD: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Threads of tokio. They end after the drop, which does not wait for them.
+pub(crate) struct Threads {
+    runtime: Option<Runtime>,
+    pub handle: Handle,
+}
+
+impl Threads {
+    /// Creates a pool for `spawn_blocking`, which takes the work in the order of its arrival.
+    pub(crate) fn pool(name: &'static str, threads: usize) -> Result<Self> {
+        Threads::start(
+            name,
+            runtime::Builder::new_current_thread().max_blocking_threads(threads),
+        )
+    }
+
+    /// Starts one thread for tasks.
+    pub(crate) fn executor(name: &'static str) -> Result<Self> {
+        Threads::start(
+            name,
+            runtime::Builder::new_multi_thread()
+                .worker_threads(1)
+                .enable_time(),
+        )
+    }
+
+    fn start(name: &'static str, builder: &mut runtime::Builder) -> Result<Self> {
+        let builder = builder
+            .thread_name(name)
+            .on_thread_start(|| IS_HOST_THREAD.set(true));
+        let runtime = builder.build().map_err(Error::thread(name))?;
+        Ok(Threads {
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
+    }
+
+    /// Runs a function in the pool, and returns its result.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let ended = self.handle.spawn_blocking(work).await;
+        ended.map_err(|_| Error::Panicked("a thread of the pool"))
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Tasks that run one at a time and in order, on any thread of a pool.
+pub(crate) struct Queue<T> {
+    /// The tasks, and whether a thread has been asked to run them.
+    state: Mutex<(VecDeque<T>, bool)>,
+}
+
+impl<T> Queue<T> {
+    pub(crate) fn new() -> Self {
+        Queue {
+            state: Mutex::default(),
+        }
+    }
+
+    /// Changes the waiting tasks. Returns whether the caller must find a thread for them.
+    #[must_use]
+    pub(crate) fn push(&self, add: impl FnOnce(&mut VecDeque<T>)) -> bool {
+        let (tasks, is_running) = &mut *self.state.lock();
+        add(tasks);
+        !std::mem::replace(is_running, true)
+    }
+
+    /// Returns the next task to that thread. After `None` it must leave.
+    pub(crate) fn next(&self) -> Option<T> {
+        let (tasks, is_running) = &mut *self.state.lock();
+        *is_running = !tasks.is_empty();
+        tasks.pop_front()
+    }
+
+    pub(crate) fn inspect<U>(&self, read: impl FnOnce(&VecDeque<T>) -> U) -> U {
+        read(&self.state.lock().0)
+    }
+}
+
+/// Turns a panic of `what` into an error.
+pub(crate) fn catch<T>(what: &'static str, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(Error::Panicked(what)))
+}

@@ -1,0 +1,169 @@
+//! The requests of a node that is no member yet.
+
+use std::time::Instant;
+
+use tokio::time::timeout_at;
+
+use super::{Builder, JoinOptions, Launch, StartError, invalid};
+use crate::consensus::peer::CanWait;
+use crate::model::error::Error;
+use crate::model::identity::Identity;
+use crate::model::log_store::LogStore;
+use crate::model::membership::{MembershipError, NodeInfo};
+use crate::model::request::{Request, RequestError, RequestKey, RequestResult, Response};
+use crate::model::state_machine::StateMachine;
+use crate::node::Node;
+use crate::protocol::address_book::{AddressBook, node_at};
+use crate::protocol::transport::Body;
+
+/// Ticks after which a request without a response is repeated.
+const RESPONSE_TICKS: u32 = 10;
+
+impl<S: LogStore, M: StateMachine> Builder<S, M> {
+    /// Joins the cluster of the members at these addresses. If the store belongs to a node, opens
+    /// it instead. After a failure the group belongs to no node, but keeps its creation id, by which
+    /// the leader recognises a repeated request.
+    ///
+    /// # Errors
+    /// As [`open`](Builder::open); [`StartError::Join`]. [`StartError::LeftoverData`]: only with
+    /// [`Durability::Own`](crate::Durability::Own). The leader's snapshot replaces data in the store, and reads are
+    /// [dropped](RequestError::Dropped) until then.
+    pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
+        let host = self.host().clone();
+        // The caller's runtime may have no timers.
+        let joined = host.0.runtime.clone().spawn(async move {
+            let pool = &host.0.snapshot_pool;
+            let (mut builder, node) = pool
+                .run(move || self.describe_newcomer().map(|node| (self, node)))
+                .await??;
+            let Some(node) = node else {
+                return pool.run(move || builder.open()).await?;
+            };
+            let identity = builder.launch.request_to_join(&seeds, node, &join).await;
+            // A failure may close the store, which blocks too.
+            pool.run(move || builder.start_as(identity?)).await?
+        });
+        joined.await.map_err(|_| Error::RuntimeEnded)?
+    }
+
+    /// Returns the description of this node, unless its store belongs to a member.
+    fn describe_newcomer(&self) -> Result<Option<NodeInfo>, StartError> {
+        if self.identity()?.is_some() {
+            return Ok(None);
+        }
+        self.check_empty()?;
+        self.node_info(0).map(Some)
+    }
+}
+
+impl Launch {
+    async fn request_to_join(
+        &mut self,
+        seeds: &[String],
+        mut node: NodeInfo,
+        join: &JoinOptions,
+    ) -> Result<Identity, StartError> {
+        if seeds.is_empty() {
+            return Err(invalid("seeds", "must contain at least one address"));
+        }
+        (node.id, node.promote) = (join.id.unwrap_or(0), join.promote);
+        node.replaces = join.replaces.filter(|_| join.id.is_none()).unwrap_or(0);
+        let deadline = Instant::now() + self.options.join_timeout;
+        let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
+        for seed in seeds
+            .iter()
+            .cycle()
+            .take_while(|_| Instant::now() < deadline)
+        {
+            let address = leader.take().unwrap_or_else(|| seed.clone());
+            match self.ask(address, &node).await {
+                Ok(Response::Joined { id, membership }) => {
+                    return Ok(Identity {
+                        node_id: id,
+                        cluster_id: membership.cluster_id,
+                        members: membership.nodes,
+                        ..Identity::default()
+                    });
+                }
+                Ok(_) => {}
+                Err(RequestError::NotLeader { leader: Some(node) }) => leader = Some(node.address),
+                Err(RequestError::InvalidChange(
+                    MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
+                )) if node.id == id && join.replaces == Some(id) => {
+                    (node.id, node.replaces) = (0, id)
+                }
+                Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
+                    if !(join.replaces_by_address && join.promote && node.id == 0) {
+                        return Err(StartError::Join(e));
+                    }
+                    (node.replaces, last) = (id, e);
+                }
+                // The member at this address is running, or was removed meanwhile.
+                Err(RequestError::InvalidChange(_))
+                    if node.replaces != 0 && join.replaces.is_none() =>
+                {
+                    node.replaces = 0
+                }
+                Err(e @ RequestError::InvalidChange(MembershipError::RetiredId(_))) => {
+                    return Err(StartError::Join(e));
+                }
+                Err(e @ RequestError::InvalidChange(_)) if node.id != 0 => {
+                    return Err(StartError::Join(e));
+                }
+                // An assigned id may have gone to another new member.
+                Err(e) => last = e,
+            }
+        }
+        Err(StartError::Join(last))
+    }
+
+    /// Sends one request, and returns a success or the latest error. A slow response may belong to an earlier
+    /// request: it counts, or a cluster farther away than the timeout could never be joined.
+    async fn ask(&mut self, address: String, node: &NodeInfo) -> RequestResult {
+        let (host, mailbox) = (&self.place.host, &self.place.mailbox);
+        let identity = Identity {
+            store_id: node.store_id.clone(),
+            ..Identity::default()
+        };
+        let book = AddressBook::new(
+            self.place.group,
+            node.address.clone(),
+            self.options.level,
+            identity,
+        );
+        let key = RequestKey {
+            incarnation: self.incarnation,
+            counter: 0,
+        };
+        let request = match node.replaces {
+            0 => Request::Join(node.clone()),
+            _ => Request::Replace(node.clone()),
+        };
+        let sent = host.send(book.envelope(&node_at(0, address), Body::Request(key, request)));
+        let mut error = (!matches!(sent, Ok(Ok(())))).then_some(RequestError::Dropped);
+        let (begun, tick) = (Instant::now(), host.options().tick);
+        loop {
+            // At most one request per tick.
+            let deadline = begun
+                + if error.is_some() {
+                    tick
+                } else {
+                    tick * RESPONSE_TICKS
+                };
+            if timeout_at(deadline.into(), mailbox.wait(CanWait::default()))
+                .await
+                .is_err()
+            {
+                return Err(error.unwrap_or(RequestError::OutcomeUnknown));
+            }
+            // The leader repeats its other packets.
+            for (packet, _) in mailbox.take().unwrap_or_default().packets {
+                match packet.body {
+                    Body::Response(to, Ok(joined)) if to == key => return Ok(joined),
+                    Body::Response(to, Err(e)) if to == key => error = Some(e),
+                    _ => {}
+                }
+            }
+        }
+    }
+}

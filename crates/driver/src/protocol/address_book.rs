@@ -1,0 +1,237 @@
+//! The members of a group as one node knows them: where its packets go, and whose packets it accepts.
+
+use std::collections::{BTreeMap, HashMap};
+
+use raft::eraftpb::Message;
+
+use super::transport::{Body, Envelope, PROTOCOL, Packet, ReceiveError, bytes_of};
+use crate::model::identity::Identity;
+use crate::model::ids::{GroupId, NodeId};
+use crate::model::membership::{Membership, NodeInfo};
+
+/// Messages in one packet.
+const PACKET_MESSAGES: usize = 1024;
+/// Bytes of messages in one packet, but at least one message.
+const PACKET_BYTES: usize = 2 << 20;
+
+/// Maximum length of `learned`.
+const LEARNED_MAX: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct AddressBook {
+    pub group: GroupId,
+    /// This node's address.
+    pub address: String,
+    /// The level that this node supports.
+    pub level: u32,
+    /// This node; only the store's id before it has joined.
+    pub identity: Identity,
+    /// The committed membership.
+    membership: Membership,
+    /// Senders with another address than in the membership, or not in it: they have moved, or were
+    /// added while this node was down, and it can hear of that only if it responds to them.
+    learned: HashMap<NodeId, NodeInfo>,
+    /// The levels that other members have reported.
+    levels: HashMap<NodeId, u32>,
+}
+
+impl AddressBook {
+    pub(crate) fn new(group: GroupId, address: String, level: u32, identity: Identity) -> Self {
+        AddressBook {
+            group,
+            address,
+            level,
+            identity,
+            ..AddressBook::default()
+        }
+    }
+
+    /// Returns the stored description of a member, or of a node that was one when this node joined.
+    pub(crate) fn member(&self, id: NodeId) -> Option<&NodeInfo> {
+        let initial = || self.identity.members.iter().find(|node| node.id == id);
+        self.membership.node(id).or_else(initial)
+    }
+
+    /// Returns the node with this id and its latest known address.
+    pub(crate) fn node(&self, id: NodeId) -> Option<&NodeInfo> {
+        match (self.membership.node(id), self.learned.get(&id)) {
+            (Some(known), Some(learned)) if learned.store_id != known.store_id => Some(known),
+            (_, learned) => learned.or_else(|| self.member(id)),
+        }
+    }
+
+    /// Returns the other members, with their latest known addresses.
+    pub(crate) fn others(&self) -> impl Iterator<Item = &NodeInfo> {
+        let mut members = &self.membership.nodes;
+        if members.is_empty() {
+            members = &self.identity.members;
+        }
+        let others = members
+            .iter()
+            .filter(|node| node.id != self.identity.node_id);
+        others.filter_map(|node| self.node(node.id))
+    }
+
+    /// Returns the highest level that all members support.
+    pub(crate) fn common_level(&self) -> u32 {
+        let level = |node: &NodeInfo| self.levels.get(&node.id).copied().unwrap_or(0);
+        self.others().map(level).fold(self.level, u32::min)
+    }
+
+    pub(crate) fn set_membership(&mut self, membership: Membership) {
+        // What the log says now is newer.
+        self.learned.retain(|id, _| {
+            let (old, new) = (self.membership.node(*id), membership.node(*id));
+            old.map(|node| &node.address) == new.map(|node| &node.address)
+        });
+        self.levels.retain(|id, _| membership.node(*id).is_some());
+        self.membership = membership;
+    }
+
+    /// Remembers the level of a sender, and its address if the membership has another one, or none.
+    pub(crate) fn learn(&mut self, packet: &Packet) {
+        let (id, known) = (packet.from, self.membership.node(packet.from));
+        if self.membership.level < self.level && known.is_some() {
+            self.levels.insert(id, packet.level);
+        }
+        if known.is_some_and(|known| known.address == packet.from_address) {
+            if !self.learned.is_empty() {
+                self.learned.remove(&id);
+            }
+            return;
+        }
+        if self.learned.len() >= LEARNED_MAX && !self.learned.contains_key(&id) {
+            self.learned.clear();
+        }
+        let mut node = node_at(id, packet.from_address.clone());
+        node.store_id.clone_from(&packet.from_store);
+        self.learned.insert(id, node);
+    }
+
+    /// Remembers a member's address that another one has reported, unless the member itself has.
+    pub(crate) fn learn_indirectly(&mut self, node: NodeInfo) {
+        if self
+            .member(node.id)
+            .is_some_and(|known| known.address != node.address)
+        {
+            self.learned.entry(node.id).or_insert(node);
+        }
+    }
+
+    pub(crate) fn envelope(&self, to: &NodeInfo, body: Body) -> Envelope {
+        let packet = Packet {
+            group: self.group,
+            cluster_id: self.identity.cluster_id.clone(),
+            from: self.identity.node_id,
+            from_store: self.identity.store_id.clone(),
+            from_address: self.address.clone(),
+            protocol: PROTOCOL,
+            level: self.level,
+            to: to.id,
+            to_store: to.store_id.clone(),
+            body,
+        };
+        let address = to.address.clone();
+        Envelope { address, packet }
+    }
+
+    /// Puts messages into packets, in order per receiver. Those for unknown nodes are lost.
+    pub(crate) fn envelopes(&self, messages: Vec<Message>) -> impl Iterator<Item = Envelope> {
+        let mut by_node: BTreeMap<NodeId, Vec<Message>> = BTreeMap::new();
+        for message in messages {
+            by_node.entry(message.to).or_default().push(message);
+        }
+        let known = by_node
+            .into_iter()
+            .filter_map(|(to, all)| Some((self.node(to)?, all)));
+        known.flat_map(move |(to, messages)| {
+            let envelope = move |messages| self.envelope(to, Body::Raft(messages));
+            packets(messages).into_iter().map(envelope)
+        })
+    }
+
+    /// Checks whether a packet, other than a response, is for this node and of a member.
+    pub(crate) fn check(&self, packet: &Packet) -> Result<(), ReceiveError> {
+        let (identity, membership) = (&self.identity, &self.membership);
+        let is_retired = membership.is_removed(packet.from);
+        let is_join =
+            matches!(&packet.body, Body::Request(_, request) if request.joining().is_some());
+        if is_join && packet.cluster_id.is_empty() && packet.to == 0 && !is_retired {
+            return Ok(());
+        }
+        // First the reason for most packets of another cluster.
+        if packet.cluster_id != identity.cluster_id {
+            return Err(ReceiveError::ForeignCluster);
+        }
+        if packet.to != identity.node_id && (packet.to != 0 || packet.body != Body::Moved) {
+            return Err(ReceiveError::WrongNode);
+        }
+        if !packet.to_store.is_empty() && packet.to_store != identity.store_id {
+            return Err(ReceiveError::WrongStore);
+        }
+        if is_retired {
+            return Err(ReceiveError::RemovedSender);
+        }
+        match membership.node(packet.from) {
+            Some(known) if !known.store_id.is_empty() && known.store_id != packet.from_store => {
+                Err(ReceiveError::ReplacedStore)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Describes a node of which only the address is known, and the id unless that is 0.
+pub(crate) fn node_at(id: NodeId, address: String) -> NodeInfo {
+    NodeInfo {
+        id,
+        address,
+        ..NodeInfo::default()
+    }
+}
+
+/// Splits messages into packets of bounded size.
+fn packets(messages: Vec<Message>) -> Vec<Vec<Message>> {
+    let mut packets: Vec<Vec<Message>> = Vec::new();
+    let mut room = 0;
+    for message in messages {
+        let bytes = bytes_of(&message);
+        match packets.last_mut() {
+            Some(packet) if bytes <= room && packet.len() < PACKET_MESSAGES => {
+                room -= bytes;
+                packet.push(message);
+            }
+            _ => {
+                room = PACKET_BYTES.saturating_sub(bytes);
+                packets.push(vec![message]);
+            }
+        }
+    }
+    packets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft::eraftpb::Entry;
+
+    #[test]
+    fn packets_are_bounded_and_in_order() {
+        let message = |index: u64, bytes| {
+            let mut entry = Entry::default();
+            entry.data = vec![0; bytes].into();
+            let mut message = Message::default();
+            message.index = index;
+            message.set_entries(vec![entry].into());
+            message
+        };
+        let sizes = [100, 100, PACKET_BYTES - 10, 200, PACKET_BYTES + 10];
+        let messages = (0..).zip(sizes).map(|(index, bytes)| message(index, bytes));
+        let packets = packets(messages.collect());
+        let order: Vec<Vec<u64>> = packets
+            .iter()
+            .map(|packet| packet.iter().map(|message| message.index).collect())
+            .collect();
+        assert_eq!(order, [vec![0, 1], vec![2], vec![3], vec![4]]);
+    }
+}

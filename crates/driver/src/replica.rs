@@ -1,0 +1,456 @@
+//! One member of one group, without threads, clock or sockets. A host runs it, and so does the simulator.
+//!
+//! The caller passes any number of [`Input`]s, calls [`Replica::drain`], and carries out the [`Output`]:
+//! first its actions in order, then its responses. It drains again when [`Replica::has_more`], and at
+//! [`Replica::deadline`]. After an error it calls [`Replica::stop`], and nothing else.
+//!
+//! Invariants:
+//! 1. Every request has exactly one response, from the one table in `requests.rs`.
+//! 2. Every [`Action::SendSnapshot`] and [`Action::MakeSnapshot`] is reported back once.
+//! 3. Entries are submitted only while the host's limit has room, so the store never blocks the caller.
+//!    Heartbeats and votes do not wait.
+//! 4. A response follows the entries that were committed before it on their way to the machine.
+
+mod forwarding;
+mod messages;
+mod moving;
+mod packets;
+mod proposing;
+mod requests;
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::SnapshotStatus;
+use raft::eraftpb::Message;
+
+pub use self::messages::{
+    Action, Backlog, Input, Leadership, MemoryLimits, NodeStatus, Output, PersistedHook, Refusal,
+    ReplicaConfig,
+};
+use self::requests::{Requests, Wait};
+use crate::apply::applier::Applier;
+use crate::apply::comparison::Comparison;
+use crate::consensus::peer::{self, CanWait, Committed, OnDurable, Peer};
+use crate::model::budget::{Budget, Reservation};
+use crate::model::destruction::has_machine_data;
+use crate::model::error::{Error, Result};
+use crate::model::ids::NodeId;
+use crate::model::log_store::LogStore;
+use crate::model::membership::{NodeInfo, contains};
+use crate::model::state_machine::{Preprocessor, StateMachine};
+use crate::options::NodeOptions;
+use crate::protocol::address_book::AddressBook;
+use crate::protocol::received_requests::ReceivedRequests;
+use crate::protocol::transport::{Body, ReceiveError};
+
+/// How long a commit waits for entries that carry it to the followers.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
+/// How long a follower collects committed entries for which no request waits: each batch costs a write.
+const APPLY_DELAY: Duration = Duration::from_millis(5);
+/// The bytes of these entries beyond which they do not wait.
+const COLLECTED_BYTES_MAX: usize = 64 << 10;
+
+/// One member of one group. `R` identifies the caller of a request.
+pub struct Replica<S: LogStore, R> {
+    peer: Peer<S>,
+    options: NodeOptions,
+    incarnation: u64,
+    book: AddressBook,
+    preprocessor: Option<Preprocessor>,
+    on_persisted: PersistedHook,
+    requests: Requests<R>,
+    /// The number of requests that this start has forwarded.
+    forwarded: u64,
+    received: ReceivedRequests,
+    /// Nodes that could not be reached and have not sent a packet since.
+    unreachable: HashSet<NodeId>,
+    /// The highest term of an applied entry.
+    applied_term: u64,
+    memory: MemoryLimits,
+    /// This group's share of [`MemoryLimits::requests`].
+    request_share: Arc<Budget>,
+    /// The entries that raft has accepted and that are not durable.
+    unpersisted: Reservation,
+    /// Messages with entries that wait for the disk.
+    held: VecDeque<(Message, Reservation)>,
+    /// Committed entries that are collected, their bytes, and when they are due.
+    collected: Option<(Committed, usize, Duration)>,
+    /// A commit that a follower lacks, and when to send it separately.
+    unshared: Option<(u64, Duration)>,
+    comparison: Comparison,
+    leadership: Leadership,
+    /// Whether the machine has the data of an earlier replica, until its first snapshot.
+    has_leftover_data: bool,
+    /// Set on a removed node: it neither campaigns nor leads.
+    is_quiet: bool,
+    /// The cause of a shutdown, and the tick at which it ends even with requests in progress.
+    stopping: Option<(Error, u64)>,
+    /// Whether the applier's report has left work for the next drain.
+    is_due: bool,
+    /// Whether the shutdown is complete.
+    has_ended: bool,
+    /// Logged refusals of packets, by sender.
+    refusals: HashSet<(NodeId, ReceiveError)>,
+    packets_refused: u64,
+    messages_dropped: u64,
+    out: Output<R>,
+}
+
+impl<S: LogStore, R> Replica<S, R> {
+    /// Starts the replica of an applier whose machine has the state in the store.
+    pub fn new(config: ReplicaConfig, applier: &mut Applier<S, impl StateMachine>) -> Result<Self> {
+        let ReplicaConfig {
+            options,
+            incarnation,
+            identity,
+            memory,
+            ..
+        } = config;
+        let (checkpoint, store) = (applier.configure(&options), applier.store().clone());
+        let has_leftover_data = applier.applied() == 0 && has_machine_data(&store)?;
+        let state = (applier.applied(), applier.membership().clone());
+        let mut peer = Peer::new(
+            (identity.node_id, incarnation),
+            options.peer.clone(),
+            store,
+            state,
+        )?;
+        peer.on_checkpoint(checkpoint);
+        let mut replica = Replica {
+            peer,
+            incarnation,
+            is_quiet: identity.removed,
+            book: AddressBook::new(config.group, config.address, options.level, identity),
+            preprocessor: applier.machine().preprocessor(),
+            on_persisted: config.on_persisted,
+            requests: Requests::default(),
+            forwarded: 0,
+            received: ReceivedRequests::default(),
+            unreachable: HashSet::new(),
+            applied_term: 0,
+            request_share: Budget::new(memory.group_request_bytes),
+            unpersisted: memory.unpersisted.reserve(0),
+            memory,
+            held: VecDeque::new(),
+            collected: None,
+            unshared: None,
+            comparison: Comparison::new(&options.application_version),
+            options,
+            leadership: Leadership::default(),
+            has_leftover_data,
+            stopping: None,
+            is_due: false,
+            has_ended: false,
+            refusals: HashSet::new(),
+            packets_refused: 0,
+            messages_dropped: 0,
+            out: Output::default(),
+        };
+        replica.follow_membership()?;
+        Ok(replica)
+    }
+
+    /// Returns the raft core, for checks.
+    #[cfg(feature = "core")]
+    pub fn peer(&self) -> &Peer<S> {
+        &self.peer
+    }
+
+    /// Returns the raft core, to inject faults.
+    #[cfg(feature = "core")]
+    pub fn peer_mut(&mut self) -> &mut Peer<S> {
+        &mut self.peer
+    }
+
+    /// Handles an input. `now` never decreases and counts pauses of the process, as CLOCK_BOOTTIME does.
+    pub fn handle(&mut self, input: Input<R>, now: Duration) -> Result<()> {
+        match input {
+            Input::Tick => self.tick(now),
+            Input::Packet(packet) => self.receive(packet, now),
+            Input::Request(request, caller) => self.on_request(request, caller),
+            Input::Read(consistency, caller) => self.read(consistency, caller, now),
+            Input::Persisted(number, result) => self.peer.on_persisted(number, result)?,
+            Input::Fetched(context) => self.peer.on_fetched(context),
+            Input::Refused(refusal) => self.on_refused(refusal),
+            Input::Unreachable(address) => self.on_unreachable(&address),
+            Input::SnapshotMade(outcome) => self.peer.on_snapshot(outcome),
+            Input::SnapshotSent(to, status) => self.peer.report_snapshot(to, status),
+            Input::MakeSnapshot => self.peer.request_snapshot(),
+            Input::Campaign => self.peer.campaign(),
+            Input::CommitZones(zones) => self.peer.set_commit_zones(zones),
+            Input::Shutdown => self.begin_shutdown(Error::ShutDown),
+        }
+        Ok(())
+    }
+
+    /// Handles the leader's snapshot, whose data is complete and staged.
+    pub fn on_snapshot_received(&mut self, message: Message, staged: S::Staged) {
+        self.peer.step_snapshot(message, staged);
+    }
+
+    /// Returns the work since the last call. After a shutdown it fails with its cause.
+    pub fn drain(&mut self, now: Duration) -> Result<Output<R>> {
+        if let Some((cause, _)) = self.stopping.take_if(|_| self.has_ended) {
+            return Err(cause);
+        }
+        self.release_held();
+        if self.unshared.take_if(|(_, at)| *at <= now).is_some() {
+            self.peer.share_commit();
+        }
+        let output = self.drain_peer()?;
+        self.unpersisted.resize(self.peer.unpersisted_bytes());
+        // Before other nodes can report the change.
+        self.follow_leader();
+        self.carry_out(output, now)?;
+        let (commit, shared) = (self.peer.commit(), self.peer.shared_commit());
+        if self.unshared.is_none_or(|(commit, _)| commit <= shared) {
+            self.unshared = (commit > shared).then(|| (commit, now + COMMIT_DELAY));
+        }
+        // The last responses and messages leave first.
+        self.is_due = self.is_shut_down();
+        self.has_ended = self.is_due;
+        Ok(std::mem::take(&mut self.out))
+    }
+
+    fn drain_peer(&mut self) -> Result<peer::Output> {
+        let acknowledge = |number, messages| -> OnDurable {
+            let envelopes = self.book.envelopes(messages).collect();
+            let on_persisted = Arc::clone(&self.on_persisted);
+            Box::new(move |result| on_persisted(number, result.map(|()| envelopes)))
+        };
+        let output = self.peer.drain(&acknowledge);
+        if let Err(Error::AcknowledgedEntriesLost { acknowledged, .. }) = output {
+            // The store is not opened again, whatever happens next.
+            self.book.identity.lost = acknowledged;
+            self.save_identity();
+        }
+        output
+    }
+
+    fn carry_out(&mut self, output: peer::Output, now: Duration) -> Result<()> {
+        let envelopes = self.book.envelopes(output.messages);
+        self.out.actions.extend(envelopes.map(Action::Send));
+        for message in output.snapshots {
+            let Some(to) = self.book.node(message.to) else {
+                self.peer
+                    .report_snapshot(message.to, SnapshotStatus::Failure);
+                continue;
+            };
+            let envelope = self.book.envelope(to, Body::Raft(Vec::new()));
+            self.out
+                .actions
+                .push(Action::SendSnapshot(Box::new(message), envelope));
+        }
+        if output.restore || output.committed.iter().any(|part| !part.changes.is_empty()) {
+            self.follow_membership()?;
+        }
+        if output.removed {
+            let successor = self.peer.membership().successor(self.peer.id());
+            self.mark_removed(successor.cloned());
+        }
+        for (round, index) in output.confirmed {
+            self.confirm_reads(round, index);
+        }
+        if output.restore {
+            self.apply_collected();
+            self.out.actions.push(Action::Restore);
+        }
+        for part in output.committed {
+            let due = now + APPLY_DELAY;
+            let (all, bytes, _) = self.collected.get_or_insert((Committed::default(), 0, due));
+            *bytes += part.bytes();
+            all.append(part);
+            if *bytes > COLLECTED_BYTES_MAX {
+                self.apply_collected();
+            }
+        }
+        let is_awaited = self.peer.is_leader()
+            || !self.out.responses.is_empty()
+            || self.requests.has(Wait::ENTRIES)
+            || self.requests.has(Wait::MACHINE);
+        if is_awaited
+            || output.snapshot_wanted
+            || self.collected.as_ref().is_some_and(|(.., due)| *due <= now)
+        {
+            self.apply_collected();
+        }
+        self.out.actions.extend(output.compact.map(Action::Compact));
+        self.out
+            .actions
+            .extend(output.snapshot_wanted.then_some(Action::MakeSnapshot));
+        Ok(())
+    }
+
+    fn apply_collected(&mut self) {
+        let collected = self.collected.take().map(|(committed, ..)| committed);
+        self.out.actions.extend(collected.map(Action::Apply));
+    }
+
+    /// Returns whether [`drain`](Self::drain) has work without another input.
+    pub fn has_more(&self) -> bool {
+        self.is_due
+            || self.peer.has_more()
+            || (self.is_holding() && self.memory.unpersisted.has_room())
+    }
+
+    /// Returns whether inputs wait for room in [`MemoryLimits::unpersisted`], which other groups may free.
+    pub fn is_holding(&self) -> bool {
+        !self.held.is_empty() || self.requests.has(Wait::DISK)
+    }
+
+    /// Returns when [`drain`](Self::drain) has work that waits for more of its kind.
+    pub fn deadline(&self) -> Option<Duration> {
+        let collected = self.collected.as_ref().map(|(.., due)| *due);
+        self.unshared
+            .map(|(_, due)| due)
+            .into_iter()
+            .chain(collected)
+            .min()
+    }
+
+    /// Returns the inputs that the caller may delay until the next one.
+    pub fn can_wait(&self) -> CanWait {
+        // Other groups may wait for the room, and a packet may cause the repetition of a request.
+        let is_tight = self.is_holding()
+            || self.unpersisted.bytes() > COLLECTED_BYTES_MAX
+            || !self.memory.unpersisted.has_room();
+        if is_tight || self.requests.has(Wait::RESPONSES) {
+            return CanWait::default();
+        }
+        self.peer.can_wait()
+    }
+
+    fn tick(&mut self, now: Duration) {
+        if self.is_quiet {
+            self.peer.tick_quietly(now);
+        } else {
+            self.peer.tick(now);
+            self.publish_address();
+        }
+        self.expire(self.peer.ticks());
+        if self.options.level > self.peer.membership().level {
+            self.peer.raise_level(self.book.common_level());
+        }
+    }
+
+    fn follow_leader(&mut self) {
+        let (term, leader) = (self.peer.term(), self.peer.leader());
+        if self.leadership != (Leadership { term, leader }) {
+            self.leadership = Leadership { term, leader };
+            self.out.actions.push(Action::Leadership(self.leadership));
+        }
+        self.finish_transfers();
+    }
+
+    /// Adopts the committed membership. A downgraded node may find the level in force only when it reads
+    /// its log again.
+    fn follow_membership(&mut self) -> Result<()> {
+        let membership = self.peer.membership();
+        let (level, supported) = (membership.level, self.options.level);
+        if level > supported {
+            return Err(Error::UnsupportedLevel { level, supported });
+        }
+        self.book.set_membership(membership.clone());
+        self.received.retain(|id| self.book.member(id).is_some());
+        self.unreachable.retain(|id| self.book.node(*id).is_some());
+        self.out
+            .actions
+            .push(Action::Membership(membership.clone()));
+        Ok(())
+    }
+
+    /// Records that this node is no member, and stops it if `successor` has taken its address too.
+    fn mark_removed(&mut self, successor: Option<NodeInfo>) {
+        let identity = &mut self.book.identity;
+        if identity.removed && (identity.successor.is_some() || successor.is_none()) {
+            return;
+        }
+        log::warn!(
+            "node {} was removed from group {}",
+            identity.node_id,
+            self.book.group
+        );
+        (identity.removed, identity.successor) = (true, successor.clone());
+        self.save_identity();
+        if let Some(successor) = successor.filter(|node| node.address == self.book.address) {
+            self.begin_shutdown(Error::StoreReplaced { by: successor.id });
+        }
+    }
+
+    fn save_identity(&mut self) {
+        self.out
+            .actions
+            .push(Action::SaveIdentity(self.book.identity.clone()));
+    }
+
+    /// Hands over and completes the requests in progress. Damage takes precedence as the cause.
+    fn begin_shutdown(&mut self, cause: Error) {
+        if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
+            self.stopping = Some((cause, self.peer.ticks() + 2 * self.election_ticks()));
+            if let Some(to) = self.peer.status().successor() {
+                self.peer.transfer_leader(to);
+            }
+        }
+    }
+
+    /// Returns whether a shutdown is complete, or has taken too long.
+    fn is_shut_down(&self) -> bool {
+        self.stopping.as_ref().is_some_and(|(_, until)| {
+            let leads_others = self.peer.is_leader() && self.peer.status().successor().is_some();
+            self.peer.ticks() >= *until || (!leads_others && self.requests.len() == 0)
+        })
+    }
+
+    /// Ends all requests, because the node stops. No message leaves.
+    pub fn stop(&mut self) -> Output<R> {
+        self.expire(u64::MAX);
+        self.held.clear();
+        self.unpersisted.resize(0);
+        self.out.actions.retain(|action| match action {
+            Action::Send(envelope) => matches!(envelope.packet.body, Body::Response(..)),
+            action => matches!(action, Action::SaveIdentity(_)),
+        });
+        std::mem::take(&mut self.out)
+    }
+
+    fn election_ticks(&self) -> u64 {
+        self.options.peer.election_ticks as u64
+    }
+
+    fn send(&mut self, to: &NodeInfo, body: Body) {
+        self.out
+            .actions
+            .push(Action::Send(self.book.envelope(to, body)));
+    }
+
+    /// Returns the status, without the queues and the clock of the host.
+    pub fn status(&self) -> NodeStatus {
+        let mut raft = self.peer.status();
+        raft.proposals = self.requests.count(Wait::ENTRIES);
+        raft.reads = self
+            .requests
+            .count(Wait::Round(0)..=Wait::Machine(u64::MAX));
+        let is_member = |id: &NodeId| contains(&raft.conf_state, *id);
+        // A new node has no configuration yet.
+        let has_left = !raft.conf_state.get_voters().is_empty() && !is_member(&raft.id);
+        NodeStatus {
+            removed: self.book.identity.removed || has_left,
+            disk_stall: Duration::ZERO,
+            packets: Backlog::default(),
+            requests: self.requests.len(),
+            apply: Backlog::default(),
+            messages_dropped: self.messages_dropped,
+            packets_refused: self.packets_refused,
+            differing_members: self
+                .comparison
+                .differing()
+                .iter()
+                .copied()
+                .filter(is_member)
+                .collect(),
+            raft,
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Requests that a node forwards to its leader.
+//!
+//! The response to a request is lost if its leader fails. But the sender finds a command in its own log.
+//! Such a command is *traced*: the leader accepts it only in the term that the sender knew, and marks its
+//! entry with its [`RequestKey`].
+//!
+//! Invariants:
+//! 1. The terms of the log never decrease. So once the sender has applied an entry of a later term, a traced
+//!    command that it has not met will never be applied, and may be repeated.
+//! 2. The log has at most one entry with a key: a traced command is sent again only in the same term, and
+//!    only while the leader still remembers its key. A leader that has restarted does not, but no longer leads
+//!    in that term. It refuses the repetition, which says nothing about the first one.
+//! 3. A snapshot may contain commands that the sender has not met. Those before it are no longer traced.
+
+use super::Replica;
+use super::messages::{Action, Refusal};
+use super::requests::{Caller, Forwarding, Wait, Waiting};
+use crate::model::ids::NodeId;
+use crate::model::log_store::LogStore;
+use crate::model::membership::NodeInfo;
+use crate::model::request::{Request, RequestError, RequestKey, RequestResult};
+use crate::protocol::received_requests::REMEMBERED;
+use crate::protocol::transport::Body;
+
+/// The limit of redirections to another leader.
+const ATTEMPTS_MAX: u8 = 4;
+
+/// Returns the body of a forwarded request.
+fn body(mut request: Request, incarnation: u64, counter: u64, term: Option<u64>) -> Body {
+    let key = RequestKey {
+        incarnation,
+        counter,
+    };
+    if let (Request::Propose(proposal), Some(term)) = (&mut request, term) {
+        (proposal.key, proposal.term) = (Some(key), term);
+    }
+    Body::Request(key, request)
+}
+
+impl<S: LogStore, R> Replica<S, R> {
+    /// Forwards a request of this node, or names the leader.
+    pub(super) fn forward_to_leader(&mut self, request: Request, waiting: Waiting<R>) {
+        let forwards = match waiting.caller {
+            Caller::Local(_) => self.options.forward_requests,
+            Caller::Remote(..) => false,
+            Caller::Replica => true,
+        };
+        match self.not_leader() {
+            RequestError::NotLeader {
+                leader: Some(leader),
+            } if forwards => {
+                let term = matches!(request, Request::Propose(_)).then(|| self.peer.term());
+                self.forward(&leader, term, request, waiting);
+            }
+            error => self.finish(waiting, Err(error)),
+        }
+    }
+
+    fn forward(
+        &mut self,
+        to: &NodeInfo,
+        term: Option<u64>,
+        request: Request,
+        mut waiting: Waiting<R>,
+    ) {
+        let attempts = waiting.forwarding.attempts + 1;
+        let is_late = term.is_some_and(|term| term < self.applied_term);
+        if is_late || attempts > ATTEMPTS_MAX || self.unreachable.contains(&to.id) {
+            // A leader that has just failed, for instance.
+            return self.finish(waiting, Err(RequestError::Dropped));
+        }
+        self.forwarded += 1;
+        self.send(
+            to,
+            body(request.clone(), self.incarnation, self.forwarded, term),
+        );
+        waiting.request = Some(Box::new(request));
+        waiting.forwarding = Forwarding {
+            to: to.id,
+            term,
+            was_repeated: false,
+            attempts,
+        };
+        self.requests
+            .insert(Wait::Response(self.forwarded), waiting);
+    }
+
+    /// Ends or redirects a request to which `from` has responded, unless only the log can tell its outcome.
+    pub(super) fn on_response(&mut self, from: NodeId, counter: u64, result: RequestResult) {
+        let wait = Wait::Response(counter);
+        let Some((_, mut waiting)) = self.requests.pop(wait..=wait) else {
+            return;
+        };
+        let is_final = match result {
+            Ok(_) => true,
+            Err(RequestError::OutcomeUnknown) => waiting.forwarding.term.is_none(),
+            Err(_) => !waiting.forwarding.was_repeated,
+        };
+        if !is_final || waiting.forwarding.to != from {
+            return self.requests.insert(wait, waiting);
+        }
+        match (result, waiting.request.take()) {
+            (
+                Err(RequestError::NotLeader {
+                    leader: Some(leader),
+                }),
+                Some(request),
+            ) => {
+                if leader.id == self.peer.id() {
+                    return self.start_in_order(*request, waiting);
+                }
+                // This node has not heard of the new leader's term yet.
+                self.forward(&leader, None, *request, waiting);
+            }
+            (result, _) => self.finish(waiting, result),
+        }
+    }
+
+    pub(super) fn on_refused(&mut self, refusal: Refusal) {
+        let counter = match refusal {
+            Refusal::Messages(to) => return self.peer.report_unreachable(to),
+            Refusal::Request(counter) => counter,
+        };
+        let wait = Wait::Response(counter);
+        let sent = self.requests.iter_mut(wait..=wait).next();
+        match sent.map(|(_, waiting)| waiting.forwarding) {
+            Some(sent) if sent.was_repeated => self.lose_contact(sent.to),
+            Some(sent) => self.on_response(sent.to, counter, Err(RequestError::Dropped)),
+            None => {}
+        }
+    }
+
+    pub(super) fn on_unreachable(&mut self, address: &str) {
+        let leader = self.peer.leader().and_then(|id| self.book.node(id));
+        let lost = self
+            .book
+            .others()
+            .chain(leader)
+            .filter(|node| node.address == address);
+        for id in lost.map(|node| node.id).collect::<Vec<_>>() {
+            self.peer.report_unreachable(id);
+            self.lose_contact(id);
+        }
+    }
+
+    /// Notes that packets to this node were lost, and ends the requests whose outcome is now unknown.
+    fn lose_contact(&mut self, id: NodeId) {
+        self.unreachable.insert(id);
+        self.end_untraced();
+    }
+
+    /// Notes that a snapshot has replaced entries, and ends the requests whose outcome is now unknown.
+    pub(super) fn end_tracing(&mut self) {
+        for (_, waiting) in self.requests.iter_mut(Wait::RESPONSES) {
+            waiting.forwarding.term = None;
+        }
+        self.end_untraced();
+    }
+
+    fn end_untraced(&mut self) {
+        let is_lost = |wait, waiting: &Waiting<R>| {
+            let Forwarding { to, term, .. } = waiting.forwarding;
+            Wait::RESPONSES.contains(&wait) && term.is_none() && self.unreachable.contains(&to)
+        };
+        for (_, waiting) in self.requests.extract(is_lost) {
+            self.finish(waiting, Err(RequestError::OutcomeUnknown));
+        }
+    }
+
+    /// Notes that a packet of this node has arrived, and sends it the traced commands that may be lost.
+    pub(super) fn regain_contact(&mut self, id: NodeId) {
+        if self.unreachable.is_empty() || !self.unreachable.remove(&id) {
+            return;
+        }
+        // Later requests may overtake these.
+        let oldest = Wait::Response(self.forwarded.saturating_sub(REMEMBERED / 2) + 1);
+        for (wait, waiting) in self.requests.iter_mut(oldest..=Wait::Response(u64::MAX)) {
+            let Forwarding { to, term, .. } = waiting.forwarding;
+            if to == id
+                && term.is_some()
+                && let (Wait::Response(counter), Some(request), Some(to)) =
+                    (wait, &waiting.request, self.book.node(id))
+            {
+                waiting.forwarding.was_repeated = true;
+                let body = body(Request::clone(request), self.incarnation, counter, term);
+                self.out
+                    .actions
+                    .push(Action::Send(self.book.envelope(to, body)));
+            }
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! The inputs and outputs of a replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::eraftpb::Message;
+use raft::{GetEntriesContext, SnapshotStatus};
+
+use crate::consensus::peer::{CanWait, Committed, Consistency, RaftStatus, SnapshotOutcome};
+use crate::model::budget::Budget;
+use crate::model::identity::Identity;
+use crate::model::ids::{GroupId, NodeId};
+use crate::model::membership::Membership;
+use crate::model::request::{Request, RequestResult};
+use crate::options::{HostOptions, NodeOptions};
+use crate::protocol::transport::{Body, Envelope, Packet};
+
+/// Called with the number of a Ready when it is durable or has failed. It has to cause an
+/// [`Input::Persisted`], and then to send the packets, which acknowledge the entries. It must not block: it
+/// runs on the thread that syncs the log store.
+pub type PersistedHook = Arc<dyn Fn(u64, raft_rocks::Result<Vec<Envelope>>) + Send + Sync>;
+
+/// What a replica starts with.
+pub struct ReplicaConfig {
+    /// The group in its packets.
+    pub group: GroupId,
+    /// The stored identity.
+    pub identity: Identity,
+    /// A random number per start, and the only source of randomness.
+    pub incarnation: u64,
+    /// The address of its host.
+    pub address: String,
+    /// Its options.
+    pub options: NodeOptions,
+    /// The limits of its host.
+    pub memory: MemoryLimits,
+    /// Receives the results of its writes.
+    pub on_persisted: PersistedHook,
+}
+
+/// The limits that the replicas of a host share. A clone is another handle.
+#[derive(Clone, Debug)]
+pub struct MemoryLimits {
+    /// Commands in progress.
+    pub requests: Arc<Budget>,
+    /// Received entries that wait for the disk.
+    pub held: Arc<Budget>,
+    /// Submitted entries that are not durable.
+    pub unpersisted: Arc<Budget>,
+    /// Groups whose machines block leave a share for the others.
+    pub(super) group_request_bytes: usize,
+}
+
+impl MemoryLimits {
+    /// Returns the limits of a host with these options.
+    pub fn new(options: &HostOptions) -> Self {
+        MemoryLimits {
+            requests: Budget::new(options.request_bytes_max),
+            held: Budget::new(options.received_bytes_max),
+            unpersisted: Budget::new(options.unpersisted_bytes_max),
+            group_request_bytes: options.request_bytes_max / options.apply_threads.max(1),
+        }
+    }
+}
+
+/// An input of a replica. Those of the applier and received snapshots have methods of their own.
+#[derive(Debug)]
+pub enum Input<R> {
+    /// One tick has passed. Missed ticks must not be repeated: a burst of them would let the leases and
+    /// elections of a paused node run ahead of its clock.
+    Tick,
+    /// A packet for this group has arrived.
+    Packet(Packet),
+    /// A request of this node.
+    Request(Request, R),
+    /// A read, whose response has an index that the machine has applied.
+    Read(Consistency, R),
+    /// The Ready with this number is durable, or lost.
+    Persisted(u64, raft_rocks::Result<()>),
+    /// Entries for a follower can be read ([`LogStore::set_async_fetch`](crate::LogStore::set_async_fetch)).
+    Fetched(GetEntriesContext),
+    /// The transport has not accepted a packet.
+    Refused(Refusal),
+    /// Packets to this address were lost, or may have been.
+    Unreachable(String),
+    /// An [`Action::MakeSnapshot`] has ended.
+    SnapshotMade(SnapshotOutcome),
+    /// The [`Action::SendSnapshot`] to this node has ended.
+    SnapshotSent(NodeId, SnapshotStatus),
+    /// The application asks for a snapshot.
+    MakeSnapshot,
+    /// The application asks for an election.
+    Campaign,
+    /// The application replaces the [zones](crate::PeerOptions::commit_zones).
+    CommitZones(BTreeMap<u64, u64>),
+    /// The application stops the node in good order.
+    Shutdown,
+}
+
+impl<R> Input<R> {
+    /// Returns whether this input has no effect before the next one.
+    pub fn can_wait(&self, can_wait: CanWait) -> bool {
+        match self {
+            Input::Persisted(_, Ok(())) => can_wait.persisted,
+            Input::Packet(packet) => packet.can_wait(can_wait),
+            _ => false,
+        }
+    }
+}
+
+/// What a replica has to know about a packet that has not left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// It had raft's messages for this node.
+    Messages(NodeId),
+    /// It had the forwarded request with this number.
+    Request(u64),
+}
+
+impl Refusal {
+    /// Returns what to report if the transport does not accept this packet.
+    pub fn of(packet: &Packet) -> Option<Self> {
+        match packet.body {
+            Body::Raft(_) => Some(Refusal::Messages(packet.to)),
+            Body::Request(key, _) => Some(Refusal::Request(key.counter)),
+            _ => None,
+        }
+    }
+}
+
+/// Work for the caller of a replica.
+#[derive(Debug)]
+pub enum Action {
+    /// Send a packet.
+    Send(Envelope),
+    /// Apply entries, and report the applier's progress.
+    Apply(Committed),
+    /// Restore the machine from the stored snapshot after the earlier entries, and report as above.
+    Restore,
+    /// Freeze the machine's state and store it as a snapshot.
+    MakeSnapshot,
+    /// Remove the entries before this index.
+    Compact(u64),
+    /// Stream the snapshot of this message, in packets like this one.
+    SendSnapshot(Box<Message>, Envelope),
+    /// Pass a checked packet of a snapshot stream to its side on this node, which replies like this.
+    SnapshotFrame(Box<Packet>, Envelope),
+    /// Write the identity, synced.
+    SaveIdentity(Identity),
+    /// Publish the leader.
+    Leadership(Leadership),
+    /// Publish the committed membership.
+    Membership(Membership),
+}
+
+/// The actions of a replica, and the responses that follow them.
+#[derive(Debug)]
+pub struct Output<R> {
+    /// The actions, in order.
+    pub actions: Vec<Action>,
+    /// The results of this node's requests.
+    pub responses: Vec<(R, RequestResult)>,
+}
+
+impl<R> Default for Output<R> {
+    fn default() -> Self {
+        let (actions, responses) = Default::default();
+        Output { actions, responses }
+    }
+}
+
+#[cfg(feature = "core")]
+impl<R> Output<R> {
+    /// Returns whether there is nothing to do.
+    pub fn is_empty(&self) -> bool {
+        self.actions.is_empty() && self.responses.is_empty()
+    }
+}
+
+/// The leader that a node knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Leadership {
+    /// The term.
+    pub term: u64,
+    /// The leader, if it is known.
+    pub leader: Option<NodeId>,
+}
+
+/// The content of a queue.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// The number of items.
+    pub count: usize,
+    /// The bytes of their entries and commands in memory.
+    pub bytes: usize,
+}
+
+/// The state of a node and the load of its queues.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct NodeStatus {
+    /// The raft core.
+    pub raft: RaftStatus,
+    /// Whether the node was removed from its cluster.
+    pub removed: bool,
+    /// How long the oldest write that is not durable has been waiting for the disk, in whole ticks.
+    pub disk_stall: Duration,
+    /// Packets of other nodes that wait.
+    pub packets: Backlog,
+    /// Requests in progress.
+    pub requests: usize,
+    /// Tasks that wait for the state machine.
+    pub apply: Backlog,
+    /// Messages of other nodes that were dropped at a memory limit.
+    pub messages_dropped: u64,
+    /// Refused packets: of another cluster, store or node.
+    pub packets_refused: u64,
+    /// Members whose state has differed from that of this node since its start
+    /// ([`NodeOptions::digest_entries`](crate::NodeOptions::digest_entries)).
+    pub differing_members: Vec<NodeId>,
+}

@@ -1,0 +1,98 @@
+//! Nodes that start with another address or context than their group has stored.
+//!
+//! The log replicates the addresses. But the leader sends its messages to the old one until this node has
+//! reported to it. If the leader has moved too, this node learns its address from any member that it finds.
+//!
+//! Invariants:
+//! 1. A node compares its description for as long as it runs, so a late request of an earlier start is undone.
+//! 2. The leader changes nothing but address and context, so a concurrent change of the role stays.
+
+use std::collections::BTreeSet;
+
+use raft_rocks::EntryId;
+
+use super::Replica;
+use super::requests::Caller;
+use crate::model::ids::NodeId;
+use crate::model::log_store::LogStore;
+use crate::model::membership::{MemberChange, MembershipError, NodeInfo, encode_changes};
+use crate::model::request::{Request, RequestError};
+use crate::protocol::address_book::node_at;
+use crate::protocol::transport::Body;
+
+/// Election timeouts without a leader after which the operator is told about seeds.
+const ELECTIONS_LOGGED: u64 = 15;
+
+fn is_same(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
+    node.address == address && node.context == context
+}
+
+impl<S: LogStore, R> Replica<S, R> {
+    /// Takes the next step if the group has another description of this node. Runs at each tick.
+    pub(super) fn publish_address(&mut self) {
+        let (id, address, context) = (self.peer.id(), &self.book.address, &self.options.context);
+        // A new member has only the description from its join, until its first snapshot.
+        if self
+            .book
+            .member(id)
+            .is_none_or(|stored| is_same(stored, address, context))
+        {
+            return;
+        }
+        let (ticks, group) = (self.peer.ticks() - 1, self.book.group);
+        if ticks == 0 {
+            log::info!(
+                "node {id} tells group {group} its new description, with the address {address}"
+            );
+        } else if ticks == ELECTIONS_LOGGED * self.election_ticks() {
+            log::warn!(
+                "the new address of node {id} in group {group} is not stored yet; if the other members have moved \
+                 too, start the node with one of their new addresses as a seed"
+            );
+        }
+        if self.peer.leader().is_some() {
+            if !self.requests.has_own() {
+                let mut node = node_at(id, address.clone());
+                node.context.clone_from(context);
+                self.admit(Request::Publish(node), Caller::Replica);
+            }
+        } else if ticks.is_multiple_of(self.election_ticks()) {
+            // Members may have exchanged their addresses, so the packets name no receiver.
+            let stored = self.book.others().map(|node| &node.address);
+            let addresses: BTreeSet<String> = stored.chain(&self.options.seeds).cloned().collect();
+            for address in addresses {
+                self.send(&node_at(0, address), Body::Moved);
+            }
+        }
+    }
+
+    /// Responds to a member that has moved with the latest known addresses of the others.
+    pub(super) fn send_members(&mut self, to: NodeId) {
+        if let Some(to) = self.book.node(to).filter(|_| to != self.peer.id()).cloned() {
+            let others = self.book.others().filter(|node| node.id != to.id);
+            self.send(&to, Body::Members(others.cloned().collect()));
+        }
+    }
+
+    /// Proposes the address and context of a member, unless they are stored.
+    pub(super) fn store_address(
+        &mut self,
+        node: NodeInfo,
+    ) -> Result<Option<EntryId>, RequestError> {
+        let stored = self.peer.membership().node(node.id);
+        let mut stored = stored.ok_or(MembershipError::UnknownNode(node.id))?.clone();
+        if is_same(&stored, &node.address, &node.context) {
+            return Ok(None);
+        }
+        (stored.address, stored.context) = (node.address, node.context);
+        let seen = self.peer.conf_state().clone();
+        let change = if seen.get_voters().contains(&node.id) {
+            MemberChange::Voter(stored)
+        } else {
+            MemberChange::Learner(stored)
+        };
+        self.peer
+            .propose_change(encode_changes(vec![change]), Some(&seen))
+            .map(Some)
+    }
+}

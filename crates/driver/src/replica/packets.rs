@@ -1,0 +1,172 @@
+//! Received packets, and the exchange of digests.
+
+use std::time::Duration;
+
+use raft::eraftpb::Message;
+
+use super::Replica;
+use super::messages::Action;
+use super::requests::Caller;
+use crate::apply::comparison::DigestReport;
+use crate::apply::digest::Digest;
+use crate::model::error::Error;
+use crate::model::ids::NodeId;
+use crate::model::log_store::LogStore;
+use crate::model::membership::{MembershipError, NodeInfo};
+use crate::model::request::{Request, RequestKey};
+use crate::protocol::address_book::node_at;
+use crate::protocol::transport::{Body, Packet, ReceiveError, bytes_of, has_entries};
+
+/// Refusals that are logged once.
+const REFUSALS_MAX: usize = 100;
+
+impl<S: LogStore, R> Replica<S, R> {
+    pub(super) fn receive(&mut self, packet: Packet, now: Duration) {
+        let checked = match &packet.body {
+            // The key proves the origin.
+            Body::Response(key, _) if key.incarnation == self.incarnation => Ok(()),
+            Body::Response(..) => Err(ReceiveError::UnknownRequest),
+            _ => self.book.check(&packet),
+        };
+        if let Err(error) = checked {
+            return self.refuse(packet, error);
+        }
+        let from = packet.from;
+        if matches!(packet.body, Body::Raft(_) | Body::Moved | Body::Members(_))
+            && from != self.peer.id()
+        {
+            self.book.learn(&packet);
+        }
+        self.regain_contact(from);
+        match packet.body {
+            Body::Raft(messages) => {
+                let own = messages.into_iter().filter(|message| message.from == from);
+                own.for_each(|message| self.step(message));
+            }
+            Body::Request(key, request) => {
+                let from = node_at(from, packet.from_address);
+                self.on_forwarded(from, packet.level, key, request);
+            }
+            Body::Response(key, result) => self.on_response(from, key.counter, result),
+            Body::Snapshot(..) => {
+                if let Some(to) = self.book.node(from) {
+                    let reply = self.book.envelope(to, Body::Raft(Vec::new()));
+                    self.out
+                        .actions
+                        .push(Action::SnapshotFrame(Box::new(packet), reply));
+                }
+            }
+            Body::Moved => self.send_members(from),
+            Body::Members(nodes) => nodes
+                .into_iter()
+                .for_each(|node| self.book.learn_indirectly(node)),
+            Body::Digest(_) | Body::Removed(_) if self.book.member(from).is_none() => {}
+            Body::Digest(report) => self.compare_digest(from, &report, now),
+            Body::Removed(successor) => {
+                // The log will not report the removal; the node must not disturb elections.
+                self.mark_removed(successor);
+                self.is_quiet = true;
+                self.expire(u64::MAX);
+            }
+            // The host handles these.
+            Body::Recovery(_) => {}
+        }
+    }
+
+    fn refuse(&mut self, packet: Packet, error: ReceiveError) {
+        let (from, group) = (packet.from, self.book.group);
+        self.packets_refused += 1;
+        if self.refusals.len() >= REFUSALS_MAX {
+            self.refusals.clear();
+        }
+        if self.refusals.insert((from, error)) {
+            log::warn!("packets of node {from} for group {group} are refused: {error}");
+        }
+        if error == ReceiveError::RemovedSender && !matches!(packet.body, Body::Removed(_)) {
+            // A removed node does not learn of it from the log. A lost notice is repeated with the next packet.
+            let successor = self.peer.membership().successor(from).cloned();
+            self.send(
+                &node_at(from, packet.from_address),
+                Body::Removed(successor),
+            );
+        }
+    }
+
+    /// Passes a message to raft. Messages with entries wait while the disk is busy.
+    fn step(&mut self, message: Message) {
+        if !has_entries(&message) {
+            self.peer.step(message);
+        } else if self.held.is_empty() && self.memory.unpersisted.has_room() {
+            self.append(message);
+        } else if let Some(reservation) = self.memory.held.try_reserve(bytes_of(&message)) {
+            self.held.push_back((message, reservation));
+        } else {
+            // The leader repeats it.
+            self.messages_dropped += 1;
+        }
+    }
+
+    fn append(&mut self, message: Message) {
+        self.unpersisted
+            .resize(self.unpersisted.bytes() + bytes_of(&message));
+        self.peer.step(message);
+    }
+
+    /// Continues with the inputs that have waited for the disk.
+    pub(super) fn release_held(&mut self) {
+        while self.memory.unpersisted.has_room()
+            && let Some((message, _)) = self.held.pop_front()
+        {
+            self.append(message);
+        }
+        self.release_proposals();
+    }
+
+    /// Handles the request of a node that supports `level`.
+    fn on_forwarded(&mut self, from: NodeInfo, level: u32, key: RequestKey, request: Request) {
+        // A packet that was delivered twice, or a command that was sent again. A repeated join does no harm.
+        let is_joining = request.joining().is_some();
+        if !is_joining && !self.received.insert(from.id, key) {
+            return;
+        }
+        let error = match &request {
+            _ if is_joining && level < self.peer.membership().level => {
+                MembershipError::EarlierVersion
+            }
+            Request::Publish(node) if node.id != from.id => {
+                MembershipError::UnexpectedNode(node.id)
+            }
+            _ => return self.admit(request, Caller::Remote(Box::new(from), key)),
+        };
+        self.send(&from, Body::Response(key, Err(error.into())));
+    }
+
+    /// Sends a digest of this node to the other members. An interval whose digests are lost is not compared.
+    pub(super) fn report_digest(&mut self, digest: Digest) {
+        let report = self.comparison.add(digest);
+        let send = |to| Action::Send(self.book.envelope(to, Body::Digest(report.clone())));
+        self.out.actions.extend(self.book.others().map(send));
+    }
+
+    /// Compares the digest of another member, and stops this node if its state has diverged.
+    fn compare_digest(&mut self, from: NodeId, report: &DigestReport, now: Duration) {
+        let (compared, index) = (self.comparison.receive(from, report, now), report.last());
+        if compared.is_new {
+            log::error!(
+                "node {from} of group {} has applied other entries than this one before index {}, or with other \
+                 results: the state of one of them is wrong",
+                self.book.group,
+                index + 1
+            );
+        }
+        if let (Some(response), Some(to)) = (compared.response, self.book.node(from).cloned()) {
+            self.send(&to, Body::Digest(response));
+        }
+        if compared.has_diverged && self.book.identity.diverged == 0 {
+            // The store is not opened again, whatever happens next.
+            self.book.identity.diverged = index;
+            self.save_identity();
+            self.begin_shutdown(Error::StateDiverged { index });
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! The way of a request through the table: admitted, started, and finished.
+//!
+//! Invariants:
+//! 1. A proposal is applied only if the applied entry has its index *and* its term: after a change
+//!    of leaders another entry may be at its index.
+//! 2. It is dropped only if another entry is applied at its index, or one of a later term before it: terms
+//!    never decrease along the log. Its absence from this node's log proves nothing: a later leader may still
+//!    have it. Every other end has an unknown outcome.
+//! 3. A linearizable read is served once the machine has applied the index of its round.
+
+use std::time::Duration;
+
+use raft_rocks::EntryId;
+
+use super::Replica;
+use super::messages::Output;
+use super::requests::{Caller, Forwarding, Wait, Waiting};
+use crate::apply::applier::{AppliedEntry, Progress};
+use crate::consensus::peer::Consistency;
+use crate::model::error::Error;
+use crate::model::ids::{NodeId, node_number};
+use crate::model::log_store::LogStore;
+use crate::model::membership::{
+    MemberChange, MembershipChange, MembershipError, NodeInfo, decode_conf_change,
+    decode_conf_state, encode_changes,
+};
+use crate::model::request::{Applied, Proposal, Request, RequestError, RequestResult, Response};
+use crate::model::retention::ENTRY_OVERHEAD_BYTES;
+use crate::protocol::transport::Body;
+
+/// The limit for the output of a preprocessor, which must fit a packet.
+const PROCESSED_BYTES_MAX: usize = 5 << 20;
+
+impl<S: LogStore, R> Replica<S, R> {
+    pub(super) fn on_request(&mut self, request: Request, caller: R) {
+        self.admit(request, Caller::Local(caller));
+    }
+
+    pub(super) fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
+        Waiting {
+            caller,
+            until: self
+                .peer
+                .ticks()
+                .saturating_add(self.options.peer.request_ticks)
+                .saturating_add(1),
+            request: None,
+            joined: None,
+            forwarding: Forwarding::default(),
+            _memory: None,
+        }
+    }
+
+    /// Starts a request within the limits. The host limits the number of local ones.
+    pub(super) fn admit(&mut self, request: Request, caller: Caller<R>) {
+        let (bytes, max) = (request.bytes(), self.options.command_bytes_max);
+        let is_full = matches!(caller, Caller::Remote(..))
+            && self.requests.len() >= self.options.requests_max;
+        let mut waiting = self.waiting(caller);
+        let share = self.request_share.try_reserve(bytes);
+        waiting._memory =
+            share.and_then(|share| Some((share, self.memory.requests.try_reserve(bytes)?)));
+        let error = if bytes > max && matches!(request, Request::Propose(_)) {
+            RequestError::TooLarge { bytes, max }
+        } else if self.book.identity.removed {
+            RequestError::Removed
+        } else if self.stopping.is_some() {
+            RequestError::Dropped
+        } else if is_full || waiting._memory.is_none() {
+            RequestError::Busy
+        } else {
+            return self.start_in_order(request, waiting);
+        };
+        self.finish(waiting, Err(error));
+    }
+
+    /// Starts a request, unless it is a proposal that has to wait for the disk.
+    pub(super) fn start_in_order(&mut self, request: Request, mut waiting: Waiting<R>) {
+        let is_proposal = matches!(request, Request::Propose(_)) && self.peer.is_leader();
+        if is_proposal && (!self.memory.unpersisted.has_room() || self.requests.has(Wait::DISK)) {
+            waiting.request = Some(Box::new(request));
+            return self.requests.insert(Wait::Disk, waiting);
+        }
+        self.start(request, waiting);
+    }
+
+    /// Starts the proposals that have waited for the disk. Another leader has another disk.
+    pub(super) fn release_proposals(&mut self) {
+        while (self.memory.unpersisted.has_room() || !self.peer.is_leader())
+            && let Some((_, mut waiting)) = self.requests.pop(Wait::DISK)
+            && let Some(request) = waiting.request.take()
+        {
+            self.start(*request, waiting);
+        }
+    }
+
+    fn start(&mut self, request: Request, mut waiting: Waiting<R>) {
+        if !self.peer.is_leader() {
+            return self.forward_to_leader(request, waiting);
+        }
+        let proposed = match request {
+            Request::Propose(proposal) => self.propose(proposal).map(Some),
+            Request::ChangeMembership(change) => self.change_membership(change).map(Some),
+            Request::Join(node) => self.join(
+                NodeInfo {
+                    replaces: 0,
+                    ..node
+                },
+                &mut waiting.joined,
+            ),
+            Request::Replace(node) => self.join(node, &mut waiting.joined),
+            Request::Publish(node) => self.store_address(node),
+            Request::TransferLeader(to) => return self.transfer_leader(to, waiting),
+        };
+        match proposed {
+            Ok(Some(EntryId { index, term })) => {
+                self.requests.insert(Wait::Entry(index, term), waiting)
+            }
+            Ok(None) => self.finish_applied(waiting),
+            Err(error) => self.finish(waiting, Err(error)),
+        }
+        // The client may read from the node that forwarded its request.
+        self.peer.share_commits_at_once(self.requests.has_remote());
+    }
+
+    fn propose(&mut self, mut proposal: Proposal) -> Result<EntryId, RequestError> {
+        if proposal.term != 0 && proposal.term != self.peer.term() {
+            return Err(self.not_leader());
+        }
+        if let Some(preprocessor) = &self.preprocessor {
+            proposal.command = preprocessor(proposal.command)?;
+        }
+        let (bytes, max) = (proposal.command.len(), PROCESSED_BYTES_MAX);
+        if bytes > max {
+            return Err(RequestError::TooLarge { bytes, max });
+        }
+        self.unpersisted
+            .resize(self.unpersisted.bytes() + bytes + ENTRY_OVERHEAD_BYTES as usize);
+        self.peer.propose(proposal)
+    }
+
+    fn change_membership(&mut self, request: MembershipChange) -> Result<EntryId, RequestError> {
+        let invalid = |e: Error| MembershipError::Raft(e.to_string());
+        let change = decode_conf_change(&request.change).map_err(invalid)?;
+        let seen = decode_conf_state(&request.seen).map_err(invalid)?;
+        self.peer
+            .propose_change((change, request.nodes), seen.as_ref())
+    }
+
+    /// Adds a node as a learner, unless an earlier request of it or of a member has.
+    fn join(
+        &mut self,
+        mut node: NodeInfo,
+        joined: &mut Option<NodeId>,
+    ) -> Result<Option<EntryId>, RequestError> {
+        let membership = self.peer.membership();
+        let is_same = |known: &&NodeInfo| {
+            known.store_id == node.store_id
+                && [0, known.id, node_number(known.id)].contains(&node.id)
+        };
+        if let Some(known) = membership.nodes.iter().find(is_same) {
+            *joined = Some(known.id);
+            return Ok(None);
+        }
+        if node.replaces != 0 {
+            node = self.peer.replacement(node)?;
+        } else if node.id == 0 {
+            node.id = membership.next_id();
+        }
+        *joined = Some(node.id);
+        let change = encode_changes(vec![MemberChange::Learner(node)]);
+        self.peer.propose_change(change, None).map(Some)
+    }
+
+    fn transfer_leader(&mut self, to: NodeId, mut waiting: Waiting<R>) {
+        if !self.peer.conf_state().get_voters().contains(&to) {
+            return self.finish(waiting, Err(MembershipError::UnknownNode(to).into()));
+        }
+        self.peer.transfer_leader(to);
+        waiting.until = self.peer.ticks() + 2 * self.election_ticks() + 1;
+        self.requests.insert(Wait::Leader(to), waiting);
+    }
+
+    pub(super) fn finish_transfers(&mut self) {
+        while let Some(leader) = self.peer.leader().map(Wait::Leader)
+            && let Some((_, waiting)) = self.requests.pop(leader..=leader)
+        {
+            self.finish(waiting, Ok(Response::LeaderTransferred));
+        }
+    }
+
+    pub(super) fn read(&mut self, consistency: Consistency, caller: R, now: Duration) {
+        let waiting = self.waiting(Caller::Local(caller));
+        if self.book.identity.removed && consistency != Consistency::Stale {
+            return self.finish(waiting, Err(RequestError::Removed));
+        }
+        if self.has_leftover_data || self.book.identity.diverged != 0 {
+            return self.finish(waiting, Err(RequestError::Dropped));
+        }
+        let wait = match consistency {
+            Consistency::Leader if !self.peer.is_leader() => {
+                return self.finish(waiting, Err(self.not_leader()));
+            }
+            Consistency::Stale | Consistency::Leader => return self.finish_applied(waiting),
+            Consistency::Lease if self.peer.has_lease(now) => Wait::Machine(self.peer.commit()),
+            Consistency::Lease | Consistency::Linearizable => {
+                Wait::Round(self.peer.request_read(now))
+            }
+        };
+        self.requests.insert(wait, waiting);
+        self.serve_reads();
+    }
+
+    pub(super) fn confirm_reads(&mut self, round: u64, index: u64) {
+        while let Some((_, waiting)) = self.requests.pop(Wait::Round(0)..=Wait::Round(round)) {
+            self.requests.insert(Wait::Machine(index), waiting);
+        }
+        self.serve_reads();
+    }
+
+    fn serve_reads(&mut self) {
+        let reached = Wait::Machine(0)..=Wait::Machine(self.peer.applied());
+        while let Some((_, waiting)) = self.requests.pop(reached.clone()) {
+            self.finish_applied(waiting);
+        }
+    }
+
+    /// Handles the applier's report, and returns the responses that it completes. It handles no Ready, so
+    /// the applier's thread can call it and respond without a thread switch. Call it only after a
+    /// [`drain`](Self::drain), not between one and its inputs.
+    pub fn on_applied(&mut self, progress: Progress) -> Output<R> {
+        self.peer.on_applied(progress.applied);
+        match progress.entries {
+            Some(entries) => entries.into_iter().for_each(|entry| self.settle(entry)),
+            None => {
+                self.has_leftover_data = false;
+                self.end_tracing();
+            }
+        }
+        // A snapshot has replaced these.
+        let passed = Wait::Entry(0, 0)..=Wait::Entry(progress.applied, u64::MAX);
+        while let Some((_, waiting)) = self.requests.pop(passed.clone()) {
+            self.finish(waiting, Err(RequestError::OutcomeUnknown));
+        }
+        self.serve_reads();
+        self.peer.share_commits_at_once(self.requests.has_remote());
+        progress
+            .digests
+            .into_iter()
+            .for_each(|digest| self.report_digest(digest));
+        if let Some(checkpoint) = progress.checkpoint {
+            self.peer.on_checkpoint(checkpoint);
+        }
+        // A shutdown ends with the last request.
+        self.is_due |= progress.checkpoint.is_some() || self.stopping.is_some();
+        std::mem::take(&mut self.out)
+    }
+
+    /// Ends the request of an applied entry, and those that can never be applied after it.
+    fn settle(&mut self, entry: AppliedEntry) {
+        let AppliedEntry {
+            index,
+            term,
+            key,
+            result,
+        } = entry;
+        let own = match key.filter(|key| key.incarnation == self.incarnation) {
+            Some(key) => Wait::Response(key.counter),
+            None => Wait::Entry(index, term),
+        };
+        if let Some((_, waiting)) = self.requests.pop(own..=own) {
+            self.finish(
+                waiting,
+                result.map(|output| Response::Applied(Applied { index, output })),
+            );
+        }
+        while let Some((_, other)) = self
+            .requests
+            .pop(Wait::Entry(index, 0)..=Wait::Entry(index, u64::MAX))
+        {
+            self.finish(other, Err(RequestError::Dropped));
+        }
+        if term > self.applied_term {
+            self.applied_term = term;
+            let is_passed = |wait, waiting: &Waiting<R>| match wait {
+                Wait::Entry(at, proposed) => at > index && proposed < term,
+                Wait::Response(_) => waiting.forwarding.term.is_some_and(|traced| traced < term),
+                _ => false,
+            };
+            for (_, waiting) in self.requests.extract(is_passed) {
+                self.finish(waiting, Err(RequestError::Dropped));
+            }
+        }
+    }
+
+    /// Ends the requests that expire at `tick` or earlier.
+    pub(super) fn expire(&mut self, tick: u64) {
+        for (wait, waiting) in self.requests.extract(|_, waiting| waiting.until <= tick) {
+            let error = match wait {
+                Wait::Entry(..) | Wait::Response(_) => RequestError::OutcomeUnknown,
+                Wait::Leader(_) if tick == u64::MAX => RequestError::OutcomeUnknown,
+                Wait::Disk | Wait::Round(_) | Wait::Machine(_) | Wait::Leader(_) => {
+                    RequestError::Dropped
+                }
+            };
+            self.finish(waiting, Err(error));
+        }
+    }
+
+    pub(super) fn not_leader(&self) -> RequestError {
+        let leader = self.peer.leader().and_then(|id| self.book.node(id));
+        RequestError::NotLeader {
+            leader: leader.cloned().map(Box::new),
+        }
+    }
+
+    /// Ends a request that needs no entry.
+    fn finish_applied(&mut self, waiting: Waiting<R>) {
+        let (index, output) = (self.peer.applied(), None);
+        self.finish(waiting, Ok(Response::Applied(Applied { index, output })));
+    }
+
+    pub(super) fn finish(&mut self, waiting: Waiting<R>, mut result: RequestResult) {
+        if let (Some(id), Ok(response)) = (waiting.joined, &mut result) {
+            let membership = self.peer.membership().clone();
+            *response = Response::Joined { id, membership };
+        }
+        match waiting.caller {
+            Caller::Local(caller) => self.out.responses.push((caller, result)),
+            Caller::Remote(to, key) => {
+                self.send(&to, Body::Response(key, result.map(Response::fit_to_send)))
+            }
+            Caller::Replica => {}
+        }
+    }
+}

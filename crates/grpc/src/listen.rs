@@ -1,0 +1,71 @@
+//! A host with its transport and its port.
+
+use std::io;
+use std::sync::Arc;
+
+use raft_rocks_driver::{Host, HostOptions, StartError};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use crate::link::TransportOptions;
+use crate::server::Server;
+use crate::tls::{Tls, TlsError};
+use crate::transport::GrpcTransport;
+
+/// The reason why a host does not listen.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ListenError {
+    /// The port could not be opened.
+    #[error("cannot listen on {address}: {source}; give a free HOST:PORT of this machine")]
+    Bind {
+        /// The address in the options.
+        address: String,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// The certificate is not that of a node.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The host could not be created.
+    #[error(transparent)]
+    Host(#[from] StartError),
+}
+
+/// Keeps the port of a host open until it is dropped.
+#[derive(Debug)]
+#[must_use = "the host receives nothing once this is dropped"]
+pub struct Listening {
+    /// Its drop aborts the server.
+    _server: JoinSet<io::Result<()>>,
+}
+
+/// Creates a host that sends over gRPC and listens on [`HostOptions::address`]. Its groups and connections run on
+/// [`HostOptions::runtime`], or else on the current runtime, which must not block then.
+///
+/// It serves the other hosts only. For the `Cluster` service, or another address to listen on, combine
+/// [`GrpcTransport`] and [`Server`] yourself.
+///
+/// # Errors
+/// Nothing has been started.
+pub async fn listen(
+    mut options: HostOptions,
+    tls: Option<Tls>,
+) -> Result<(Host, Listening), ListenError> {
+    let address = options.address.clone();
+    let listener = TcpListener::bind(&address).await;
+    let listener = listener.map_err(|source| ListenError::Bind { address, source })?;
+    let runtime = options.runtime.get_or_insert_with(Handle::current).clone();
+    let _entered = runtime.enter();
+    let transport = Arc::new(GrpcTransport::new(
+        TransportOptions::default(),
+        tls.clone(),
+    )?);
+    let host = Host::new(transport.clone(), options)?;
+    transport.report_to(host.transport_handle());
+    let server = Server::new(host.transport_handle(), tls);
+    let mut _server = JoinSet::new();
+    _server.spawn(server.serve(listener, std::future::pending()));
+    Ok((host, Listening { _server }))
+}
