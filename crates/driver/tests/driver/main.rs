@@ -14,6 +14,7 @@ mod damage;
 mod divergence;
 mod errors;
 mod faults;
+mod hosts;
 mod large_snapshot;
 mod lifecycles;
 mod limits;

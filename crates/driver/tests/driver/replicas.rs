@@ -3,8 +3,8 @@
 use raft_rocks::record::{AppliedConfState, decode_meta, encode_meta};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_driver::{
-    Builder, Consistency, JoinOptions, Lane, MembershipError, RequestError, Session, StartError,
-    destroy_replica,
+    Builder, Consistency, Error, JoinOptions, Lane, MembershipError, RequestError, Session,
+    StartError, destroy_replica,
 };
 
 use crate::cluster::{
@@ -238,4 +238,42 @@ async fn older_store_keeps_its_records_unless_its_group_is_destroyed() {
     assert_eq!(durable(&cluster, 1).identity().unwrap(), None);
     let refused = durable(&cluster, 1).bootstrap(1).err();
     assert!(matches!(refused, Some(StartError::LeftoverData)));
+}
+
+/// With `alone_when_removed` it became a writable cluster with old data, next to the real one.
+#[tokio::test]
+async fn older_copy_of_a_replaced_store_never_starts_alone() {
+    let mut cluster = three().await;
+    cluster.adapt = Box::new(|options| options.alone_when_removed = true);
+    cluster.halt(3).await;
+    for copy in [8, 9] {
+        let copied = std::process::Command::new("cp")
+            .arg("-r")
+            .args([cluster.dir(3), cluster.dir(copy)])
+            .status();
+        assert!(copied.unwrap().success());
+    }
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
+    let new = rejoin(&cluster, 3).await.unwrap();
+    replaces(&new, 3).await;
+    new.halt().await;
+
+    // At another address it is a removed node.
+    let elsewhere = cluster.builder(9).open().unwrap();
+    status_when(&elsewhere, "the notice", |status| status.removed).await;
+    elsewhere.halt().await;
+    assert_eq!(cluster.builder(9).open().unwrap().cluster_id(), CLUSTER_ID);
+
+    // At the address of its successor it has to be replaced again.
+    let builder = || cluster.builder_on(3, cluster.store(8), cluster.network.endpoint(address(3)));
+    let cause = builder().open().unwrap().stopped().await;
+    assert!(
+        matches!(*cause, Error::StoreReplaced { by } if by == new.id()),
+        "{cause}"
+    );
+    let refused = builder().open().map(drop).unwrap_err();
+    assert!(
+        matches!(refused, StartError::Node(Error::StoreReplaced { .. })),
+        "{refused}"
+    );
 }

@@ -1,0 +1,450 @@
+//! Hosts with several groups.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread::ThreadId;
+
+use parking_lot::Mutex;
+use raft::eraftpb::MessageType;
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_driver::{
+    Builder, Command, Consistency, Error, Host, HostOptions, JoinOptions, Node, NodeOptions,
+    Packet, RequestError, SendError, SnapshotSource, StartError, StateMachine, Transport, Writes,
+    destroy_replica,
+};
+use raft_rocks_testkit::{LocalNetwork, scratch};
+use tempfile::TempDir;
+use tokio::task::JoinSet;
+
+use crate::cluster::{CLUSTER_ID, TICK, address, retried, seed, status_when, unsynced, until};
+use crate::machines::{Journal, PANIC};
+
+/// Blocks threads until it is opened or dropped.
+#[derive(Clone, Default)]
+struct Gate {
+    waiting: Arc<Mutex<Vec<mpsc::Sender<()>>>>,
+    is_closed: Arc<AtomicU64>,
+}
+
+impl Gate {
+    fn pass(&self) {
+        let (sender, opened) = mpsc::channel();
+        {
+            let mut waiting = self.waiting.lock();
+            if self.is_closed.load(Ordering::SeqCst) == 0 {
+                return;
+            }
+            waiting.push(sender);
+        }
+        let _ = opened.recv_timeout(2 * crate::cluster::DEADLINE);
+    }
+
+    fn close(&self) {
+        self.is_closed.store(1, Ordering::SeqCst);
+    }
+
+    fn open(&self) {
+        let mut waiting = self.waiting.lock();
+        self.is_closed.store(0, Ordering::SeqCst);
+        waiting.clear();
+    }
+
+    async fn holds(&self, threads: usize) {
+        until("blocked threads", || async {
+            (self.waiting.lock().len() == threads).then_some(())
+        })
+        .await;
+    }
+}
+
+/// A journal that waits at a gate for the command "block", and in snapshots after the command "large".
+#[derive(Clone, Default)]
+struct Gated {
+    journal: Journal,
+    gate: Gate,
+    threads: Arc<Mutex<HashSet<ThreadId>>>,
+}
+
+impl StateMachine for Gated {
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        writes: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        self.threads.lock().insert(std::thread::current().id());
+        if commands.iter().any(|command| command.data == b"block") {
+            self.gate.pass();
+        }
+        self.journal.apply_batch(commands, writes)
+    }
+
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let is_large = self
+            .journal
+            .commands
+            .iter()
+            .any(|command| command == b"large");
+        let (source, gate) = (
+            self.journal.snapshot_source()?,
+            is_large.then(|| self.gate.clone()),
+        );
+        Ok(Box::new(move |out| {
+            gate.inspect(Gate::pass);
+            source(out)
+        }))
+    }
+
+    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
+        self.journal.restore_from(source)
+    }
+}
+
+/// Counts heartbeats and their responses, by group.
+struct Counting(Arc<dyn Transport>, Arc<Mutex<BTreeMap<u64, u64>>>);
+
+impl Transport for Counting {
+    fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
+        let mut types = packet
+            .raft_messages()
+            .iter()
+            .map(|message| message.get_msg_type());
+        if types.any(|kind| kind == MessageType::MsgHeartbeat) {
+            *self.1.lock().entry(packet.group).or_default() += 1;
+        }
+        self.0.send(address, packet)
+    }
+}
+
+struct Hosts {
+    /// By host and group.
+    nodes: BTreeMap<(u64, u64), Node<Gated>>,
+    hosts: BTreeMap<u64, (Host, RaftStore)>,
+    heartbeats: Arc<Mutex<BTreeMap<u64, u64>>>,
+    machine: Gated,
+    options: NodeOptions,
+    _dir: TempDir,
+}
+
+impl Hosts {
+    fn new(count: u64, adapt: fn(&mut HostOptions, &mut StoreOptions)) -> Self {
+        let (dir, network, heartbeats) = (
+            scratch().unwrap(),
+            LocalNetwork::new(seed()),
+            Arc::default(),
+        );
+        let start = |id| {
+            let (mut options, mut store) = (HostOptions::new(address(id)), unsynced());
+            options.tick = TICK;
+            adapt(&mut options, &mut store);
+            let transport = Counting(network.endpoint(address(id)), Arc::clone(&heartbeats));
+            let host = Host::new(Arc::new(transport), options).unwrap();
+            network.listen(address(id), host.transport_handle());
+            (
+                id,
+                (
+                    host,
+                    RaftStore::open(dir.path().join(address(id)), store).unwrap(),
+                ),
+            )
+        };
+        Hosts {
+            nodes: BTreeMap::new(),
+            hosts: (1..=count).map(start).collect(),
+            heartbeats,
+            machine: Gated::default(),
+            options: NodeOptions::default(),
+            _dir: dir,
+        }
+    }
+
+    fn builder(
+        &self,
+        host: u64,
+        group: u64,
+    ) -> Result<Builder<RaftMachineStorage, Gated>, StartError> {
+        let (host, store) = &self.hosts[&host];
+        host.builder(
+            store.group(group).unwrap(),
+            self.machine.clone(),
+            self.options.clone(),
+        )
+    }
+
+    /// Founds a group on these hosts. All groups have the same cluster id and node ids, so that only the group
+    /// tells their packets apart.
+    fn found(&mut self, group: u64, hosts: &[u64]) {
+        let builders = Vec::from_iter(
+            hosts
+                .iter()
+                .map(|host| (*host, self.builder(*host, group).unwrap())),
+        );
+        let mut members = Vec::from_iter(
+            builders
+                .iter()
+                .map(|(id, builder)| builder.node_info(*id).unwrap()),
+        );
+        members
+            .iter_mut()
+            .for_each(|member| member.store_id.clear());
+        for (id, builder) in builders {
+            let node = builder
+                .bootstrap_with(id, CLUSTER_ID, members.clone())
+                .unwrap();
+            self.nodes.insert((id, group), node);
+        }
+    }
+
+    fn node(&self, host: u64, group: u64) -> Node<Gated> {
+        self.nodes[&(host, group)].clone()
+    }
+
+    /// Applies a command once, whatever elections a busy machine causes.
+    async fn propose(&self, host: u64, group: u64, command: &str) {
+        let node = self.node(host, group);
+        let session = retried("a session", || node.open_session()).await;
+        until("a proposal", || async {
+            node.propose_in(session, command).await.ok()
+        })
+        .await;
+    }
+
+    async fn commands(&self, host: u64, group: u64) -> Vec<String> {
+        let node = self.node(host, group);
+        let read = || {
+            node.query(Consistency::Linearizable, |machine| {
+                machine.journal.commands.clone()
+            })
+        };
+        Vec::from_iter(
+            retried("a read", read)
+                .await
+                .into_iter()
+                .map(|command| String::from_utf8(command).unwrap()),
+        )
+    }
+
+    /// Moves the replica of a group to another host.
+    async fn move_replica(&mut self, group: u64, from: u64, to: u64) {
+        let joining = self
+            .builder(to, group)
+            .unwrap()
+            .join(vec![address(from)], JoinOptions::default());
+        let new = joining.await.unwrap();
+        status_when(&new, "a voter", |status| {
+            status.raft.conf_state.get_voters().contains(&new.id())
+        })
+        .await;
+        self.nodes.insert((to, group), new);
+        let old = self.nodes.remove(&(from, group)).unwrap();
+        until("the removal", || async { old.leave().await.ok() }).await;
+        old.shutdown().await;
+        destroy_replica(self.hosts[&from].1.group(group).unwrap(), |_| Ok(())).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn groups_share_the_threads_but_not_their_commands() {
+    const GROUPS: u64 = 40;
+    let mut hosts = Hosts::new(3, |options, _| {
+        (options.apply_threads, options.tick) = (2, 5 * TICK)
+    });
+    (0..GROUPS).for_each(|group| hosts.found(group, &[1, 2, 3]));
+    for group in 0..GROUPS {
+        hosts
+            .propose(group % 3 + 1, group, &group.to_string())
+            .await;
+    }
+    for (host, group) in hosts.nodes.keys() {
+        assert_eq!(hosts.commands(*host, *group).await, [group.to_string()]);
+    }
+    assert!(hosts.machine.threads.lock().len() <= 3 * 2);
+    assert_eq!(hosts.hosts[&1].0.status().groups, Vec::from_iter(0..GROUPS));
+    assert!(matches!(
+        hosts.builder(1, 7),
+        Err(StartError::GroupInUse(7))
+    ));
+}
+
+#[tokio::test]
+async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
+    let mut hosts = Hosts::new(1, |options, _| {
+        (options.request_bytes_max, options.apply_bytes_max) = (400_000, 10_000);
+    });
+    hosts.options.peer.request_ticks = 100_000;
+    (0..5).for_each(|group| hosts.found(group, &[1]));
+    hosts.machine.gate.close();
+    let mut waiting = JoinSet::new();
+    for group in 0..3 {
+        hosts.propose(1, group, "first").await;
+        let node = hosts.node(1, group);
+        waiting.spawn(async move { node.propose("block").await });
+        hosts.machine.gate.holds(group as usize + 1).await;
+        // The group takes all the memory that it can get.
+        let mut flood = JoinSet::new();
+        for node in vec![hosts.node(1, group); 50] {
+            flood.spawn(async move { node.propose(vec![b'x'; 10_000]).await });
+        }
+        assert_eq!(
+            flood.join_next().await.unwrap().unwrap(),
+            Err(RequestError::Busy)
+        );
+        flood.detach_all();
+    }
+    let panicking = hosts.node(1, 3);
+    hosts.propose(1, 3, "first").await;
+    assert_eq!(
+        panicking.propose(PANIC).await,
+        Err(RequestError::OutcomeUnknown)
+    );
+    assert!(matches!(*panicking.stopped().await, Error::Panicked(_)));
+
+    hosts.propose(1, 4, &"y".repeat(90_000)).await;
+    assert_eq!(hosts.commands(1, 4).await.len(), 1);
+    assert_eq!(hosts.hosts[&1].0.status().groups, [0, 1, 2, 4]);
+    hosts.machine.gate.open();
+    assert!(waiting.join_all().await.iter().all(Result::is_ok));
+}
+
+#[tokio::test]
+async fn large_snapshots_do_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, _| {});
+    (0..4).for_each(|group| hosts.found(group, &[1]));
+    hosts.machine.gate.close();
+    for group in 0..3 {
+        hosts.propose(1, group, "large").await;
+        hosts.node(1, group).snapshot_now();
+    }
+    hosts.machine.gate.holds(3).await;
+    // The new member needs a snapshot.
+    hosts.propose(1, 3, "small").await;
+    hosts.move_replica(3, 1, 2).await;
+    assert_eq!(hosts.commands(2, 3).await, ["small"]);
+    hosts.propose(1, 0, "meanwhile").await;
+    hosts.machine.gate.open();
+}
+
+#[tokio::test]
+async fn replica_moves_to_another_host_and_back_as_a_new_member() {
+    let mut hosts = Hosts::new(4, |_, _| {});
+    (0..2).for_each(|group| hosts.found(group, &[1, 2, 3]));
+    hosts.propose(1, 1, "before").await;
+    hosts.move_replica(1, 1, 4).await;
+    assert_eq!(hosts.hosts[&1].1.groups().unwrap(), [0]);
+    hosts.propose(4, 1, "moved").await;
+    hosts.move_replica(1, 4, 1).await;
+    assert_eq!(hosts.node(1, 1).id(), 5);
+    assert_eq!(hosts.commands(1, 1).await, ["before", "moved"]);
+    hosts.propose(1, 0, "other").await;
+    assert_eq!(hosts.commands(2, 0).await, ["other"]);
+}
+
+#[tokio::test]
+async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
+    let mut hosts = Hosts::new(3, |_, _| {});
+    (0..2).for_each(|group| hosts.found(group, &[1, 2, 3]));
+    hosts.propose(3, 1, "before").await;
+    hosts.nodes.remove(&(3, 1)).unwrap().halt().await;
+    let (host, store) = &hosts.hosts[&3];
+    destroy_replica(store.group(1).unwrap(), |_| Ok(())).unwrap();
+    let before = host.status().packets_dropped;
+    hosts.propose(1, 1, "after").await;
+    until("dropped packets", || async {
+        (host.status().packets_dropped > before + 5).then_some(())
+    })
+    .await;
+    assert_eq!(
+        (host.status().groups, store.groups().unwrap()),
+        (vec![0], vec![0])
+    );
+    hosts.propose(3, 0, "other").await;
+}
+
+/// Without a limit for all groups together, their writes fill the store's queue, and `submit` blocks the one
+/// thread of all groups.
+#[tokio::test]
+async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats() {
+    const GROUPS: u64 = 8;
+    let mut hosts = Hosts::new(2, |options, store| {
+        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 1 << 20);
+        options.request_bytes_max = 2 << 20;
+    });
+    hosts.options.peer.request_ticks = 100_000;
+    for group in 0..GROUPS {
+        hosts.found(group, &[1]);
+        hosts.propose(1, group, "first").await;
+        let mut learner = JoinOptions::default();
+        learner.promote = false;
+        let joined = hosts
+            .builder(2, group)
+            .unwrap()
+            .join(vec![address(1)], learner)
+            .await;
+        hosts.nodes.insert((2, group), joined.unwrap());
+        hosts.commands(2, group).await;
+    }
+    // The store calls this on its only writing thread.
+    let (gate, (host, store)) = (hosts.machine.gate.clone(), &hosts.hosts[&1]);
+    gate.close();
+    let other = store.group(99).unwrap();
+    other
+        .batch()
+        .put_metadata("a", "b")
+        .submit(move |_| gate.pass())
+        .unwrap();
+    hosts.machine.gate.holds(1).await;
+
+    let mut proposals = JoinSet::new();
+    for node in (0..GROUPS * 10).map(|at| hosts.node(1, at % GROUPS)) {
+        proposals.spawn(async move { node.propose(vec![b'x'; 50_000]).await });
+    }
+    let refused = proposals.join_next().await.unwrap().unwrap().unwrap_err();
+    assert_eq!(refused, RequestError::Busy);
+    assert!(refused.is_retryable());
+    hosts.heartbeats.lock().clear();
+    until("heartbeats of all groups", || async {
+        let heartbeats = hosts.heartbeats.lock();
+        (heartbeats.values().filter(|count| **count >= 20).count() as u64 == GROUPS).then_some(())
+    })
+    .await;
+    let status = host.status();
+    assert!(
+        (400_000..460_000).contains(&status.unpersisted_bytes),
+        "{status:?}"
+    );
+    assert!(status.request_bytes <= 2 << 20, "{status:?}");
+
+    hosts.machine.gate.open();
+    let results = proposals.join_all().await;
+    assert_eq!(
+        results.iter().filter(|result| result.is_ok()).count(),
+        (2 << 20) / 50_000
+    );
+}
+
+#[test]
+fn node_stops_and_frees_its_group_when_the_runtime_ends() {
+    let new = || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap()
+    };
+    let (runtime, dir) = (new(), scratch().unwrap());
+    let mut options = HostOptions::new("a");
+    options.runtime = Some(runtime.handle().clone());
+    let host = LocalNetwork::new(0).host(options).unwrap();
+    let store = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let node = host
+        .builder(store, Journal::default(), NodeOptions::default())
+        .unwrap()
+        .bootstrap(1)
+        .unwrap();
+    drop(runtime);
+    assert!(matches!(
+        *new().block_on(node.stopped()),
+        Error::RuntimeEnded
+    ));
+    RaftMachineStorage::open(&dir, unsynced()).unwrap();
+}
