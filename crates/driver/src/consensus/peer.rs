@@ -227,8 +227,7 @@ impl<S: LogStore> Peer<S> {
     /// Advances raft's clock by one tick. `now` never decreases and counts pauses of the process,
     /// as CLOCK_BOOTTIME does.
     pub(crate) fn tick(&mut self, now: Duration) {
-        self.tick_quietly(now);
-        self.set_election_timeout();
+        self.count_tick(now);
         if !self.must_not_campaign() {
             self.raw.tick();
         } else if self.leader().is_some() {
@@ -262,6 +261,14 @@ impl<S: LogStore> Peer<S> {
     /// Advances the time of a removed node, which neither campaigns nor leads. It still votes: the
     /// other one of two nodes may need its vote.
     pub(crate) fn tick_quietly(&mut self, now: Duration) {
+        self.step_down();
+        self.count_tick(now);
+        // raft ignores candidates until its last leader has been silent for an election timeout.
+        self.raw.raft.election_elapsed += 1;
+    }
+
+    fn count_tick(&mut self, now: Duration) {
+        self.set_election_timeout();
         self.ticks += 1;
         self.now = now;
         if !self.is_leader() {

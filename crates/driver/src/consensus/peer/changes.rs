@@ -146,7 +146,7 @@ impl<S: LogStore> Peer<S> {
     /// Ends the leadership of a node that lost its vote. raft-rs lets it continue: a removed leader
     /// panics at the next acknowledgement (`Raft::maybe_commit` needs its own progress), and a
     /// learner that leads a single voter answers reads alone.
-    fn step_down(&mut self) {
+    pub(super) fn step_down(&mut self) {
         if self.is_leader() {
             // Tells the others that the change is committed.
             self.raw.ping();
