@@ -54,17 +54,17 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Starts a request within the limits. The host limits the number of local ones.
     pub(super) fn admit(&mut self, request: Request, caller: Caller<R>) {
         let (bytes, max) = (request.bytes(), self.options.command_bytes_max);
-        let is_full = matches!(caller, Caller::Remote(..))
-            && self.requests.len() >= self.options.requests_max;
+        let is_remote = matches!(caller, Caller::Remote(..));
+        let is_full = is_remote && self.requests.len() >= self.options.requests_max;
         let mut waiting = self.waiting(caller);
         let share = self.request_share.try_reserve(bytes);
         waiting._memory =
             share.and_then(|share| Some((share, self.memory.requests.try_reserve(bytes)?)));
         let error = if bytes > max && matches!(request, Request::Propose(_)) {
             RequestError::TooLarge { bytes, max }
-        } else if self.book.identity.removed {
+        } else if self.book.identity.removed && !is_remote {
             RequestError::Removed
-        } else if self.stopping.is_some() {
+        } else if self.book.identity.removed || self.stopping.is_some() {
             RequestError::Dropped
         } else if is_full || waiting._memory.is_none() {
             RequestError::Busy
