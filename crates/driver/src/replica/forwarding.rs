@@ -64,8 +64,7 @@ impl<S: LogStore, R> Replica<S, R> {
         mut waiting: Waiting<R>,
     ) {
         let attempts = waiting.forwarding.attempts + 1;
-        let is_late = term.is_some_and(|term| term < self.applied_term);
-        if is_late || attempts > ATTEMPTS_MAX || self.unreachable.contains(&to.id) {
+        if attempts > ATTEMPTS_MAX || self.unreachable.contains(&to.id) {
             // A leader that has just failed, for instance.
             return self.finish(waiting, Err(RequestError::Dropped));
         }
