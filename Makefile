@@ -16,7 +16,7 @@ FEATURES := --features tools,metrics $(LOCKED)
 PROST := --package raft-rocks --package raft-rocks-driver --package raft-rocks-grpc --package raft-storage-conformance \
 	--package raft-rocks-memstorage --package raft-rocks-sim --no-default-features --features raft-rocks/prost-codec,tools,metrics $(LOCKED)
 # The tests whose results can depend on the codec.
-PROST_TESTS := --lib --test conformance --test engine --test driver --test cluster --test seeds
+PROST_TESTS := --lib --test conformance --test engine --test driver --test scripts --test cluster --test seeds
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys peer_frames resp storage_ops transactions
 CRASH_ROUNDS ?= 160

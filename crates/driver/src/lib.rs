@@ -52,8 +52,8 @@ pub mod core {
     pub use crate::consensus::peer::{CanWait, Committed, Peer, SnapshotOutcome};
     pub use crate::model::budget::Budget;
     pub use crate::model::identity::{load as load_identity, save as save_identity};
-    pub use crate::model::request::{Proposal, Request, RequestResult, Response};
-    pub use crate::protocol::transport::Envelope;
+    pub use crate::model::request::{Proposal, Request, RequestKey, RequestResult, Response};
+    pub use crate::protocol::transport::{Body, Envelope};
     pub use crate::replica::{
         Action, Input, MemoryLimits, Output, PersistedHook, Refusal, Replica, ReplicaConfig,
     };

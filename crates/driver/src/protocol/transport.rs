@@ -41,12 +41,14 @@ pub struct Packet {
     pub(crate) body: Body,
 }
 
+/// The content of a packet.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Body {
+pub enum Body {
     /// Messages between the raft cores.
     Raft(Vec<Message>),
     /// A forwarded request for the leader.
     Request(RequestKey, Request),
+    /// Its result.
     Response(RequestKey, RequestResult),
     /// A part of the snapshot stream with this id, a random number of the sender.
     Snapshot(u64, SnapshotFrame),
@@ -82,7 +84,7 @@ impl Envelope {
 
 /// A part of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
-pub(crate) enum SnapshotFrame {
+pub enum SnapshotFrame {
     /// Offers a snapshot: the encoded raft message, with the length and checksum of the data.
     #[prost(bytes, tag = "2")]
     Begin(Vec<u8>),
@@ -101,7 +103,7 @@ pub(crate) enum SnapshotFrame {
 
 /// Data of a snapshot, with its CRC-32C.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct Chunk {
+pub struct Chunk {
     #[prost(uint64, tag = "1")]
     pub offset: u64,
     #[prost(fixed32, tag = "2")]
@@ -122,6 +124,12 @@ pub enum Lane {
 impl Packet {
     /// The largest encoded packet. A transport refuses a larger one before it allocates memory.
     pub const BYTES_MAX: usize = 8 << 20;
+
+    /// Returns the content, to show or to forge it.
+    #[cfg(feature = "core")]
+    pub fn body_mut(&mut self) -> &mut Body {
+        &mut self.body
+    }
 
     /// Returns the lane of the packet.
     pub fn lane(&self) -> Lane {

@@ -1,0 +1,129 @@
+//! Scripts for the pure `Replica`, without threads or a clock: commands, and after `---` what the
+//! nodes do. `commands.rs` lists the commands, and `cluster.rs` the checks that all scripts share.
+//!
+//! `UPDATE_GOLDENFILES=1 cargo test -p raft-rocks-driver --test scripts` writes the expected results.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "a test may stop"
+)]
+
+mod cluster;
+mod commands;
+mod describe;
+mod node;
+
+/// Defines a module for each folder, with a test for each of its scripts.
+macro_rules! scripts {
+    ($($folder:ident { $($name:ident)* })*) => {$(
+        mod $folder {$(
+            #[test]
+            fn $name() {
+                let path = concat!("tests/scripts/", stringify!($folder), "/", stringify!($name));
+                goldenscript::run(&mut crate::commands::Script::new(), path).unwrap();
+            }
+        )*}
+    )*};
+}
+
+scripts! {
+    addresses {
+        all_nodes_move_and_meet_through_a_seed
+        members_exchange_their_addresses
+        moved_follower_publishes_its_address
+        moved_sole_voter_publishes_its_address
+        node_that_moves_before_its_first_snapshot_publishes_its_address
+    }
+    elections {
+        candidate_is_elected_by_durable_votes
+        followers_elect_a_leader_after_a_timeout
+        isolated_follower_does_not_disturb_the_leader
+        leader_with_stalled_disk_hands_over
+        leadership_is_transferred_on_request
+        restarted_node_does_not_vote_for_an_election_timeout
+        transfer_to_the_leader_calls_off_another
+    }
+    forwarding {
+        command_is_not_sent_again_after_many_later_requests
+        duplicate_request_is_carried_out_once
+        follower_forwards_commands_to_the_leader
+        forwarded_command_of_another_term_is_refused
+        lost_command_is_sent_again_to_a_leader_that_remembers_its_key
+        refusal_of_a_repetition_is_not_final
+        request_is_redirected_to_the_new_leader
+        request_is_started_by_its_sender_as_the_new_leader
+        request_refused_by_the_transport_is_dropped
+        request_without_response_expires
+        response_of_another_node_or_start_is_ignored
+        snapshot_ends_the_tracing
+        traced_command_is_dropped_by_a_later_term
+        traced_command_is_found_after_its_leader_fails
+        traced_command_outlasts_an_unknown_outcome
+    }
+    limits {
+        commands_beyond_the_memory_limit_are_refused
+        follower_holds_entries_and_hears_heartbeats_behind_a_stalled_disk
+        forwarded_requests_are_limited_in_number
+        proposals_wait_for_a_stalled_disk_while_heartbeats_continue
+        waiting_proposal_is_released_when_the_leadership_ends
+    }
+    membership {
+        demoted_node_stays_a_learner
+        downgraded_node_stops_and_can_be_upgraded_again
+        id_of_removed_node_is_refused
+        joint_change_needs_both_majorities
+        level_rises_when_all_members_support_it
+        lost_store_is_replaced_under_a_new_id
+        new_node_joins_as_learner_and_is_promoted
+        node_returns_after_all_others_were_replaced
+        older_copy_of_a_replaced_store_stops
+        removal_includes_replacement_in_progress
+        removed_leader_learns_of_it_by_a_notice
+        removed_leader_steps_down
+        removed_node_learns_of_it_by_a_notice
+        removed_node_votes_for_a_member_that_forgot_the_removal
+        repeated_join_gets_the_same_id
+    }
+    proposals {
+        conflicting_entries_are_replaced_and_their_proposals_dropped
+        empty_command_is_applied
+        overwritten_proposal_may_still_be_applied
+        proposal_is_committed_by_the_next_leader
+        proposal_without_quorum_expires_with_unknown_outcome
+        snapshot_hides_the_outcome_of_a_proposal
+        two_proposals_wait_for_one_index
+    }
+    reads {
+        confirmed_read_expires_behind_a_slow_machine
+        deposed_leader_serves_no_linearizable_read
+        lease_ends_with_an_attempt_to_transfer
+        lease_lasts_from_the_begin_of_its_round
+        lease_read_waits_for_the_machine
+        linearizable_read_asks_a_quorum
+        lost_question_is_repeated
+        read_during_a_round_waits_for_the_next
+        round_of_an_earlier_term_grants_no_lease
+    }
+    ready {
+        commit_is_written_with_the_next_entries
+        entries_leave_before_the_sync_and_acknowledgements_after_it
+        failed_write_stops_the_node_without_acknowledgement
+        follower_collects_entries_unless_a_request_waits
+        heartbeat_responses_wait_for_earlier_writes
+        sole_voter_sends_nothing_before_its_term_is_durable
+    }
+    restarts {
+        crash_loses_only_entries_that_were_not_acknowledged
+        leader_hands_over_before_it_shuts_down
+        machine_is_rebuilt_from_snapshot_and_log
+        older_copy_of_a_store_stops_at_the_first_heartbeat
+        shutdown_ends_after_two_election_timeouts
+        shutdown_ends_with_the_last_response
+    }
+    snapshots {
+        lagging_follower_gets_a_snapshot
+        lost_snapshot_is_sent_again
+        snapshot_that_was_not_synced_is_sent_again
+    }
+}
