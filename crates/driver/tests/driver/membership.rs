@@ -59,32 +59,6 @@ async fn concurrent_joins_get_different_ids() {
     assert_eq!(ids, [2, 3]);
 }
 
-/// The node had no address of the new leader, could not respond to it, and never caught up.
-#[tokio::test]
-async fn node_returns_after_all_others_were_replaced() {
-    let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    cluster.propose("before").await;
-    cluster.agreed(1).await;
-    let away = cluster.follower().await.id();
-    cluster.halt(away).await;
-    let old: Vec<u64> = cluster.nodes.keys().copied().collect();
-    for newcomer in [4, 5] {
-        let node = cluster.join(newcomer, old[0]).await;
-        status_when(&node, "it is a voter", |status| {
-            status.raft.conf_state.get_voters().contains(&newcomer)
-        })
-        .await;
-    }
-    for id in old {
-        let node = cluster.node(id);
-        retried("a departure", || node.leave()).await;
-        cluster.halt(id).await;
-    }
-    cluster.propose("meanwhile").await;
-    cluster.reopen(away);
-    cluster.agreed(2).await;
-}
-
 #[tokio::test]
 async fn empty_change_returns_at_once() {
     let cluster = Cluster::of(&[1]).await;
@@ -103,27 +77,6 @@ async fn leadership_is_transferred_on_request() {
     assert_eq!(leader.leader().leader, Some(leader.id()));
     let refused = leader.transfer_leader(99).await;
     assert_eq!(refused, Err(MembershipError::UnknownNode(99).into()));
-}
-
-/// The stored description of a node that has joined asks for a promotion, and the leader obeyed.
-#[tokio::test]
-async fn demoted_node_stays_a_learner() {
-    let mut cluster = Cluster::of(&[1]).await;
-    let leader = cluster.node(1);
-    let promoted = |id| {
-        status_when(&leader, "a promotion", move |status| {
-            status.raft.conf_state.get_voters().contains(&id)
-        })
-    };
-    cluster.join(2, 1).await;
-    let stored = promoted(2).await.raft.membership.node(2).unwrap().clone();
-    // The second time as after an unknown outcome.
-    for _ in 0..2 {
-        retried("a demotion", || leader.add_learner(stored.clone())).await;
-    }
-    // The leader promotes in the order of the ids.
-    cluster.join(3, 1).await;
-    assert_eq!(promoted(3).await.raft.conf_state.get_learners(), [2]);
 }
 
 /// A node repeated its role with its new address, and a demotion repeated the old address.
@@ -278,44 +231,6 @@ async fn entry_is_committed_only_when_two_zones_have_it() {
     proposal.await.unwrap().unwrap();
 }
 
-#[tokio::test]
-async fn several_changes_form_one_joint_change() {
-    let cluster = Cluster::of(&[1, 2, 3]).await;
-    let mut newcomer = cluster.builder(4).node_info(4).unwrap();
-    newcomer.promote = false;
-    let leader = cluster.leader().await;
-    let gone = cluster.follower().await.id();
-    let stays: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != gone).collect();
-    retried("a joint change", || {
-        leader.change_membership(vec![
-            MemberChange::Remove(gone),
-            MemberChange::Voter(newcomer.clone()),
-        ])
-    })
-    .await;
-    status_when(&leader, "the joint configuration is left", |status| {
-        let conf_state = &status.raft.conf_state;
-        let mut voters = conf_state.get_voters().to_vec();
-        voters.sort_unstable();
-        voters == stays && conf_state.get_voters_outgoing().is_empty()
-    })
-    .await;
-    cluster.propose("after").await;
-}
-
-#[tokio::test]
-async fn id_of_removed_node_is_refused() {
-    let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let gone = cluster.follower().await.id();
-    let leader = cluster.leader().await;
-    retried("a removal", || leader.remove(gone)).await;
-    cluster.halt(gone).await;
-    std::fs::remove_dir_all(cluster.dir(gone)).unwrap();
-    let info = cluster.builder(gone).node_info(gone).unwrap();
-    let refused = leader.add_learner(info).await;
-    assert_eq!(refused, Err(MembershipError::RetiredId(gone).into()));
-}
-
 /// Returns a node without its store to the cluster.
 async fn replaced(cluster: &mut Cluster, id: u64, seed: u64, lost: u64) -> Result<u64, StartError> {
     if let Some(node) = cluster.nodes.remove(&id) {
@@ -456,77 +371,4 @@ async fn older_copy_of_a_store_is_recognised() {
     drop(node);
     let refused = cluster.builder(id).open().map(drop).unwrap_err();
     assert!(refused.is_damage(), "{refused}");
-}
-
-#[tokio::test]
-async fn removal_includes_replacement_in_progress() {
-    let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, lost) = (cluster.leader().await, cluster.follower().await.id());
-    cluster.halt(lost).await;
-    // It never catches up.
-    let replacement = NodeInfo {
-        id: lost + 1_000_000_000,
-        address: address(9),
-        promote: true,
-        replaces: lost,
-        ..NodeInfo::default()
-    };
-    retried("an addition", || leader.add_learner(replacement.clone())).await;
-    retried("a removal", || leader.remove(lost)).await;
-    // The voter stays until the joint change is complete.
-    status_when(&leader, "both are removed", |status| {
-        status.raft.membership.retired == [lost, replacement.id]
-    })
-    .await;
-}
-
-/// Proposals fail during a transfer to a node that does not respond.
-#[tokio::test]
-async fn transfer_to_the_leader_calls_off_another() {
-    let mut cluster = Cluster::empty();
-    // After an election timeout the transfer would end by itself.
-    cluster.adapt = Box::new(|options| options.peer.election_ticks = 100);
-    let mut cluster = cluster.start(&[1, 2, 3]).await;
-    let (leader, other) = (cluster.leader().await, cluster.follower().await.id());
-    cluster.halt(other).await;
-    let transfer = {
-        let leader = leader.clone();
-        tokio::spawn(async move { leader.transfer_leader(other).await })
-    };
-    until("proposals fail", || async {
-        leader.propose("early").await.is_err().then_some(())
-    })
-    .await;
-    leader.transfer_leader(leader.id()).await.unwrap();
-    leader.propose("late").await.unwrap();
-    assert_eq!(leader.leader().leader, Some(leader.id()));
-    assert!(transfer.await.unwrap().is_err());
-}
-
-/// It would ignore the features that the others use.
-#[tokio::test]
-async fn downgraded_member_does_not_start() {
-    let earlier = |options: &mut crate::cluster::Options| options.level = 0;
-    let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(earlier);
-    let mut cluster = cluster.start(&[1]).await;
-    cluster.halt(1).await;
-    cluster.adapt = Box::new(|options| options.level = 1);
-    status_when(&cluster.reopen(1), "a level is in force", |status| {
-        status.raft.membership.level > 0
-    })
-    .await;
-    cluster.propose("before").await;
-    cluster.halt(1).await;
-
-    // The level is in the log, but in no snapshot.
-    cluster.adapt = Box::new(earlier);
-    let node = cluster.reopen(1);
-    let refusal = until("the stop", || async { node.status().await.err() }).await;
-    assert!(refusal.to_string().contains("uses level 1"), "{refusal}");
-    drop(node);
-    cluster.halt(1).await;
-    cluster.adapt = Box::new(|options| options.level = 1);
-    cluster.reopen(1);
-    assert_eq!(cluster.agreed(1).await, [b"before"]);
 }

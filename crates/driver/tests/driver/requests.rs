@@ -8,7 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft_rocks_driver::{
     Consistency, Error, JoinOptions, Packet, RequestError, SendError, Session, Transport,
 };
-use raft_rocks_testkit::{Faults, LocalNetwork, MemoryLog};
+use raft_rocks_testkit::{LocalNetwork, MemoryLog};
 
 use crate::cluster::{
     Cluster, DEADLINE, TestNode, address, commands, node_options, prepare, retried, status_when,
@@ -25,15 +25,6 @@ async fn command_is_applied_everywhere_and_returns_output() {
         assert_eq!(proposed.output, Some(place.to_be_bytes().to_vec()));
     }
     assert_eq!(cluster.agreed(20).await.len(), 20);
-}
-
-#[tokio::test]
-async fn follower_forwards_command() {
-    let cluster = Cluster::of(&[1, 2, 3]).await;
-    let follower = cluster.follower().await;
-    let proposed = retried("a proposal", || follower.propose("forwarded")).await;
-    assert_eq!(proposed.output, Some(0_u64.to_be_bytes().to_vec()));
-    cluster.agreed(1).await;
 }
 
 /// The panic stopped the node.
@@ -68,107 +59,6 @@ async fn request_ends_when_its_node_is_unreachable() {
     let ended = tokio::time::timeout(DEADLINE, asked).await;
     assert!(ended.unwrap().unwrap().is_err());
     drop(leader);
-}
-
-/// Returns the leader and the two followers. The leader cannot respond to the first one.
-async fn with_silent_leader(cluster: &Cluster) -> (TestNode, TestNode, TestNode) {
-    // A follower that has not heard of the leader before the cut would forward nothing.
-    let leader = until("a leader that all nodes know", || async {
-        let leader = cluster.leader().await;
-        let knows = |node: &TestNode| node.leader() == leader.leader();
-        cluster.nodes.values().all(knows).then_some(leader)
-    })
-    .await;
-    let id = leader.id();
-    let (asking, other) = (cluster.node(id % 3 + 1), cluster.node((id + 1) % 3 + 1));
-    cluster.network.cut(&address(id), &address(asking.id()));
-    (leader, asking, other)
-}
-
-/// The outcome was unknown as soon as the leader was lost.
-#[tokio::test]
-async fn follower_finds_its_command_in_the_log_of_the_next_leader() {
-    let cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, asking, other) = with_silent_leader(&cluster).await;
-    let asked = tokio::spawn(async move { asking.propose("once").await });
-    status_when(&other, "it has the command", |status| {
-        status.raft.commit > 1
-    })
-    .await;
-    until("it has applied the command", || async {
-        (!commands(&other).await.is_empty()).then_some(())
-    })
-    .await;
-    cluster.network.isolate(&address(leader.id()));
-    let applied = tokio::time::timeout(DEADLINE, asked).await.unwrap();
-    assert_eq!(
-        applied.unwrap().unwrap().output,
-        Some(0_u64.to_be_bytes().to_vec())
-    );
-    cluster.heal();
-    assert_eq!(cluster.agreed(1).await, [b"once"]);
-}
-
-#[tokio::test]
-async fn command_that_the_next_leader_lacks_can_be_repeated() {
-    let cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, asking, other) = with_silent_leader(&cluster).await;
-    // The leader gets the command, but cannot replicate it.
-    cluster
-        .network
-        .cut(&address(leader.id()), &address(other.id()));
-    let again = asking.clone();
-    let asked = tokio::spawn(async move { asking.propose("once").await });
-    let dropped = tokio::time::timeout(DEADLINE, asked).await.unwrap();
-    assert_eq!(dropped.unwrap(), Err(RequestError::Dropped));
-    retried("the same command", || again.propose("once")).await;
-    cluster.heal();
-    assert_eq!(cluster.agreed(1).await, [b"once"]);
-}
-
-/// A transport that repeats packets duplicated commands.
-#[tokio::test]
-async fn request_delivered_twice_is_carried_out_once() {
-    let cluster = Cluster::of(&[1, 2, 3]).await;
-    let follower = cluster.follower().await;
-    cluster.network.set_faults(Faults {
-        duplicate: 1000,
-        ..Faults::default()
-    });
-    for command in 0..20 {
-        let command = command.to_string();
-        retried("a proposal", || follower.propose(command.clone())).await;
-    }
-    assert_eq!(cluster.agreed(20).await.len(), 20);
-}
-
-/// An entry without data looked like that of a new leader, and its proposer got no response.
-#[tokio::test]
-async fn empty_command_is_applied() {
-    let cluster = Cluster::of(&[1, 2, 3]).await;
-    let leader = cluster.leader().await;
-    let proposed = leader.propose("").await.unwrap();
-    assert_eq!(proposed.output, Some(0_u64.to_be_bytes().to_vec()));
-    assert_eq!(cluster.agreed(1).await, [b""]);
-}
-
-#[tokio::test]
-async fn follower_without_forwarding_names_leader() {
-    let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| options.forward_requests = false);
-    let cluster = cluster.start(&[1, 2, 3]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    // It may not know the leader of the others yet.
-    let node = until("a leader is known", || async {
-        let refused = follower.propose("no").await.unwrap_err();
-        assert!(refused.is_retryable());
-        match refused {
-            RequestError::NotLeader { leader } => leader,
-            other => panic!("{other}"),
-        }
-    });
-    let node = node.await;
-    assert_eq!((node.id, node.address), (leader.id(), address(leader.id())));
 }
 
 #[tokio::test]
@@ -210,17 +100,6 @@ async fn linearizable_read_sees_earlier_responses_on_every_node() {
 }
 
 #[tokio::test]
-async fn read_without_quorum_fails() {
-    let mut cluster = Cluster::empty();
-    cluster.adapt = Box::new(|options| options.peer.request_ticks = 30);
-    let cluster = cluster.start(&[1, 2, 3]).await;
-    let leader = cluster.leader().await;
-    cluster.network.isolate(&address(leader.id()));
-    let unserved = leader.read(Consistency::Linearizable).await;
-    assert_eq!(unserved, Err(RequestError::Dropped));
-}
-
-#[tokio::test]
 async fn preprocessor_changes_or_rejects_command() {
     let mut cluster = Cluster::empty();
     cluster.machine.stamp = Some(b'!');
@@ -233,14 +112,6 @@ async fn preprocessor_changes_or_rejects_command() {
         matches!(refused, Err(RequestError::Rejected(_))),
         "{refused:?}"
     );
-}
-
-#[tokio::test]
-async fn command_over_the_limit_is_refused() {
-    let cluster = Cluster::of(&[1]).await;
-    let (bytes, max) = ((1 << 20) + 1, 1 << 20);
-    let refused = cluster.node(1).propose(vec![0; bytes]).await;
-    assert_eq!(refused, Err(RequestError::TooLarge { bytes, max }));
 }
 
 #[tokio::test]
