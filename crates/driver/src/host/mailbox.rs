@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! 1. Packets are bounded in number by the group, and in bytes by the host. Further ones are dropped and
-//!    counted; raft repeats them. Heartbeats and votes have no bytes in this sense.
+//!    counted; raft repeats them. Heartbeats and votes have no bytes in this sense, and a request that does
+//!    not fit gets a response.
 //! 2. Events are never dropped: requests are bounded by their permits, and the others by the work
 //!    of the node itself.
 //! 3. Nothing is dropped within the lock: that may notify a waiting task.
@@ -22,8 +23,8 @@ use crate::model::request::RequestResult;
 use crate::protocol::transport::{Body, Packet, has_entries};
 use crate::replica::{Backlog, Input, Leadership, NodeStatus};
 
-/// Packets that wait at most.
-const PACKETS_MAX: usize = 4096;
+/// Packets that wait at most: more than the requests that two other members forward by default.
+const PACKETS_MAX: usize = 16 << 10;
 /// Packets handled between two looks at the clock.
 const PACKETS_AT_ONCE: usize = 256;
 
@@ -50,7 +51,7 @@ impl Event {
 #[derive(Default)]
 pub(crate) struct Mail {
     pub events: Vec<Event>,
-    pub packets: VecDeque<(Packet, Reservation)>,
+    pub packets: VecDeque<(Packet, Option<Reservation>)>,
 }
 
 #[derive(Default)]
@@ -114,22 +115,23 @@ impl Mailbox {
 
     /// Passes a packet to the task, as far as it fits into `budget`.
     pub(crate) fn deliver(&self, mut packet: Packet, budget: &Arc<Budget>) {
-        let mut reservation = budget.try_reserve(packet.payload_bytes());
-        if let (None, Body::Raft(messages)) = (&reservation, &mut packet.body) {
-            let dropped = messages
-                .extract_if(.., |message| has_entries(message))
-                .count();
-            self.messages_dropped
-                .fetch_add(dropped as u64, Ordering::Relaxed);
-            reservation = Some(budget.reserve(0));
+        let reservation = budget.try_reserve(packet.payload_bytes());
+        match &mut packet.body {
+            _ if reservation.is_some() => {}
+            Body::Raft(messages) => {
+                let dropped = messages.extract_if(.., |message| has_entries(message));
+                self.messages_dropped
+                    .fetch_add(dropped.count() as u64, Ordering::Relaxed);
+            }
+            // Its sender would otherwise wait for a timeout, and not know the outcome.
+            Body::Request(key, _) => packet.body = Body::Shed(*key),
+            _ => return,
         }
         let mut state = self.state.lock();
-        let Some(reservation) =
-            reservation.take_if(|_| !state.is_closed && state.mail.packets.len() < PACKETS_MAX)
-        else {
+        if state.is_closed || state.mail.packets.len() >= PACKETS_MAX {
             self.messages_dropped.fetch_add(1, Ordering::Relaxed);
             return;
-        };
+        }
         let waiting = state
             .waiting
             .take_if(|can_wait| !packet.can_wait(*can_wait));
@@ -200,7 +202,8 @@ impl Mailbox {
         let packets = &self.state.lock().mail.packets;
         let bytes = packets
             .iter()
-            .map(|(_, reservation)| reservation.bytes())
+            .flat_map(|(_, held)| held)
+            .map(Reservation::bytes)
             .sum();
         Backlog {
             count: packets.len(),

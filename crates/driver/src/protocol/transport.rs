@@ -48,7 +48,9 @@ pub enum Body {
     Raft(Vec<Message>),
     /// A forwarded request for the leader.
     Request(RequestKey, Request),
-    /// Its result.
+    /// A received request that the host had no memory for. It is never sent.
+    Shed(RequestKey),
+    /// The result of a forwarded request.
     Response(RequestKey, RequestResult),
     /// A part of the snapshot stream with this id, a random number of the sender.
     Snapshot(u64, SnapshotFrame),

@@ -212,6 +212,7 @@ fn encode_body(body: Body) -> Result<WireBody, PacketError> {
             counter: key.counter,
             request: Some(request),
         }),
+        Body::Shed(_) => return Err(bad("a request without its content")),
         Body::Response(key, result) => WireBody::Response(encode_response(key, result)),
         Body::Snapshot(stream, frame) => WireBody::Snapshot(WireFrame {
             stream,

@@ -13,7 +13,7 @@ use crate::model::error::Error;
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::membership::{MembershipError, NodeInfo};
-use crate::model::request::{Request, RequestKey};
+use crate::model::request::{Request, RequestError, RequestKey};
 use crate::protocol::address_book::node_at;
 use crate::protocol::transport::{Body, Packet, ReceiveError, bytes_of, has_entries};
 
@@ -47,6 +47,10 @@ impl<S: LogStore, R> Replica<S, R> {
                 let from = node_at(from, packet.from_address);
                 self.on_forwarded(from, packet.level, key, request);
             }
+            Body::Shed(key) if self.received.insert(from, key) => {
+                let busy = Body::Response(key, Err(RequestError::Busy));
+                self.send(&node_at(from, packet.from_address), busy);
+            }
             Body::Response(key, result) => self.on_response(from, key.counter, result),
             Body::Snapshot(..) => {
                 if let Some(to) = self.book.node(from) {
@@ -68,8 +72,8 @@ impl<S: LogStore, R> Replica<S, R> {
                 self.is_quiet = true;
                 self.expire(u64::MAX);
             }
-            // The host handles these.
-            Body::Recovery(_) => {}
+            // A repetition, or a packet that the host handles.
+            Body::Shed(_) | Body::Recovery(_) => {}
         }
     }
 

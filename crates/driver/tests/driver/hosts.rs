@@ -14,7 +14,7 @@ use raft_rocks_driver::{
     Packet, RequestError, SendError, SnapshotSource, StartError, StateMachine, Transport, Writes,
     destroy_replica,
 };
-use raft_rocks_testkit::{LocalNetwork, scratch};
+use raft_rocks_testkit::{LocalNetwork, scratch, until_blocking};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
@@ -121,6 +121,7 @@ struct Hosts {
     /// By host and group.
     nodes: BTreeMap<(u64, u64), Node<Gated>>,
     hosts: BTreeMap<u64, (Host, RaftStore)>,
+    network: LocalNetwork,
     heartbeats: Arc<Mutex<BTreeMap<u64, u64>>>,
     machine: Gated,
     options: NodeOptions,
@@ -153,6 +154,7 @@ impl Hosts {
             nodes: BTreeMap::new(),
             hosts: (1..=count).map(start).collect(),
             heartbeats,
+            network,
             machine: Gated::default(),
             options: NodeOptions::default(),
             _dir: dir,
@@ -421,6 +423,53 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
         results.iter().filter(|result| result.is_ok()).count(),
         (2 << 20) / 50_000
     );
+}
+
+/// The request was dropped, and its client had an unknown outcome after ten seconds.
+#[tokio::test]
+async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
+    // The leader's task cannot take its packets while this test has the thread.
+    let mut hosts = Hosts::new(2, |options, _| {
+        options.received_bytes_max = 1000;
+        options.runtime = (options.address == address(1)).then(tokio::runtime::Handle::current);
+    });
+    hosts.options.peer.election_ticks = 1000;
+    hosts.found(0, &[1]);
+    hosts.node(1, 0).campaign();
+    let mut learner = JoinOptions::default();
+    learner.promote = false;
+    let joined = hosts
+        .builder(2, 0)
+        .unwrap()
+        .join(vec![address(1)], learner)
+        .await;
+    hosts.nodes.insert((2, 0), joined.unwrap());
+    hosts.commands(2, 0).await;
+    let (node, sent) = (hosts.node(2, 0), hosts.network.traffic().delivered);
+    let proposals = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let propose = || node.propose(vec![b'x'; 800]);
+        runtime.block_on(async { <[_; 3]>::from(tokio::join!(propose(), propose(), propose())) })
+    });
+    let bytes = || hosts.hosts[&2].0.status().request_bytes;
+    // A heartbeat and its response may be among them, and the last one may be on its way into the mailbox.
+    until_blocking("the requests", || {
+        (bytes() == 2400 && hosts.network.traffic().delivered >= sent + 3).then_some(())
+    });
+    let results = tokio::task::spawn_blocking(|| proposals.join().unwrap())
+        .await
+        .unwrap();
+    assert!(
+        results[0].is_ok()
+            && results
+                .iter()
+                .all(|result| matches!(result, Ok(_) | Err(RequestError::Busy))),
+        "{results:?}"
+    );
+    let applied = results.iter().filter(|result| result.is_ok()).count();
+    assert_eq!(hosts.commands(1, 0).await.len(), applied);
 }
 
 #[test]
