@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use raft_rocks_driver::{
-    Error, JoinOptions, MemberChange, MembershipError, NodeInfo, RequestError, StartError,
+    Error, JoinOptions, MemberChange, MembershipError, RequestError, StartError,
 };
 
 use crate::cluster::{Cluster, DEADLINE, TICK, address, commands, retried, status_when, until};

@@ -11,8 +11,7 @@ use raft_rocks_driver::{
 use raft_rocks_testkit::{LocalNetwork, MemoryLog};
 
 use crate::cluster::{
-    Cluster, DEADLINE, TestNode, address, commands, node_options, prepare, retried, status_when,
-    until,
+    Cluster, DEADLINE, address, commands, node_options, prepare, retried, status_when, until,
 };
 use crate::machines::{Journal, PANIC, pause};
 
