@@ -192,6 +192,10 @@ impl GroupCommit {
         self.queue.backlog()
     }
 
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.queue.bytes_max()
+    }
+
     /// Returns the counters since the store was opened.
     pub(crate) fn stats(&self) -> CommitStats {
         self.queue.stats()

@@ -322,6 +322,10 @@ impl<J: Journal> Queue<J> {
         self.state.lock().backlog
     }
 
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.limits.bytes_max
+    }
+
     pub(crate) fn stats(&self) -> CommitStats {
         self.state.lock().stats
     }

@@ -66,6 +66,11 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns the id of the group, which is the same on all members.
     fn group_id(&self) -> u64;
 
+    /// Returns the bytes of writes that are not durable at which the store blocks. By default it never does.
+    fn write_queue_bytes(&self) -> usize {
+        usize::MAX
+    }
+
     /// Submits the content of a `Ready` as one atomic write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
     /// unsubmitted `Ready` may have raised. Unless this returns an error, `on_durable` is called
@@ -160,6 +165,10 @@ impl LogStore for RaftMachineStorage {
         RaftMachineStorage::group_id(self)
     }
 
+    fn write_queue_bytes(&self) -> usize {
+        self.store().write_queue_bytes()
+    }
+
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -180,6 +189,10 @@ impl LogStore for RaftMachineStorage {
         conf_state: Option<&ConfState>,
         writes: &Writes,
     ) -> Result<()> {
+        if self.store().backlog().bytes > self.write_queue_bytes() / 2 {
+            // The rest of the queue is for Readies, whose tasks must not block.
+            RaftMachineStorage::sync(self)?;
+        }
         let batch = match conf_state {
             Some(conf_state) => self.batch().conf_state(conf_state, applied),
             None => self.batch().applied_index(applied),

@@ -161,6 +161,12 @@ impl Host {
         options
             .check(self.options().tick)
             .map_err(|(name, rule)| invalid(name, rule))?;
+        if self.options().unpersisted_bytes_max > store.write_queue_bytes() / 2 {
+            return Err(invalid(
+                "unpersisted_bytes_max",
+                "must be at most half of the store's write_queue_bytes",
+            ));
+        }
         let group = store.group_id();
         let (place, ended) = self
             .register(group, options.requests_max)
