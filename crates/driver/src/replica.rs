@@ -313,9 +313,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Returns the inputs that the caller may delay until the next one.
     pub fn can_wait(&self) -> CanWait {
         // Other groups may wait for the room, and a packet may cause the repetition of a request.
-        let is_tight = self.is_holding()
-            || self.unpersisted.bytes() > COLLECTED_BYTES_MAX
-            || !self.memory.unpersisted.has_room();
+        let is_tight = self.is_holding() || self.memory.unpersisted.is_half_full();
         if is_tight || self.requests.has(Wait::RESPONSES) {
             return CanWait::default();
         }

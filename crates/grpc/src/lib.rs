@@ -2,8 +2,8 @@
 //! for applications in other languages.
 //!
 //! - [`listen`] creates a host of the driver with its transport and its port.
-//! - [`GrpcTransport`], a [`Transport`], sends the driver's packets. It has one stream per receiver
-//!   for messages and one for snapshots.
+//! - [`GrpcTransport`], a [`Transport`], sends the driver's packets. It has three streams per receiving
+//!   host: for heartbeats and votes, for other messages, and for snapshots.
 //! - [`Server`] receives the packets and serves the `Cluster` service of a node.
 //! - [`ClusterClient`] is the client of this service. [`add_member`] adds a node that waits for an
 //!   invitation with [`Invitations`].

@@ -40,7 +40,7 @@ const STABLE: Duration = Duration::from_secs(10);
 pub struct TransportOptions {
     /// Queued packets per receiver and lane; further ones are refused. Default: 65,536.
     pub packets_max: usize,
-    /// Bytes of queued messages per receiver; heartbeats and votes may take as much again. Default: 32 MiB.
+    /// Bytes of queued messages per receiver. Default: 32 MiB.
     pub message_bytes_max: usize,
     /// Bytes of queued snapshot chunks per receiver. Default: 8 MiB.
     pub snapshot_bytes_max: usize,
@@ -235,7 +235,7 @@ impl Task {
             && self.to != 0
             && self.lane == Lane::Messages
         {
-            handle.unreachable(&self.address);
+            handle.unreachable(&self.address, self.context.tls.is_some().then_some(self.to));
         }
         // With jitter, so that senders do not return to a restarted receiver all at once.
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64())).await;

@@ -8,16 +8,18 @@ use raft_rocks_driver::{Lane, Packet, SendError, Transport, TransportHandle, nod
 use tokio::runtime::Handle;
 
 use crate::link::{Link, LinkContext, TransportOptions};
+use crate::rate_limited_log::RateLimitedLog;
 use crate::tls::{Party, Tls, TlsError};
 
 /// Bounds the streams, because requests name the addresses for their responses.
 const LINKS_MAX: usize = 1024;
 
-/// Sends packets to other hosts, at their `host:port`. The packets of all groups share one connection per lane,
+/// Sends packets to other hosts, at their `host:port`. The packets of all groups share the connections,
 /// and those that wait leave in one write.
 pub struct GrpcTransport {
     context: Arc<LinkContext>,
     links: Mutex<HashMap<Receiver, Link>>,
+    mismatches: RateLimitedLog,
 }
 
 /// A node that moves, or an address that changes hands, is another receiver.
@@ -27,6 +29,8 @@ struct Receiver {
     /// The number that its certificate must have. Without certificates 1 for members. 0 for any node.
     number: u64,
     lane: Lane,
+    /// Heartbeats and votes have a connection of their own: one group's entries must not cause elections in others.
+    is_urgent: bool,
 }
 
 impl GrpcTransport {
@@ -53,6 +57,7 @@ impl GrpcTransport {
         Ok(GrpcTransport {
             context,
             links: Mutex::default(),
+            mismatches: RateLimitedLog::default(),
         })
     }
 
@@ -64,7 +69,15 @@ impl GrpcTransport {
 
 impl Transport for GrpcTransport {
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
-        let (to, is_small) = (packet.to, packet.payload_bytes() == 0);
+        let (from, to) = (packet.from, packet.to);
+        if let Some(Party::Node(number)) = self.context.tls.as_ref().map(Tls::party)
+            && !packet.may_come_from(*number)
+        {
+            // The receiver would end the stream, which other groups share.
+            let group = packet.group;
+            self.mismatches.warn(|| format!("node {from} of group {group} cannot send with the certificate of node {number}; give it that id"));
+            return Err(SendError::Unreachable);
+        }
         let receiver = Receiver {
             address: address.to_owned(),
             number: if self.context.tls.is_some() {
@@ -73,6 +86,7 @@ impl Transport for GrpcTransport {
                 to.min(1)
             },
             lane: packet.lane(),
+            is_urgent: packet.is_urgent(),
         };
         let bytes = packet.encode().map_err(|e| {
             log::warn!("cannot encode a packet for node {to}: {e}");
@@ -80,8 +94,6 @@ impl Transport for GrpcTransport {
         })?;
         let options = &self.context.options;
         let bytes_max = match receiver.lane {
-            // The entries of one group must not displace the heartbeats of others.
-            Lane::Messages if is_small => options.message_bytes_max.saturating_mul(2),
             Lane::Messages => options.message_bytes_max,
             Lane::Snapshots => options.snapshot_bytes_max,
         };

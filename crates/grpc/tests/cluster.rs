@@ -487,3 +487,33 @@ async fn certificate_of_removed_node_is_refused_under_every_id() {
     .await;
     assert_eq!(cluster.nodes[&1].membership().nodes.len(), 1);
 }
+
+/// Returns a packet with one raft message of this type for group 0.
+fn raft_packet(message_type: u8) -> Packet {
+    Packet::decode(&[0x60, 6, 0x2a, 4, 0x0a, 2, 0x08, message_type]).unwrap()
+}
+
+/// They waited behind the entries of other groups, which caused elections.
+#[tokio::test]
+async fn heartbeats_do_not_wait_behind_entries() {
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    let mut options = TransportOptions::default();
+    options.packets_max = 10;
+    let transport = GrpcTransport::new(options, None).unwrap();
+    let (append, heartbeat) = (3, 8);
+    let mut ends = (0..100).map(|_| transport.send(&address, raft_packet(append)));
+    assert!(ends.any(|end| end == Err(SendError::Full)));
+    transport.send(&address, raft_packet(heartbeat)).unwrap();
+}
+
+/// The receiver ended the stream of all groups.
+#[tokio::test]
+async fn packet_that_the_certificate_does_not_cover_is_not_sent() {
+    let authority = Authority::new("blue").unwrap();
+    let pem = authority.issue(&Party::Node(2)).unwrap();
+    let tls = Tls::from_pem(&authority.pem().certificate, &pem.certificate, &pem.key).unwrap();
+    let transport = GrpcTransport::new(TransportOptions::default(), Some(tls)).unwrap();
+    let join = |id| transport.send("127.0.0.1:1", join_packet(Vec::new(), 0, id));
+    assert_eq!((join(3), join(2)), (Err(SendError::Unreachable), Ok(())));
+}

@@ -17,7 +17,7 @@ use crate::apply::applier::{AppliedEntry, Applier};
 use crate::consensus::peer::{Committed, SnapshotOutcome};
 use crate::model::budget::Budget;
 use crate::model::error::Result;
-use crate::model::identity;
+use crate::model::identity::{self, Identity};
 use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
 use crate::replica::Input;
@@ -64,6 +64,16 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         run: Self::run_store_task,
     };
 
+    const IDENTITY: Worker<Self, Identity> = Worker {
+        name: "the write of the identity",
+        parts: |group| (&group.identities, &group.place.host.0.control_pool),
+        run: |group, identity| identity::save(&group.store, &identity),
+    };
+
+    pub(super) fn save_identity(self: &Arc<Self>, identity: Identity) {
+        self.push(Self::IDENTITY, |identities| identities.push_back(identity));
+    }
+
     pub(super) fn push_entries(self: &Arc<Self>, committed: Committed) {
         self.push(Self::MACHINE, |tasks| {
             add_entries(tasks, committed, &self.place.host.0.unapplied)
@@ -86,14 +96,19 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 let entries = applier.apply(&committed)?;
                 self.report(applier, Some(entries))?;
             }
-            ApplyTask::Range(mut low, high, mut part) => {
-                while low < high && !mailbox.is_closed() {
-                    part.entries = applier.read_log(low, high)?;
-                    low = part.entries.last().map_or(high, |last| last.index + 1);
-                    let entries = applier.apply(&part)?;
-                    part.entries = Vec::new();
-                    self.report(applier, Some(entries))?;
+            ApplyTask::Range(low, high, mut part) => {
+                part.entries = applier.read_log(low, high)?;
+                let (entries, last) = (
+                    applier.apply(&part)?,
+                    std::mem::take(&mut part.entries).pop(),
+                );
+                if let Some(next) = last.map(|last| last.index + 1).filter(|next| *next < high) {
+                    // Other groups may have the thread first.
+                    self.push(Self::MACHINE, |tasks| {
+                        tasks.push_front(ApplyTask::Range(next, high, part))
+                    });
                 }
+                self.report(applier, Some(entries))?;
             }
             ApplyTask::Restore => {
                 applier.restore()?;
@@ -139,7 +154,6 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 ),
                 Ok(()) => {}
             },
-            StoreTask::SaveIdentity(identity) => identity::save(&self.store, &identity)?,
             StoreTask::Snapshot(job) => self.snapshot_made(job.run(&self.store)),
         }
         Ok(())

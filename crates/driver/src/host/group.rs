@@ -49,7 +49,6 @@ pub(super) enum ApplyTask<M> {
 pub(super) enum StoreTask {
     Snapshot(Box<SnapshotJob>),
     Compact(u64),
-    SaveIdentity(Box<Identity>),
 }
 
 /// A frame of a received snapshot with its stream, and the packet for the reply.
@@ -61,6 +60,7 @@ pub(super) struct Group<S: LogStore, M: StateMachine> {
     pub incoming: Mutex<Incoming<S>>,
     pub apply_tasks: Queue<ApplyTask<M>>,
     pub store_tasks: Queue<StoreTask>,
+    pub identities: Queue<Identity>,
     pub frames: Queue<ReceivedFrame>,
     /// The outgoing streams by receiver, with their ids.
     pub outgoing: Mutex<HashMap<NodeId, (u64, mpsc::Sender<SnapshotFrame>)>>,
@@ -106,7 +106,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
 
     /// Drops the handle of a task, which must not block.
     pub(super) fn release(self: Arc<Self>) {
-        let pool = self.place.host.0.snapshot_pool.handle.clone();
+        let pool = self.place.host.0.control_pool.handle.clone();
         if let Some(last) = Arc::into_inner(self) {
             pool.spawn_blocking(move || drop(last));
         }

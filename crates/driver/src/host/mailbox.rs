@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! 1. Packets are bounded in number by the group, and in bytes by the host. Further ones are dropped and
-//!    counted; raft repeats them. Heartbeats and votes have no bytes in this sense, and a request that does
+//!    counted; raft repeats them. Heartbeats and votes need no room in bytes, and a request that does
 //!    not fit gets a response.
 //! 2. Events are never dropped: requests are bounded by their permits, and the others by the work
 //!    of the node itself.
@@ -25,6 +25,8 @@ use crate::replica::{Backlog, Input, Leadership, NodeStatus};
 
 /// Packets that wait at most: more than the requests that two other members forward by default.
 const PACKETS_MAX: usize = 16 << 10;
+/// The size up to which a packet without entries is accepted beyond the host's limit.
+const SMALL_BYTES: usize = 2 << 10;
 /// Packets handled between two looks at the clock.
 const PACKETS_AT_ONCE: usize = 256;
 
@@ -34,6 +36,7 @@ pub(crate) type Permit = Arc<OwnedSemaphorePermit>;
 pub(crate) type Responder = (oneshot::Sender<RequestResult>, Permit);
 
 /// An input of a group's task, other than a packet.
+#[allow(clippy::large_enum_variant, reason = "most events are inputs")]
 pub(crate) enum Event {
     Input(Input<Responder>),
     Status(oneshot::Sender<NodeStatus>),
@@ -115,7 +118,7 @@ impl Mailbox {
 
     /// Passes a packet to the task, as far as it fits into `budget`.
     pub(crate) fn deliver(&self, mut packet: Packet, budget: &Arc<Budget>) {
-        let reservation = budget.try_reserve(packet.payload_bytes());
+        let reservation = budget.try_reserve(packet.bytes());
         match &mut packet.body {
             _ if reservation.is_some() => {}
             Body::Raft(messages) => {
@@ -125,10 +128,11 @@ impl Mailbox {
             }
             // Its sender would otherwise wait for a timeout, and not know the outcome.
             Body::Request(key, _) => packet.body = Body::Shed(*key),
-            _ => return,
+            _ => {}
         }
+        let fits = reservation.is_some() || packet.bytes() <= SMALL_BYTES;
         let mut state = self.state.lock();
-        if state.is_closed || state.mail.packets.len() >= PACKETS_MAX {
+        if !fits || state.is_closed || state.mail.packets.len() >= PACKETS_MAX {
             self.messages_dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -252,6 +256,18 @@ mod tests {
             (mailbox.messages_dropped.into_inner(), budget.used()),
             (1, 0)
         );
+    }
+
+    /// Only entries, commands and chunks were counted.
+    #[test]
+    fn large_packets_of_any_kind_need_room() {
+        let (mailbox, budget) = (Mailbox::new(1), Budget::new(0));
+        let _used = budget.reserve(1);
+        let (mut large, mut node) = (packet(None), NodeInfo::default());
+        node.context = vec![0; SMALL_BYTES];
+        large.body = Body::Members(vec![node]);
+        mailbox.deliver(large, &budget);
+        assert_eq!(mailbox.backlog().count, 0);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -20,8 +20,8 @@ use crate::options::HostOptions;
 use crate::protocol::transport::{Envelope, Packet, SendError, Transport};
 use crate::replica::{Input, MemoryLimits, Refusal};
 
-/// Snapshots that a host sends at the same time. Further ones wait.
-const STREAMS_MAX: usize = 16;
+/// Snapshots that a host sends to another one at the same time. Further ones wait.
+const STREAMS_MAX: usize = 8;
 
 /// Receives the packets of other hosts' recoveries, without blocking.
 pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
@@ -50,7 +50,10 @@ pub(crate) struct HostState {
     _own_runtime: Option<Threads>,
     pub apply_pool: Threads,
     pub snapshot_pool: Threads,
-    pub streams: Semaphore,
+    /// Stores identities and ends groups, which must not wait for snapshots.
+    pub control_pool: Threads,
+    /// The places for snapshot streams, by the address of the receiver.
+    streams: Mutex<HashMap<String, Arc<Semaphore>>>,
     pub memory: MemoryLimits,
     /// Packets in mailboxes.
     pub received: Arc<Budget>,
@@ -89,7 +92,8 @@ impl Host {
             _own_runtime,
             apply_pool: Threads::pool("raft-apply", options.apply_threads)?,
             snapshot_pool: Threads::pool("raft-snapshot", options.snapshot_threads)?,
-            streams: Semaphore::new(STREAMS_MAX),
+            control_pool: Threads::pool("raft-control", 2)?,
+            streams: Mutex::default(),
             memory: MemoryLimits::new(&options),
             received: Budget::new(options.received_bytes_max),
             unapplied: Budget::new(options.apply_bytes_max),
@@ -135,6 +139,14 @@ impl Host {
             // The receiver asks again, or has a timeout.
             (Ok(_), _) => {}
         }
+    }
+
+    /// Returns the places for snapshot streams to this address.
+    pub(crate) fn streams_to(&self, address: &str) -> Arc<Semaphore> {
+        let mut streams = self.0.streams.lock();
+        streams.retain(|_, places| Arc::strong_count(places) > 1);
+        let places = streams.entry(address.to_owned());
+        Arc::clone(places.or_insert_with(|| Arc::new(Semaphore::new(STREAMS_MAX))))
     }
 
     /// Returns the first tick after `now`.

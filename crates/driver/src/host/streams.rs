@@ -110,7 +110,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             io::Error::other("the node has stopped")
         });
         let _place = tokio::select! {
-            place = host.0.streams.acquire() => place,
+            place = host.streams_to(&envelope.address).acquire_owned() => place,
             _ = frames.recv() => return Err(stopped()),
         };
         let reference = SnapshotReference::from_bytes(&message.get_snapshot().data)

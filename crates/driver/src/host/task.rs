@@ -87,6 +87,7 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         incoming: Mutex::new(Incoming::new(store.clone())),
         apply_tasks: Queue::new(),
         store_tasks: Queue::new(),
+        identities: Queue::new(),
         frames: Queue::new(),
         outgoing: Mutex::default(),
         snapshot_timeout,
@@ -237,7 +238,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                     mailbox
                         .is_removed
                         .store(identity.removed, Ordering::Release);
-                    self.push_store_task(StoreTask::SaveIdentity(Box::new(identity)));
+                    self.save_identity(identity);
                 }
                 Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
                 Action::Membership(membership) => *mailbox.membership.lock() = membership,

@@ -4,6 +4,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::state::{Host, HostState};
+use crate::model::ids::node_number;
+use crate::model::membership::NodeInfo;
 use crate::protocol::transport::{Body, PROTOCOL, Packet, ReceiveError};
 use crate::protocol::wire::PacketError;
 use crate::replica::Input;
@@ -53,7 +55,10 @@ impl TransportHandle {
             return handler
                 .map(|handle| handle(packet))
                 .ok_or(ReceiveError::UnknownGroup);
-        } else if let Some(mailbox) = host.groups.read().get(&packet.group) {
+        } else if let Some(mailbox) = host.groups.read().get(&packet.group)
+            // A node that is starting takes no packets, except for the response to its join.
+            && (mailbox.cluster_id.get().is_some() || matches!(packet.body, Body::Response(..)))
+        {
             mailbox.deliver(packet, &host.received);
             return Ok(());
         } else {
@@ -76,10 +81,15 @@ impl TransportHandle {
         Err(error)
     }
 
-    /// Reports that packets to the host at this address were lost, or may have been.
-    pub fn unreachable(&self, address: &str) {
-        if let Some(host) = self.0.upgrade() {
-            for mailbox in host.groups.read().values() {
+    /// Reports that packets to the host at this address were lost, or may have been. With `number`, the
+    /// connection was only for nodes with this [number](crate::node_number), and the address may have changed hands.
+    pub fn unreachable(&self, address: &str, number: Option<u64>) {
+        let Some(host) = self.0.upgrade() else { return };
+        let is_other = |node: &NodeInfo| {
+            node.address == address && number.is_some_and(|number| number != node_number(node.id))
+        };
+        for mailbox in host.groups.read().values() {
+            if !mailbox.membership.lock().nodes.iter().any(is_other) {
                 mailbox.input(Input::Unreachable(address.to_owned()));
             }
         }

@@ -2,16 +2,17 @@
 //!
 //! A transport carries packets to the address of a host, and passes received ones to the
 //! [`TransportHandle`](crate::TransportHandle) of that host. It may lose packets, and keeps their order
-//! per address and lane. It also authenticates the sender, by [`Packet::may_come_from`]: the driver trusts
+//! per address and lane, except for [urgent](Packet::is_urgent) ones. It also authenticates the sender, by [`Packet::may_come_from`]: the driver trusts
 //! [`Packet::from`].
 
+use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::apply::comparison::DigestReport;
 use crate::consensus::peer::CanWait;
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::membership::NodeInfo;
-use crate::model::request::{Request, RequestKey, RequestResult};
+use crate::model::request::{Request, RequestKey, RequestResult, Response};
 use crate::model::retention::bytes_of_entries;
 
 /// The version of the protocol between nodes. Packets of earlier ones are refused.
@@ -149,21 +150,43 @@ impl Packet {
         }
     }
 
-    /// Returns the bytes of its entries, command or snapshot data: 0 for heartbeats, votes and the like.
-    pub fn payload_bytes(&self) -> usize {
-        let bytes = |message: &Message| bytes_of_entries(message.get_entries());
-        match &self.body {
-            Body::Raft(messages) => messages
-                .iter()
-                .filter(|one| has_entries(one))
-                .map(bytes)
-                .sum(),
+    /// Returns the approximate size of the parts that can be large.
+    pub(crate) fn bytes(&self) -> usize {
+        let content = match &self.body {
+            Body::Raft(messages) => messages.iter().map(bytes_of).sum(),
             Body::Request(_, request) => request.bytes(),
-            Body::Snapshot(_, SnapshotFrame::Chunk(Chunk { data, .. })) | Body::Recovery(data) => {
-                data.len()
+            Body::Response(_, Ok(Response::Applied(applied))) => {
+                applied.output.as_ref().map_or(0, Vec::len)
             }
-            _ => 0,
-        }
+            Body::Response(_, Ok(Response::Joined { membership, .. })) => membership.encoded_len(),
+            Body::Response(_, Err(error)) => error.to_string().len(),
+            Body::Snapshot(_, frame) => frame.encoded_len(),
+            Body::Removed(node) => node.as_ref().map_or(0, NodeInfo::encoded_len),
+            Body::Members(nodes) => nodes.iter().map(NodeInfo::encoded_len).sum(),
+            Body::Recovery(message) => message.len(),
+            Body::Response(..) | Body::Shed(_) | Body::Digest(_) | Body::Moved => 0,
+        };
+        let header = [&self.cluster_id, &self.from_store, &self.to_store].map(Vec::len);
+        content + header.iter().sum::<usize>() + self.from_address.len()
+    }
+
+    /// Returns whether it has only heartbeats, votes and their responses. A transport should not let these
+    /// wait behind the entries of other groups.
+    pub fn is_urgent(&self) -> bool {
+        use MessageType::*;
+        let messages = self.raft_messages();
+        !messages.is_empty()
+            && messages.iter().map(Message::get_msg_type).all(|kind| {
+                matches!(
+                    kind,
+                    MsgHeartbeat
+                        | MsgHeartbeatResponse
+                        | MsgRequestVote
+                        | MsgRequestVoteResponse
+                        | MsgRequestPreVote
+                        | MsgRequestPreVoteResponse
+                )
+            })
     }
 
     pub(crate) fn can_wait(&self, can_wait: CanWait) -> bool {

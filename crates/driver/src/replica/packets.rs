@@ -60,11 +60,12 @@ impl<S: LogStore, R> Replica<S, R> {
                         .push(Action::SnapshotFrame(Box::new(packet), reply));
                 }
             }
+            Body::Members(_) | Body::Digest(_) | Body::Removed(_)
+                if self.book.member(from).is_none() => {}
             Body::Moved => self.send_members(from),
             Body::Members(nodes) => nodes
                 .into_iter()
                 .for_each(|node| self.book.learn_indirectly(node)),
-            Body::Digest(_) | Body::Removed(_) if self.book.member(from).is_none() => {}
             Body::Digest(report) => self.compare_digest(from, &report, now),
             Body::Removed(successor) => {
                 // The log will not report the removal; the node must not disturb elections.

@@ -54,7 +54,7 @@ async fn request_ends_when_its_node_is_unreachable() {
     follower
         .host()
         .transport_handle()
-        .unreachable(leader.address());
+        .unreachable(leader.address(), None);
     let ended = tokio::time::timeout(DEADLINE, asked).await;
     assert!(ended.unwrap().unwrap().is_err());
     drop(leader);
