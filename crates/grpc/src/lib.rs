@@ -61,7 +61,7 @@ pub use call::{LEADER_KEY, PROTOCOL, PROTOCOL_KEY};
 pub use client::{ClientError, ClusterClient};
 pub use invitation::{Invitation, Invitations};
 pub use link::TransportOptions;
-pub use listen::{ListenError, Listening, listen};
+pub use listen::{ListenError, Listening, listen, listen_on};
 pub use missing_entries::{FetchedEntries, SupplyError, fetch_entries};
 pub use rate_limited_log::RateLimitedLog;
 pub use server::Server;

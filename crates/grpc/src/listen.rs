@@ -44,18 +44,34 @@ pub struct Listening {
 /// Creates a host that sends over gRPC and listens on [`HostOptions::address`]. Its groups and connections run on
 /// [`HostOptions::runtime`], or else on the current runtime, which must not block then.
 ///
-/// It serves the other hosts only. For the `Cluster` service, or another address to listen on, combine
+/// It serves the other hosts only. For the `Cluster` service, combine
 /// [`GrpcTransport`] and [`Server`] yourself.
 ///
 /// # Errors
 /// Nothing has been started.
 pub async fn listen(
-    mut options: HostOptions,
+    options: HostOptions,
     tls: Option<Tls>,
 ) -> Result<(Host, Listening), ListenError> {
     let address = options.address.clone();
     let listener = TcpListener::bind(&address).await;
     let listener = listener.map_err(|source| ListenError::Bind { address, source })?;
+    listen_on(listener, options, tls)
+}
+
+/// Creates a host like [`listen`], whose [`HostOptions::address`] leads to this listener, for instance
+/// through a proxy.
+///
+/// # Errors
+/// Nothing has been started.
+///
+/// # Panics
+/// Panics outside of a tokio runtime, unless the options name one.
+pub fn listen_on(
+    listener: TcpListener,
+    mut options: HostOptions,
+    tls: Option<Tls>,
+) -> Result<(Host, Listening), ListenError> {
     let runtime = options.runtime.get_or_insert_with(Handle::current).clone();
     let _entered = runtime.enter();
     let transport = Arc::new(GrpcTransport::new(
