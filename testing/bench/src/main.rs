@@ -14,6 +14,7 @@ mod disk;
 mod entries;
 mod groups;
 mod harness;
+mod hosts;
 mod image;
 mod logs;
 mod machine;
@@ -29,7 +30,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::args::{ClusterArgs, CompareArgs, GroupsArgs, SoakArgs};
+use crate::args::{ClusterArgs, CompareArgs, GroupsArgs, HostsArgs, SoakArgs};
 
 /// As in TiKV. Contenders with a writer thread free memory that other threads have allocated, which
 /// causes lock contention in glibc's allocator.
@@ -54,11 +55,16 @@ enum Command {
     Cluster(ClusterArgs),
     /// Measures the CPU time to open and to destroy many groups
     Groups(GroupsArgs),
+    /// Measures threads, memory, CPU time, writes and elections of hosts with many groups
+    Hosts(HostsArgs),
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
     Soak(SoakArgs),
     /// Runs one measurement that needs its own process, and prints the result as JSON
     #[command(hide = true)]
     Child(child::Task),
+    /// Runs one host of `hosts`
+    #[command(hide = true)]
+    Host(hosts::HostArgs),
 }
 
 fn main() -> ExitCode {
@@ -66,6 +72,8 @@ fn main() -> ExitCode {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Groups(args) => groups::run(&args),
+        Command::Hosts(args) => hosts::run(&args),
+        Command::Host(args) => hosts::serve(&args),
         Command::Soak(args) => soak::run(&args),
         Command::Child(task) => child::run(&task),
     };

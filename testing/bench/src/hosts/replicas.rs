@@ -1,0 +1,81 @@
+//! The replicas of a host: one store and one port, with the default options.
+
+use std::io;
+
+use anyhow::{Context as _, Result};
+use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_driver::{
+    Host, HostOptions, MemoryMachine, Node, NodeInfo, NodeOptions, store_options,
+};
+use raft_rocks_grpc::Listening;
+
+/// Arguments of `host`.
+#[derive(clap::Args)]
+pub struct HostArgs {
+    /// Position of this host in the addresses, from 1; also its id in each group
+    #[arg(long)]
+    pub id: u64,
+    #[arg(long, value_delimiter = ',')]
+    pub addresses: Vec<String>,
+    #[arg(long)]
+    pub groups: u64,
+    #[arg(long)]
+    pub dir: std::path::PathBuf,
+}
+
+/// Counts the bytes of its commands.
+#[derive(Default)]
+pub struct Sum(u64);
+
+impl MemoryMachine for Sum {
+    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+        self.0 += command.len() as u64;
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.to_be_bytes().to_vec()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+        self.0 = u64::from_be_bytes(snapshot.try_into().map_err(io::Error::other)?);
+        Ok(())
+    }
+}
+
+pub struct Replicas {
+    store: RaftStore,
+    host: Host,
+    _server: Listening,
+}
+
+impl Replicas {
+    pub async fn open(args: &HostArgs) -> Result<Replicas> {
+        let store = RaftStore::open(&args.dir, store_options(StoreOptions::default()))?;
+        let own = (1..).zip(&args.addresses).find(|(id, _)| *id == args.id);
+        let (_, address) = own.context("the host has no address")?;
+        let (host, _server) = raft_rocks_grpc::listen(HostOptions::new(address), None).await?;
+        Ok(Replicas {
+            store,
+            host,
+            _server,
+        })
+    }
+
+    /// Starts this host's replica of a new group.
+    pub fn start(&self, args: &HostArgs, group: u64) -> Result<Node<Sum>> {
+        let member = |(id, address): (u64, &String)| NodeInfo {
+            id,
+            address: address.clone(),
+            ..NodeInfo::default()
+        };
+        let members = (1..).zip(&args.addresses).map(member).collect();
+        let (storage, options) = (self.store.group(group)?, NodeOptions::default());
+        let builder = self.host.builder(storage, Sum::default(), options)?;
+        Ok(builder.bootstrap_with(args.id, u128::from(group).to_be_bytes(), members)?)
+    }
+}
+
+pub fn leader_of(node: &Node<Sum>) -> Option<u64> {
+    node.leader().leader
+}
