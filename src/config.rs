@@ -225,7 +225,8 @@ pub struct StoreOptions {
     pub accepted_db_options: Vec<String>,
 
     /// Whether most writes belong to group 0, whose keys are shorter. Affects only their speed.
-    pub(crate) is_for_group_zero: bool,
+    /// [`RaftMachineStorage::open`](crate::RaftMachineStorage::open) sets it. Default: no.
+    pub is_for_group_zero: bool,
 
     /// Whether RocksDB compacts tables. A compaction that finds a damaged one stops all writes.
     pub(crate) compacts_tables: bool,

@@ -167,7 +167,7 @@ pub use raft;
 pub use rocksdb;
 pub use storage::sizes::{DiskUsage, GroupSize};
 pub use storage::store_batch::StoreBatch;
-pub use storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
+pub use storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
 
 /// Compiles the examples in these documents.

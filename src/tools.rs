@@ -8,13 +8,13 @@
 mod copy;
 mod healing;
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_vacant, check_whole, create_whole,
-    default_snapshot_dir, remove_dir,
+    default_snapshot_dir, forget_file, list, remove_dir,
 };
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
@@ -394,6 +394,39 @@ impl Editor {
         healing::damaged_entries(&self.db, &self.snapshots, group)
     }
 
+    /// Returns the groups that have a record, in ascending order.
+    ///
+    /// # Errors
+    /// As [`View::groups`].
+    pub fn groups(&self) -> Result<Vec<u64>> {
+        self.db.groups_with_any_record()
+    }
+
+    /// Returns whether a group has ever had an entry or a snapshot.
+    ///
+    /// # Errors
+    /// As [`Editor::supply`].
+    pub fn has_log(&self, group: u64) -> Result<bool> {
+        let (_, last, _) = recovery::bounds(&self.db, group)?;
+        Ok(last.last_index > 0)
+    }
+
+    /// Returns entries for another damaged node, as [`EntrySupplier::read`](crate::EntrySupplier::read)
+    /// does for an open store. They end before the first one that is damaged or missing, so there may be
+    /// none. A damaged anchor has the term 0.
+    ///
+    /// # Errors
+    /// [`Error::Corruption`], [`Error::Rocks`]: the group has no readable state.
+    pub fn supply(
+        &self,
+        group: u64,
+        indexes: Range<u64>,
+        anchor: u64,
+        bytes_max: u64,
+    ) -> Result<SuppliedEntries> {
+        healing::supply(&self.db, group, indexes, anchor, bytes_max)
+    }
+
     /// Replaces the damaged entries of a group in one atomic and synced write. The group then passes
     /// the checks of an open. All entries are checked like in [`DamagedEntries::accept`], and must
     /// come from the same cluster.
@@ -472,6 +505,19 @@ pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
 /// Returns whether a closed store had a [damaged table](crate::RaftStore::damage) when it was last open.
 pub fn had_damage(dir: &Path) -> bool {
     dir.join(DAMAGE_FILE).exists()
+}
+
+/// Removes the files of a store from the page cache as far as the system allows, so that the next open
+/// reads the disk. This process must not have the store open: it would lose RocksDB's lock.
+pub fn forget_cached_pages(dir: &Path) {
+    let inner = [
+        dir.to_path_buf(),
+        dir.join(DATABASE_DIR),
+        default_snapshot_dir(dir),
+    ];
+    for directory in inner.into_iter().chain(wal_dir::find(dir).ok()) {
+        list(&directory).into_iter().flatten().for_each(forget_file);
+    }
 }
 
 /// Deletes a closed store. Its write-ahead logs may be outside of `dir`

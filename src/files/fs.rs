@@ -228,13 +228,16 @@ pub(crate) fn forget_cached_pages(dir: &Path) {
     let has_data = |end: &std::ffi::OsStr| end == "sst" || end == "blob" || end == "snap";
     let files = list(dir).into_iter().flatten();
     let files = files.filter(|path| path.extension().is_some_and(has_data));
-    for _file in files.filter_map(|path| File::open(path).ok()) {
-        #[cfg(target_os = "linux")]
-        {
-            use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-            // Without success, the next read gets the same pages.
-            let _ = posix_fadvise(&_file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
-        }
+    files.for_each(forget_file);
+}
+
+/// Removes a file from the page cache. Without success, the next read gets the same pages.
+pub(crate) fn forget_file(path: PathBuf) {
+    let _file = File::open(path);
+    #[cfg(target_os = "linux")]
+    if let Ok(file) = _file {
+        use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+        let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     }
 }
 

@@ -157,6 +157,16 @@ pub(crate) fn snapshot_record(db: &Db, group: u64) -> Result<Option<SnapshotReco
     read(db, group)
 }
 
+/// Returns the bounds of a group's log and its commit index.
+#[cfg(feature = "tools")]
+pub(crate) fn bounds(db: &Db, group: u64) -> Result<(FirstIndex, LastIndex, u64)> {
+    let (first, last) = (read_required(db, group)?, read_required(db, group)?);
+    check_bounds(group, &first, &last)?;
+    let hard_state: HardState = read_required(db, group)?;
+    let commit = hard_state.commit.max(last.commit);
+    Ok((first, last, commit))
+}
+
 /// Returns the file that a group's snapshot record names.
 pub(crate) fn snapshot_file(db: &Db, group: u64) -> Result<Option<SnapshotFile>> {
     Ok(read::<SnapshotRecord>(db, group)?.and_then(|record| record.file))

@@ -36,6 +36,12 @@ impl RaftStore {
         self.inner.scrubber.as_ref().map(Scrubber::status)
     }
 
+    /// Reports damage that the store may not have seen, such as that of a read of [`raw_database`](Self::raw_database).
+    /// The background scrub then confirms it. Unlike a request, a report does not restart a pass without pauses.
+    pub fn suspect_damage(&self) {
+        self.inner.db.found_damage(None, None);
+    }
+
     /// Makes the background scrub read the whole store now, without pauses. Returns false if the store has none.
     pub fn request_scrub(&self) -> bool {
         let scrubber = self.inner.scrubber.as_ref();

@@ -259,6 +259,46 @@ fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<DamagedEntries>)> {
     Ok((state, damaged))
 }
 
+/// Reads the intact entries at the start of `indexes` for another node.
+pub(super) fn supply(
+    db: &Db,
+    group: u64,
+    indexes: Range<u64>,
+    anchor: u64,
+    bytes_max: u64,
+) -> Result<SuppliedEntries> {
+    let (first, last, commit) = recovery::bounds(db, group)?;
+    let intact = |index: u64| {
+        if !(first.first_index..=last.last_index).contains(&index) {
+            return None;
+        }
+        let bytes = db.get(&keys::entry(group, index)).ok()??;
+        Some((term_of(group, index, &bytes).ok()?, bytes))
+    };
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    for (_, record) in indexes.clone().map_while(intact) {
+        bytes += record.len() as u64;
+        if bytes > bytes_max && !records.is_empty() {
+            break;
+        }
+        records.push(record);
+    }
+    let term = if anchor == last.last_index {
+        last.last_term
+    } else {
+        intact(anchor).map_or(0, |(term, _)| term)
+    };
+    Ok(SuppliedEntries {
+        first: indexes.start,
+        records,
+        anchor: EntryId {
+            index: anchor,
+            term,
+        },
+        commit,
+    })
+}
+
 /// Writes the supplied entries after checking them again; the caller has locked the store.
 pub(super) fn heal(
     db: &Db,

@@ -95,6 +95,30 @@ fn heal(damaged: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     healed
 }
 
+#[test]
+fn closed_store_supplies_only_intact_entries_and_anchors() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(make_store(dir.path(), &log(), 6));
+    tamper(dir.path(), |db| {
+        [8, 12].into_iter().for_each(|at| flip(db, at))
+    });
+    let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
+    assert_eq!(editor.groups().unwrap(), [0, GROUP]);
+    assert!(editor.has_log(GROUP).unwrap() && !editor.has_log(0).unwrap());
+    let supply =
+        |indexes, anchor, bytes_max| editor.supply(GROUP, indexes, anchor, bytes_max).unwrap();
+    assert_eq!(
+        supply(6..10, 10, u64::MAX),
+        supplied(6, &log()[5..7], (10, 4), 6)
+    );
+    assert_eq!(supply(6..8, 8, 1), supplied(6, &log()[5..6], (8, 0), 6));
+    assert_eq!(
+        supply(11..13, 12, u64::MAX),
+        supplied(11, &log()[10..11], (12, 4), 6)
+    );
+    assert_eq!(supply(3..5, 13, u64::MAX), supplied(3, &[], (13, 0), 6));
+}
+
 /// `RAFT_ROCKS_SEED` replays a run.
 #[test]
 fn healed_log_equals_original() {
