@@ -17,6 +17,8 @@ mod model;
 mod node;
 mod options;
 mod protocol;
+#[cfg(any(feature = "core", feature = "recovery"))]
+pub mod recovery;
 mod replica;
 #[cfg(test)]
 mod scratch;

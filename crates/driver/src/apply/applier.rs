@@ -33,7 +33,7 @@ use crate::model::sessions::{
 use crate::model::state_machine::{Command, Durability, StateMachine};
 use crate::options::NodeOptions;
 
-const MEMBERSHIP_KEY: &[u8] = b"book";
+pub(crate) const MEMBERSHIP_KEY: &[u8] = b"book";
 /// The applied index in 8 bytes, followed by the [`LogUsage`].
 const MACHINE_KEY: &[u8] = b"machine";
 /// Commands that the machine applies at once. Their changes are in memory, and can be much larger than they are.

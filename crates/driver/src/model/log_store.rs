@@ -298,7 +298,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn report_damage(&self) {
-        self.store().request_scrub();
+        self.store().suspect_damage();
     }
 
     fn compact(&self, to: u64) -> Result<()> {

@@ -1,0 +1,140 @@
+//! The errors of a supervised store, and the damage that an error proves.
+
+use std::error::Error as StdError;
+use std::io;
+use std::iter::successors;
+use std::path::{Path, PathBuf};
+
+use tokio::task::JoinError;
+
+use super::remedy::{Damage, Obstacle};
+use crate::model::error::Error;
+use crate::model::ids::{GroupId, NodeId};
+use crate::node::lifecycle::StartError;
+
+/// An error of [`supervise`](super::supervise) or of a [`Store`](super::Store).
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RecoveryError {
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] raft_rocks::Error),
+    /// A node did not start.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// The store is damaged, and no remedy is left. It is closed, and has not been set aside.
+    #[error("the store is damaged: {damage}; it is not replaced: {obstacle}")]
+    NotReplaced {
+        /// The description of the damage.
+        damage: String,
+        /// The reason.
+        obstacle: Obstacle,
+        /// The cluster of the [awaited group](Obstacle::awaited_group) in hexadecimal digits, if there is one.
+        cluster: Option<String>,
+    },
+    /// The store is an earlier one of its node.
+    #[error(
+        "node {by} has replaced this store of node {stored}, which may lack votes; delete the store to \
+         copy the data from the other members"
+    )]
+    Replaced {
+        /// The node of the store.
+        stored: NodeId,
+        /// The node's latest id.
+        by: NodeId,
+    },
+    /// The record is damaged and the store is empty, so the host may have been a member of any group.
+    #[error("{}: {cause}; delete it if this host is new, or joins as a replacement", path.display())]
+    InvalidRecord {
+        /// The record's file.
+        path: PathBuf,
+        /// The defect.
+        cause: String,
+    },
+    /// A file outside of the store could not be changed.
+    #[error("cannot {operation} {}: {source}", path.display())]
+    Io {
+        /// The failed operation.
+        operation: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The system's error.
+        source: io::Error,
+    },
+    /// The group already has a node that runs or starts.
+    #[error("group {0} is already running; shut its node down first")]
+    Running(GroupId),
+    /// The store was closed for a remedy, or the runtime shuts down.
+    #[error("the store is closed; use the one of the next call")]
+    Closed,
+}
+
+pub(super) type Result<T, E = RecoveryError> = std::result::Result<T, E>;
+
+impl RecoveryError {
+    pub(super) fn io(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| RecoveryError::Io {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
+    }
+}
+
+impl From<Error> for RecoveryError {
+    fn from(error: Error) -> Self {
+        RecoveryError::Start(error.into())
+    }
+}
+
+/// Returns the result of a task, and continues its panic.
+pub(super) fn joined<T>(result: Result<Result<T>, JoinError>) -> Result<T> {
+    match result.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_)) => Err(RecoveryError::Closed),
+    }
+}
+
+/// Runs `work` on a thread that may block. It completes even if the future is dropped.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    joined(tokio::task::spawn_blocking(work).await)
+}
+
+/// Drops a value whose destructor blocks, as the last handle of a store does.
+pub(super) async fn drop_blocking(value: impl Send + 'static) -> Result<()> {
+    blocking(move || {
+        drop(value);
+        Ok(())
+    })
+    .await
+}
+
+/// Returns the damage that an error or one of its sources proves; a failed read is of the kind `read`.
+pub(super) fn damage_of(error: &(dyn StdError + 'static), read: Damage) -> Option<Damage> {
+    successors(Some(error), |error| (*error).source()).find_map(|error| {
+        // These wrappers do not return the wrapped error as their source.
+        if let Some(error) = error.downcast_ref::<io::Error>() {
+            return damage_of(error.get_ref()?, read);
+        }
+        if let Some(StartError::Node(error)) = error.downcast_ref() {
+            return damage_of(error, read);
+        }
+        match error.downcast_ref() {
+            Some(RecoveryError::Store(error)) => return damage_of(error, read),
+            Some(RecoveryError::Start(error)) => return damage_of(error, read),
+            Some(RecoveryError::Replaced { .. }) => return Some(Damage::Unusable),
+            _ => {}
+        }
+        if error.downcast_ref().is_some_and(Error::needs_new_store) {
+            return Some(Damage::Unusable);
+        }
+        let is_damage = error.downcast_ref().is_some_and(Error::is_damage)
+            || error
+                .downcast_ref()
+                .is_some_and(raft_rocks::Error::is_damage);
+        is_damage.then_some(read)
+    })
+}

@@ -1,0 +1,161 @@
+//! Requests and responses between the supervisors of two hosts. They need no running group.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::{Message, Oneof};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use crate::host::state::Host;
+use crate::protocol::transport::{self, Body, PROTOCOL, Packet};
+
+/// Time for a host to respond.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The first pause before a request is repeated; it doubles. A transport drops packets while it connects.
+const REPEAT_PAUSE: Duration = Duration::from_millis(200);
+
+/// The content of a [`Body::Recovery`].
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Envelope {
+    /// A random number of the request, which its response repeats.
+    #[prost(uint64, tag = "1")]
+    pub key: u64,
+    #[prost(oneof = "Content", tags = "2, 3, 4, 5")]
+    pub content: Option<Content>,
+}
+
+#[derive(Clone, PartialEq, Oneof)]
+pub(super) enum Content {
+    #[prost(message, tag = "2")]
+    ReportsRequest(ReportsRequest),
+    #[prost(message, tag = "3")]
+    Reports(Reports),
+    #[prost(message, tag = "4")]
+    EntriesRequest(EntriesRequest),
+    #[prost(message, tag = "5")]
+    Entries(Entries),
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct ReportsRequest {
+    #[prost(uint64, repeated, tag = "1")]
+    pub groups: Vec<u64>,
+}
+
+/// The requested groups whose nodes have just served a linearizable read.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Reports {
+    #[prost(message, repeated, tag = "1")]
+    pub members: Vec<MemberReport>,
+    /// Whether the host suspects no damage, and its disk does not stall.
+    #[prost(bool, tag = "2")]
+    pub is_intact: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct MemberReport {
+    #[prost(uint64, tag = "1")]
+    pub group: u64,
+    /// The id of the cluster in hexadecimal digits.
+    #[prost(string, tag = "2")]
+    pub cluster: String,
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+    /// raft's `ConfState`.
+    #[prost(bytes = "vec", tag = "4")]
+    pub conf_state: Vec<u8>,
+    /// The addresses of the other members, which the record of the damaged host may lack.
+    #[prost(string, repeated, tag = "5")]
+    pub peers: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct EntriesRequest {
+    #[prost(uint64, tag = "1")]
+    pub group: u64,
+    /// Logs of other clusters can have the same indexes and terms.
+    #[prost(bytes = "vec", tag = "2")]
+    pub cluster_id: Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub first: u64,
+    #[prost(uint64, tag = "4")]
+    pub end: u64,
+    #[prost(uint64, tag = "5")]
+    pub anchor: u64,
+}
+
+/// The fields of [`raft_rocks::SuppliedEntries`] that the request lacks. No records: the host lacks the first.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Entries {
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub records: Vec<Vec<u8>>,
+    #[prost(uint64, tag = "2")]
+    pub anchor_term: u64,
+    #[prost(uint64, tag = "3")]
+    pub commit: u64,
+}
+
+/// Sends requests, and matches their responses.
+pub(super) struct Exchange {
+    pub host: Host,
+    waiting: Mutex<HashMap<u64, oneshot::Sender<Content>>>,
+}
+
+impl Exchange {
+    pub fn new(host: Host) -> Self {
+        let waiting = Mutex::default();
+        Exchange { host, waiting }
+    }
+
+    /// Sends one packet as the node `from`, whose number the transport may compare with the certificate.
+    pub fn send(&self, from: u64, address: &str, key: u64, content: Content) {
+        let content = Some(content);
+        let body = Body::Recovery(Envelope { key, content }.encode_to_vec());
+        let packet = Packet {
+            group: 0,
+            cluster_id: Vec::new(),
+            from,
+            from_store: Vec::new(),
+            from_address: self.host.options().address.clone(),
+            protocol: PROTOCOL,
+            level: 0,
+            to: 0,
+            to_store: Vec::new(),
+            body,
+        };
+        let address = address.into();
+        // The request is repeated.
+        drop(self.host.send(transport::Envelope { address, packet }));
+    }
+
+    /// Returns the response of the host at `address`, unless it is silent.
+    pub async fn request(&self, from: u64, address: &str, request: Content) -> Option<Content> {
+        let (key, (sender, mut response)) = (fastrand::u64(..), oneshot::channel());
+        {
+            let mut waiting = self.waiting.lock();
+            waiting.retain(|_, sender| !sender.is_closed());
+            waiting.insert(key, sender);
+        }
+        let (deadline, mut pause) = (Instant::now() + RESPONSE_TIMEOUT, REPEAT_PAUSE);
+        while Instant::now() < deadline {
+            self.send(from, address, key, request.clone());
+            if let Ok(response) =
+                timeout_at(deadline.min(Instant::now() + pause), &mut response).await
+            {
+                return response.ok();
+            }
+            pause *= 2;
+        }
+        None
+    }
+
+    /// Passes a response to its request, if that still waits.
+    pub fn deliver(&self, key: u64, response: Content) {
+        if let Some(sender) = self.waiting.lock().remove(&key) {
+            // The request may have timed out.
+            drop(sender.send(response));
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! The options of a supervised store.
+
+use std::time::Duration;
+
+use raft_rocks::StoreOptions;
+
+/// The options of [`supervise`](super::supervise).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RecoveryOptions {
+    /// The options of the store, before [`store_options`](crate::store_options). Its snapshot files must be in
+    /// their default directory.
+    pub store: StoreOptions,
+    /// Whether a damaged store may be changed. If not, the host still helps damaged members. Default: yes.
+    pub is_enabled: bool,
+    /// Whether every state machine is [`Durability::Shared`](crate::Durability::Shared). A repair may then delete
+    /// any damaged entry that was applied, otherwise only those before the snapshot. Default: no.
+    pub machines_in_store: bool,
+    /// Repairs and verifications within 24 hours. More damage suggests a failing disk. Default: 4.
+    pub repairs_max: usize,
+    /// Replacements within 24 hours. Default: 2.
+    pub replacements_max: usize,
+    /// How long a closed store waits for entries, and again for an intact majority. Default: 60 s.
+    pub members_timeout: Duration,
+}
+
+impl Default for RecoveryOptions {
+    fn default() -> Self {
+        RecoveryOptions {
+            store: StoreOptions::default(),
+            is_enabled: true,
+            machines_in_store: false,
+            repairs_max: 4,
+            replacements_max: 2,
+            members_timeout: Duration::from_secs(60),
+        }
+    }
+}

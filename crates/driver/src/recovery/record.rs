@@ -1,0 +1,388 @@
+//! The file next to the store that lists its groups and their members.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::error::{RecoveryError, Result, blocking};
+use crate::model::identity::Identity;
+use crate::model::ids::node_number;
+use crate::model::membership::NodeInfo;
+
+const FILE: &str = "member.toml";
+/// Starts the first line, which has the hash of the others. Records of earlier versions lack it.
+const CHECKSUM: &str = "# sha256 ";
+const DAY_SECONDS: u64 = 24 * 60 * 60;
+
+/// The node of one group. The default describes a group that has not been joined yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct GroupRecord {
+    /// The node's latest id, or 0.
+    pub id: u64,
+    /// The addresses of the other members.
+    pub peers: Vec<String>,
+    /// The id of the cluster in hexadecimal digits.
+    #[serde(default)]
+    pub cluster: String,
+    /// The latest id under which the node was a voter, or 0 since its store was set aside.
+    #[serde(default)]
+    pub voter_id: u64,
+}
+
+impl GroupRecord {
+    /// Describes the node `id` among `members`.
+    pub fn new(id: u64, cluster_id: &[u8], members: &[NodeInfo]) -> Self {
+        let others = members
+            .iter()
+            .filter(|member| node_number(member.id) != node_number(id));
+        GroupRecord {
+            id,
+            peers: others.map(|member| member.address.clone()).collect(),
+            cluster: to_hex(cluster_id),
+            voter_id: 0,
+        }
+    }
+
+    /// Returns whether the node has been a member of a cluster with others.
+    pub fn has_peers(&self) -> bool {
+        self.id != 0 && !self.peers.is_empty()
+    }
+
+    /// Returns whether this node has replaced the store with this identity.
+    pub fn has_replaced(&self, stored: &Identity) -> bool {
+        self.cluster == to_hex(&stored.cluster_id)
+            && node_number(self.id) == node_number(stored.node_id)
+            && self.id > stored.node_id
+    }
+
+    /// Returns whether the current store has caught up. Earlier versions kept a higher id of a former cluster.
+    pub fn was_voter(&self) -> bool {
+        self.voter_id >= self.id.max(1)
+    }
+}
+
+/// What a host knows without its store.
+///
+/// Invariants:
+/// 1. The record lists every group that can hold anything: a group is listed durably before its first write,
+///    and until its destruction is durable. Only the store can complete a record that was lost.
+/// 2. A store that was set aside is not opened again as a member: the record has a later id.
+/// 3. A group with peers that the store lacks has lost its replica. It is never new.
+/// 4. A damaged record counts as none, so it has a checksum: a wrong id would condemn an intact store. It is
+///    overwritten only by one that was completed from the store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Record {
+    pub groups: BTreeMap<u64, GroupRecord>,
+    /// When stores were set aside, in seconds since 1970.
+    pub replaced_at: Vec<u64>,
+    /// When the store was repaired or verified.
+    pub repaired_at: Vec<u64>,
+}
+
+/// The layout of the file. Group 0 is at the top, where versions with one group read and write it.
+#[derive(Serialize, Deserialize)]
+struct Layout {
+    #[serde(flatten)]
+    first: Option<GroupRecord>,
+    #[serde(default)]
+    replaced_at: Vec<u64>,
+    #[serde(default)]
+    repaired_at: Vec<u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    groups: BTreeMap<String, GroupRecord>,
+}
+
+impl Record {
+    fn parse(text: &str) -> Result<Self, String> {
+        let checked = text
+            .strip_prefix(CHECKSUM)
+            .and_then(|rest| rest.split_once('\n'));
+        let body = match checked {
+            Some((checksum, body)) if checksum == hash(body) => body,
+            Some(_) => return Err("wrong checksum".to_owned()),
+            None => text,
+        };
+        let layout: Layout = toml::from_str(body).map_err(|e| e.message().to_owned())?;
+        if checked.is_none() && (layout.first.is_none() || !layout.groups.is_empty()) {
+            return Err("no checksum".to_owned());
+        }
+        let mut groups: BTreeMap<_, _> = layout.first.map(|first| (0, first)).into_iter().collect();
+        for (name, group) in layout.groups {
+            groups.insert(
+                name.parse().map_err(|_| format!("invalid group {name}"))?,
+                group,
+            );
+        }
+        Ok(Record {
+            groups,
+            replaced_at: layout.replaced_at,
+            repaired_at: layout.repaired_at,
+        })
+    }
+
+    fn into_text(mut self) -> io::Result<String> {
+        let layout = Layout {
+            first: self.groups.remove(&0),
+            replaced_at: self.replaced_at,
+            repaired_at: self.repaired_at,
+            groups: self
+                .groups
+                .into_iter()
+                .map(|(id, group)| (id.to_string(), group))
+                .collect(),
+        };
+        let body = toml::to_string(&layout).map_err(io::Error::other)?;
+        Ok(format!("{CHECKSUM}{}\n{body}", hash(&body)))
+    }
+
+    /// Lists a group of the store. A record that knows the same node or a later one stays as it is.
+    pub fn learn(&mut self, group: u64, stored: GroupRecord) {
+        let known = self.groups.entry(group).or_default();
+        if stored.id != 0 && (known.cluster != stored.cluster || known.id < stored.id) {
+            *known = stored;
+        }
+    }
+}
+
+/// Returns how many of these times lie within the last day.
+pub(super) fn count_recent(times: &[u64]) -> usize {
+    times.iter().filter(|at| is_recent(**at)).count()
+}
+
+/// Adds the current time, and forgets those before the last day.
+pub(super) fn add_now(times: &mut Vec<u64>) {
+    times.retain(|at| is_recent(*at));
+    times.push(seconds_since_1970());
+}
+
+fn is_recent(at: u64) -> bool {
+    at.saturating_add(DAY_SECONDS) > seconds_since_1970()
+}
+
+fn seconds_since_1970() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH);
+    elapsed.unwrap_or_default().as_secs()
+}
+
+pub(super) fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn hash(text: &str) -> String {
+    to_hex(&Sha256::digest(text))
+}
+
+/// The record in memory and its file. Concurrent changes share a write.
+pub(super) struct RecordFile {
+    dir: PathBuf,
+    state: Mutex<State>,
+    /// The version in the file, locked during a write.
+    written: Arc<tokio::sync::Mutex<u64>>,
+}
+
+struct State {
+    record: Record,
+    version: u64,
+    /// Why the file is not used, until the store has listed a member.
+    defect: Option<String>,
+}
+
+impl RecordFile {
+    /// Reads the record in `dir`. One that is missing, unreadable or damaged lists no groups.
+    pub fn read(dir: &Path) -> Self {
+        let read = match fs::read_to_string(dir.join(FILE)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Record::default()),
+            Err(e) => Err(e.to_string()),
+            Ok(text) => Record::parse(&text),
+        };
+        let defect = read.as_ref().err().cloned();
+        if let Some(defect) = &defect {
+            log::warn!("{} is ignored: {defect}", dir.join(FILE).display());
+        }
+        let state = State {
+            record: read.unwrap_or_default(),
+            version: 0,
+            defect,
+        };
+        RecordFile {
+            dir: dir.to_owned(),
+            state: Mutex::new(state),
+            written: Arc::default(),
+        }
+    }
+
+    pub fn get<R>(&self, read: impl FnOnce(&Record) -> R) -> R {
+        read(&self.state.lock().record)
+    }
+
+    pub fn group(&self, group: u64) -> Option<GroupRecord> {
+        self.get(|record| record.groups.get(&group).cloned())
+    }
+
+    /// Changes the record in memory.
+    pub fn change(&self, change: impl FnOnce(&mut Record)) {
+        let mut state = self.state.lock();
+        change(&mut state.record);
+        state.version += 1;
+    }
+
+    /// Replaces the description of a listed node by that of the running one. Returns whether it has changed.
+    pub fn update(&self, group: u64, mut current: GroupRecord) -> bool {
+        let mut state = self.state.lock();
+        let Some(known) = state.record.groups.get_mut(&group) else {
+            return false;
+        };
+        if (known.id, &known.cluster) == (current.id, &current.cluster) && known.was_voter() {
+            current.voter_id = current.id;
+        }
+        let has_changed = *known != current;
+        *known = current;
+        state.version += u64::from(has_changed);
+        has_changed
+    }
+
+    /// Adds the groups of the store, all at once (invariant 1).
+    pub fn complete(&self, stored: Vec<(u64, GroupRecord)>) {
+        if stored.is_empty() {
+            return;
+        }
+        let has_member = stored.iter().any(|(_, group)| group.id != 0);
+        self.change(|record| {
+            stored
+                .into_iter()
+                .for_each(|(id, group)| record.learn(id, group))
+        });
+        self.state.lock().defect.take_if(|_| has_member);
+    }
+
+    /// Fails if the file is damaged and the store has not replaced its content.
+    pub fn check(&self) -> Result<()> {
+        let defect = self.state.lock().defect.clone();
+        defect.map_or(Ok(()), |cause| {
+            let path = self.dir.join(FILE);
+            Err(RecoveryError::InvalidRecord { path, cause })
+        })
+    }
+
+    /// Makes all earlier changes durable.
+    pub async fn save(&self) -> Result<()> {
+        self.check()?;
+        let needed = self.state.lock().version;
+        let mut written = Arc::clone(&self.written).lock_owned().await;
+        if *written >= needed {
+            return Ok(());
+        }
+        let (record, version) = {
+            let state = self.state.lock();
+            (state.record.clone(), state.version)
+        };
+        let dir = self.dir.clone();
+        blocking(move || {
+            write(&dir, record).map_err(RecoveryError::io("write", &dir.join(FILE)))?;
+            *written = version;
+            Ok(())
+        })
+        .await
+    }
+
+    /// Saves a change that a node can run without, as it must on a full disk. Returns whether it is durable.
+    pub async fn save_or_warn(&self) -> bool {
+        let saved = self.save().await;
+        saved
+            .inspect_err(|e| log::warn!("a damaged store could not be replaced: {e}"))
+            .is_ok()
+    }
+}
+
+fn write(dir: &Path, record: Record) -> io::Result<()> {
+    let new = dir.join("member.toml.new");
+    let mut file = File::create(&new)?;
+    file.write_all(record.into_text()?.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&new, dir.join(FILE))?;
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: u64, cluster: u8) -> GroupRecord {
+        GroupRecord {
+            peers: vec!["b:1".to_owned()],
+            ..GroupRecord::new(id, &[cluster], &[])
+        }
+    }
+
+    #[test]
+    fn records_of_earlier_versions_describe_group_zero() {
+        let first = Record::parse("id = 3\npeers = [\"b:1\"]\n").unwrap();
+        assert!(first.groups[&0].has_peers());
+        let body = "id = 3\npeers = [\"b:1\"]\ncluster = \"01\"\nvoter_id = 0\nreplaced_at = [5]\nrepaired_at = []\n";
+        let text = format!("{CHECKSUM}{}\n{body}", hash(body));
+        let record = Record::parse(&text).unwrap();
+        assert_eq!(record.groups, [(0, member(3, 1))].into());
+        assert_eq!(record.into_text().unwrap(), text);
+    }
+
+    #[test]
+    fn damaged_record_is_refused_or_unchanged() {
+        for groups in [&[0, 7][..], &[u64::MAX]] {
+            let groups = groups.iter().map(|group| (*group, member(3, 1))).collect();
+            let record = Record {
+                groups,
+                ..Record::default()
+            };
+            let text = record.clone().into_text().unwrap();
+            assert_eq!(Record::parse(&text).as_ref(), Ok(&record));
+            for at in 0..text.len() {
+                let mut flipped = text.clone().into_bytes();
+                flipped[at] ^= 1;
+                for damaged in [&text[..at], str::from_utf8(&flipped).unwrap()] {
+                    assert!(Record::parse(damaged).is_err(), "{damaged}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn later_id_condemns_only_a_store_of_the_same_cluster() {
+        let stored = |cluster| Identity {
+            node_id: 3,
+            cluster_id: vec![cluster],
+            ..Identity::default()
+        };
+        let mut record = Record::default();
+        record.learn(0, member(1_000_000_003, 1));
+        record.learn(0, member(3, 1));
+        assert!(record.groups[&0].has_replaced(&stored(1)));
+        assert!(!record.groups[&0].has_replaced(&stored(2)));
+        record.learn(0, member(3, 2));
+        assert_eq!(record.groups[&0], member(3, 2));
+    }
+
+    #[tokio::test]
+    async fn damaged_file_stays_until_the_store_lists_a_member() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), "damaged").unwrap();
+        let file = RecordFile::read(dir.path());
+        file.complete(vec![(1, GroupRecord::default())]);
+        assert!(matches!(
+            file.save().await,
+            Err(RecoveryError::InvalidRecord { .. })
+        ));
+        file.complete(vec![(2, member(3, 1))]);
+        file.save().await.unwrap();
+        assert_eq!(
+            RecordFile::read(dir.path()).get(Record::clone),
+            file.get(Record::clone)
+        );
+    }
+}

@@ -1,0 +1,411 @@
+//! Chooses the remedy for a damaged store. Pure: the supervisor and the simulator run this function.
+
+use std::collections::BTreeSet;
+
+use raft::eraftpb::ConfState;
+
+use crate::model::ids::{GroupId, NodeId, node_number};
+use crate::model::membership::contains;
+
+/// How the damage has shown. Later variants are worse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Damage {
+    /// The scrub has confirmed damage that stops no node.
+    Latent,
+    /// The store, a group or a state machine could not be opened.
+    AtStart,
+    /// A failed read has stopped a running node.
+    WhileRunning,
+    /// The data may be readable, but is wrong or outdated ([`Error::needs_new_store`](crate::Error::needs_new_store)).
+    Unusable,
+}
+
+/// The remedies that have not helped against this damage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tried {
+    /// [`Remedy::Reread`].
+    pub reread: bool,
+    /// [`Remedy::Repair`].
+    pub repair: bool,
+    /// [`Remedy::Verify`].
+    pub verify: bool,
+}
+
+/// What the options and the history of the disk still allow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Whether the store may be changed at all.
+    pub is_enabled: bool,
+    /// Repairs and verifications that are left for today.
+    pub repairs_left: usize,
+    /// Replacements that are left for today.
+    pub replacements_left: usize,
+}
+
+/// The state of a member of the same cluster, read after it has served a linearizable read.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Report {
+    /// The member's id.
+    pub id: NodeId,
+    /// Its configuration.
+    pub conf_state: ConfState,
+    /// Whether its host neither suspects damage in any group nor has a stalled disk.
+    pub is_intact: bool,
+}
+
+/// A group of the damaged store, and the reports of its members.
+#[derive(Clone, Debug, PartialEq)]
+pub struct GroupReports {
+    /// The group.
+    pub group: GroupId,
+    /// The id of the damaged node; `None` if the id or the other members are unknown, or there are none.
+    pub id: Option<NodeId>,
+    /// The configuration of the damaged node while it runs.
+    pub conf_state: Option<ConfState>,
+    /// The reports that were requested after the damaged host began to report its own damage.
+    pub reports: Vec<Report>,
+}
+
+/// The input of [`remedy`].
+///
+/// Invariants of the result:
+/// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a majority of each
+///    known configuration. The damaged node is never one of them, under any of its ids.
+/// 2. A store that serves is closed under the same condition, so that its groups stay available. The exception
+///    is the first repair for a node that has stopped: its group may need that node.
+/// 3. A remedy that keeps the store precedes its replacement.
+///
+/// The caller ensures that a host reports its damage before it requests reports, and until it has acted on
+/// them. Two damaged hosts then never count on each other.
+#[derive(Clone, Copy, Debug)]
+pub struct Situation<'a> {
+    /// The worst damage.
+    pub damage: Damage,
+    /// Whether a node still runs on the store.
+    pub is_serving: bool,
+    /// The remedies so far.
+    pub tried: Tried,
+    /// The limits.
+    pub limits: Limits,
+    /// Every group of the store, started or not.
+    pub groups: &'a [GroupReports],
+}
+
+/// The next step for a damaged store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Serve with the damage, and ask again later.
+    KeepRunning(Obstacle),
+    /// Stop all nodes and close the store; then ask again, with new reports.
+    Close,
+    /// Open the store again, from the disk instead of the page cache.
+    Reread,
+    /// Copy damaged entries from other members, or delete damaged data that is not needed.
+    Repair,
+    /// Read the whole store from the disk, and use it again if it is intact.
+    Verify,
+    /// Set the store aside, and join every group again under a new id.
+    Replace,
+    /// Leave the closed store as it is.
+    Refuse(Obstacle),
+}
+
+/// The reason why a damaged store is not replaced.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Obstacle {
+    /// Recovery is switched off.
+    #[error("recovery is switched off, so the store is kept as it is")]
+    Disabled,
+    /// The daily limit is reached.
+    #[error("the store was replaced too often within a day; check the disk")]
+    TooManyReplacements,
+    /// The record lists no group.
+    #[error("no members are known to copy the data from")]
+    NoGroups,
+    /// A group has no other members, or the record does not know them.
+    #[error("group {group} has no other members to copy the data from")]
+    NoPeers {
+        /// The group.
+        group: GroupId,
+    },
+    /// No member of a group has served a linearizable read.
+    #[error("the other members of group {group} have no leader; start a majority of them")]
+    NoLeader {
+        /// The group.
+        group: GroupId,
+    },
+    /// Too few voters of a group are intact.
+    #[error(
+        "the intact voters {intact:?} are no majority of {voters:?} in group {group}; start or add other members"
+    )]
+    NoMajority {
+        /// The group.
+        group: GroupId,
+        /// The intact voters, ascending.
+        intact: Vec<NodeId>,
+        /// The voters of one configuration, ascending.
+        voters: Vec<NodeId>,
+    },
+    /// A group has removed this node, and would not accept its replacement.
+    #[error("group {group} does not have this node as a member")]
+    NotMember {
+        /// The group.
+        group: GroupId,
+    },
+}
+
+impl Obstacle {
+    /// Returns the group that lacks intact members, if later reports can remove the obstacle.
+    pub fn awaited_group(&self) -> Option<GroupId> {
+        match self {
+            Obstacle::NoLeader { group } | Obstacle::NoMajority { group, .. } => Some(*group),
+            Obstacle::Disabled
+            | Obstacle::TooManyReplacements
+            | Obstacle::NoGroups
+            | Obstacle::NoPeers { .. }
+            | Obstacle::NotMember { .. } => None,
+        }
+    }
+}
+
+/// Returns the next step for a damaged store. Missing reports never make it more drastic.
+pub fn remedy(situation: &Situation<'_>) -> Remedy {
+    let Situation {
+        damage,
+        tried,
+        limits,
+        ..
+    } = *situation;
+    let may_repair = limits.is_enabled && limits.repairs_left > 0 && damage != Damage::Unusable;
+    if situation.is_serving {
+        if damage != Damage::Latent && may_repair && !tried.repair {
+            return Remedy::Close;
+        }
+        return check_replaceable(situation).map_or_else(Remedy::KeepRunning, |()| Remedy::Close);
+    }
+    if damage == Damage::AtStart && !tried.reread {
+        Remedy::Reread
+    } else if may_repair && !tried.repair {
+        Remedy::Repair
+    } else if may_repair && !tried.verify && damage != Damage::AtStart {
+        Remedy::Verify
+    } else {
+        check_replaceable(situation).map_or_else(Remedy::Refuse, |()| Remedy::Replace)
+    }
+}
+
+fn check_replaceable(situation: &Situation<'_>) -> Result<(), Obstacle> {
+    if !situation.limits.is_enabled {
+        return Err(Obstacle::Disabled);
+    }
+    if situation.groups.is_empty() {
+        return Err(Obstacle::NoGroups);
+    }
+    if situation.limits.replacements_left == 0 {
+        return Err(Obstacle::TooManyReplacements);
+    }
+    situation.groups.iter().try_for_each(check_group)
+}
+
+/// Checks that a group continues without the damaged node, and would accept it with a new store.
+fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
+    let group = known.group;
+    let own_number = node_number(known.id.ok_or(Obstacle::NoPeers { group })?);
+    let is_own = |id: NodeId| node_number(id) == own_number;
+    let reports = || known.reports.iter().filter(|report| !is_own(report.id));
+    if reports().next().is_none() {
+        return Err(Obstacle::NoLeader { group });
+    }
+    let is_intact = |report: &&Report| report.is_intact && contains(&report.conf_state, report.id);
+    let intact: BTreeSet<u64> = reports()
+        .filter(is_intact)
+        .map(|report| report.id)
+        .collect();
+    // The configurations of the others may be later ones.
+    for conf_state in reports()
+        .map(|report| &report.conf_state)
+        .chain(&known.conf_state)
+    {
+        for voters in [conf_state.get_voters(), conf_state.get_voters_outgoing()] {
+            check_majority(group, voters, &intact)?;
+        }
+    }
+    for Report { conf_state, .. } in reports() {
+        let voters = conf_state.get_voters();
+        if voters.is_empty() {
+            return Err(Obstacle::NoLeader { group });
+        }
+        let others = [conf_state.get_voters_outgoing(), conf_state.get_learners()];
+        if !voters
+            .iter()
+            .chain(others.into_iter().flatten())
+            .any(|id| is_own(*id))
+        {
+            return Err(Obstacle::NotMember { group });
+        }
+    }
+    Ok(())
+}
+
+fn check_majority(group: GroupId, voters: &[u64], intact: &BTreeSet<u64>) -> Result<(), Obstacle> {
+    let voters: BTreeSet<u64> = voters.iter().copied().collect();
+    let intact: Vec<u64> = voters.intersection(intact).copied().collect();
+    if voters.is_empty() || 2 * intact.len() > voters.len() {
+        return Ok(());
+    }
+    let voters = voters.into_iter().collect();
+    Err(Obstacle::NoMajority {
+        group,
+        intact,
+        voters,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: Limits = Limits {
+        is_enabled: true,
+        repairs_left: 1,
+        replacements_left: 1,
+    };
+
+    /// Returns a group of the damaged node 1 in which these members report that they are intact.
+    fn group(voters: &[u64], outgoing: &[u64], intact: &[u64]) -> GroupReports {
+        let mut conf_state = ConfState::from((voters.to_vec(), vec![]));
+        conf_state.set_voters_outgoing(outgoing.to_vec());
+        let report = |id: &u64| Report {
+            id: *id,
+            conf_state: conf_state.clone(),
+            is_intact: true,
+        };
+        GroupReports {
+            group: 7,
+            id: Some(1),
+            conf_state: None,
+            reports: intact.iter().map(report).collect(),
+        }
+    }
+
+    fn closed(damage: Damage, groups: &[GroupReports]) -> Situation<'_> {
+        Situation {
+            damage,
+            is_serving: false,
+            tried: Tried::default(),
+            limits: LIMITS,
+            groups,
+        }
+    }
+
+    fn is_replaced(groups: &[GroupReports]) -> bool {
+        remedy(&closed(Damage::Unusable, groups)) == Remedy::Replace
+    }
+
+    /// Returns the remedies in order if none helps.
+    fn steps(mut situation: Situation<'_>) -> Vec<Remedy> {
+        let mut steps = Vec::new();
+        loop {
+            steps.push(remedy(&situation));
+            match steps.last().unwrap() {
+                Remedy::Close => situation.is_serving = false,
+                Remedy::Reread => situation.tried.reread = true,
+                Remedy::Repair => situation.tried.repair = true,
+                Remedy::Verify => situation.tried.verify = true,
+                _ => return steps,
+            }
+        }
+    }
+
+    #[test]
+    fn replacement_needs_a_majority_of_every_configuration() {
+        let stable = |voters: &[u64], intact: &[u64]| is_replaced(&[group(voters, &[], intact)]);
+        assert!(!stable(&[1], &[]));
+        assert!(!stable(&[1, 2], &[2]));
+        assert!(stable(&[1, 2, 3], &[2, 3]));
+        assert!(!stable(&[1, 2, 3], &[2, 2]), "one member at two addresses");
+        assert!(!stable(&[1, 2, 3, 4], &[2, 3]));
+        assert!(stable(&[1, 2, 3, 4, 5], &[2, 3, 4]));
+        assert!(!stable(&[2, 3], &[2, 3]), "a removed node");
+        let (old, new) = (&[1, 2, 3], &[1, 2, 4]);
+        assert!(!is_replaced(&[group(new, old, &[2, 3])]));
+        assert!(!is_replaced(&[group(new, old, &[2, 4])]));
+        assert!(is_replaced(&[group(new, old, &[2, 3, 4])]));
+        let mut own_differs = group(old, &[], &[2, 3]);
+        own_differs.conf_state = Some(ConfState::from((new.to_vec(), vec![])));
+        assert!(!is_replaced(&[own_differs]));
+        let mut learner = group(&[2], &[], &[2]);
+        learner.reports[0].conf_state.set_learners(vec![1]);
+        assert!(is_replaced(&[learner]));
+    }
+
+    #[test]
+    fn damaged_nodes_are_never_counted() {
+        assert!(!is_replaced(&[group(&[1, 2, 3], &[], &[1, 2])]));
+        let later = 1_000_000_001;
+        assert!(!is_replaced(&[group(&[later, 2, 3], &[], &[later, 2])]));
+        let mut other_is_damaged = group(&[1, 2, 3], &[], &[2, 3]);
+        other_is_damaged.reports[1].is_intact = false;
+        assert!(!is_replaced(&[other_is_damaged]));
+    }
+
+    #[test]
+    fn replacement_needs_every_group() {
+        let spare = group(&[1, 2, 3], &[], &[2, 3]);
+        let unknown = GroupReports {
+            id: None,
+            ..spare.clone()
+        };
+        assert!(is_replaced(&[spare.clone(), spare.clone()]));
+        assert!(!is_replaced(&[]));
+        for other in [
+            unknown,
+            group(&[1, 2, 3], &[], &[2]),
+            group(&[1, 2, 3], &[], &[]),
+        ] {
+            assert!(!is_replaced(&[spare.clone(), other.clone()]));
+            assert!(!is_replaced(&[other, spare.clone()]));
+        }
+    }
+
+    #[test]
+    fn remedies_that_keep_the_store_come_first() {
+        use Remedy::{Repair, Replace, Reread, Verify};
+        let groups = [group(&[1, 2, 3], &[], &[2, 3])];
+        let after = |damage| steps(closed(damage, &groups));
+        assert_eq!(after(Damage::AtStart), [Reread, Repair, Replace]);
+        assert_eq!(after(Damage::WhileRunning), [Repair, Verify, Replace]);
+        assert_eq!(after(Damage::Latent), [Repair, Verify, Replace]);
+        assert_eq!(after(Damage::Unusable), [Replace]);
+    }
+
+    #[test]
+    fn needed_store_closes_only_to_repair_a_stopped_node() {
+        let groups = [group(&[1, 2, 3], &[], &[2])];
+        let closes = |damage, repair| {
+            let mut situation = closed(damage, &groups);
+            (situation.is_serving, situation.tried.repair) = (true, repair);
+            remedy(&situation) == Remedy::Close
+        };
+        assert!(!closes(Damage::Latent, false));
+        assert!(!closes(Damage::Unusable, false));
+        assert!(closes(Damage::WhileRunning, false));
+        assert!(!closes(Damage::WhileRunning, true));
+    }
+
+    #[test]
+    fn limits_end_the_remedies() {
+        let groups = [group(&[1, 2, 3], &[], &[2, 3])];
+        let mut situation = closed(Damage::WhileRunning, &groups);
+        situation.limits.is_enabled = false;
+        assert_eq!(steps(situation), [Remedy::Refuse(Obstacle::Disabled)]);
+        (situation.limits.is_enabled, situation.limits.repairs_left) = (true, 0);
+        assert_eq!(steps(situation), [Remedy::Replace]);
+        situation.limits.replacements_left = 0;
+        assert_eq!(
+            steps(situation),
+            [Remedy::Refuse(Obstacle::TooManyReplacements)]
+        );
+    }
+}

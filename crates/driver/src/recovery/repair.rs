@@ -1,0 +1,343 @@
+//! The remedies for a closed store: repair, verification and replacement.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_rocks::tools::{self, DamagedEntries, Editor, HealError, Locked};
+use raft_rocks::{EntryId, RaftStore, ScrubPosition, SuppliedEntries, VerifyOnOpen};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::error::{RecoveryError, Result, blocking};
+use super::exchange::{Content, EntriesRequest};
+use super::record::{GroupRecord, add_now};
+use super::site::{Site, stored_member};
+use crate::apply::applier::MEMBERSHIP_KEY;
+use crate::model::identity::Identity;
+use crate::model::log_store::METADATA_PREFIX;
+use crate::options::store_options;
+
+/// The store that was set aside, next to the current one.
+const SET_ASIDE: &str = "store.damaged";
+/// Size of the copied entries of a group, which are kept in memory. To copy the whole store is faster then.
+const ENTRIES_BYTES_MAX: usize = 256 << 20;
+/// Bytes that a verification reads between two looks at whether it is cancelled.
+const CHECKED_BYTES: u64 = 16 << 20;
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const CLOSE_PAUSE: Duration = Duration::from_millis(10);
+/// Time for the application and the responder to drop their handles of a store.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The reason why a repair or a verification has not made the store usable.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("no member has supplied entry {index} of group {group}")]
+    NotSupplied { group: u64, index: u64 },
+    #[error("more than {} MiB of entries are damaged", ENTRIES_BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("group {0} belongs to no node")]
+    NoIdentity(u64),
+    #[error("cannot write the entries: {0}")]
+    Heal(#[from] HealError),
+    #[error(transparent)]
+    Other(#[from] RecoveryError),
+}
+
+/// Waits until this process has closed the store, in whichever way it was open.
+pub(super) async fn await_closed(site: &Site) -> Result<()> {
+    let deadline = Instant::now() + CLOSE_TIMEOUT;
+    loop {
+        let dir = site.store_dir();
+        match blocking(move || Ok(Locked::take(&dir).map(drop))).await? {
+            Err(raft_rocks::Error::Locked { .. }) if Instant::now() < deadline => {
+                sleep(CLOSE_PAUSE).await
+            }
+            Err(e @ raft_rocks::Error::Locked { .. }) => return Err(e.into()),
+            // The next open reports other errors.
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// Opens the closed store, and completes the record from it. The host supplies its entries until the drop.
+pub(super) async fn edit(site: &Arc<Site>) -> Result<Arc<Editor>> {
+    let site = Arc::clone(site);
+    blocking(move || {
+        let editor = Arc::new(Locked::take(&site.store_dir())?.edit(None)?);
+        let mut stored = Vec::new();
+        for group in editor.groups()? {
+            let key = [METADATA_PREFIX, MEMBERSHIP_KEY].concat();
+            match identity_in(&editor, group) {
+                Ok(Some(identity)) => {
+                    let membership = editor.metadata(group, &key).unwrap_or_default();
+                    stored.push((group, stored_member(&identity, membership)));
+                }
+                Ok(None) if editor.has_log(group).is_ok_and(|has_log| !has_log) => {}
+                _ => stored.push((group, GroupRecord::default())),
+            }
+        }
+        site.record.complete(stored);
+        *site.editor.lock() = Arc::downgrade(&editor);
+        Ok(editor)
+    })
+    .await
+}
+
+pub(super) fn identity_in(editor: &Editor, group: u64) -> Result<Option<Identity>> {
+    let metadata = |name: &[u8]| editor.metadata(group, name);
+    Ok(Identity::read(group, metadata, |family, key| {
+        editor.application_value(family, key)
+    })?)
+}
+
+/// Ends the use of an editor, and waits for the responses that read it.
+pub(super) async fn release(site: &Site, mut editor: Arc<Editor>) -> Editor {
+    std::mem::take(&mut *site.editor.lock());
+    loop {
+        match Arc::try_unwrap(editor) {
+            Ok(editor) => return editor,
+            Err(shared) => editor = shared,
+        }
+        sleep(CLOSE_PAUSE).await;
+    }
+}
+
+/// Repairs every group and then the tables. Returns whether anything was damaged.
+pub(super) async fn repair(site: &Arc<Site>) -> Result<bool, Failure> {
+    let editor = edit(site).await?;
+    let repaired = repair_groups(site, &editor).await;
+    let editor = release(site, editor).await;
+    let may_rewrite = repaired.is_ok();
+    let has_new_tables =
+        blocking(move || Ok(may_rewrite && editor.replace_damaged_tables()?)).await?;
+    Ok(repaired? || has_new_tables)
+}
+
+async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, Failure> {
+    let mut pending = with(editor, |editor| Ok(editor.groups()?)).await?;
+    let (mut has_changed, mut deadline) = (false, None);
+    loop {
+        let mut copier = Copier {
+            site,
+            editor,
+            silent: BTreeSet::new(),
+        };
+        let (mut incomplete, mut failure) = (Vec::new(), None);
+        for group in pending {
+            match copier.repair_group(group).await {
+                Ok(is_repaired) => has_changed |= is_repaired,
+                Err(e @ Failure::NotSupplied { .. }) => {
+                    incomplete.push(group);
+                    failure.get_or_insert(e);
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        let Some(failure) = failure else {
+            return Ok(has_changed);
+        };
+        // The other members may start later than this one, or be between two remedies themselves.
+        let deadline = *deadline.get_or_insert(Instant::now() + site.options.members_timeout);
+        if copier.silent.is_empty() || Instant::now() >= deadline {
+            return Err(failure);
+        }
+        pending = incomplete;
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn with<T: Send + 'static>(
+    editor: &Arc<Editor>,
+    work: impl FnOnce(&Editor) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let editor = Arc::clone(editor);
+    blocking(move || work(&editor)).await
+}
+
+/// One attempt to repair some groups.
+struct Copier<'a> {
+    site: &'a Arc<Site>,
+    editor: &'a Arc<Editor>,
+    /// The addresses that have not responded. Other groups do not wait for them again.
+    silent: BTreeSet<String>,
+}
+
+impl Copier<'_> {
+    /// Returns whether the group was damaged.
+    async fn repair_group(&mut self, group: u64) -> Result<bool, Failure> {
+        let failure = match self.copy_entries(group).await {
+            Ok(has_copied) => return Ok(has_copied),
+            Err(failure) => failure,
+        };
+        // Second choice, because other members may still need old entries.
+        let is_in_store = self.site.options.machines_in_store;
+        let discarded = with(self.editor, move |editor| {
+            Ok(editor.discard_unneeded(group, is_in_store)?)
+        });
+        if !matches!(discarded.await, Ok(true)) {
+            return Err(failure);
+        }
+        log::warn!(
+            "the store was damaged: deleted old entries or an old snapshot that group {group} does not need"
+        );
+        Ok(true)
+    }
+
+    /// Replaces all damaged entries of a group by those of other members. Returns whether there were any.
+    async fn copy_entries(&mut self, group: u64) -> Result<bool, Failure> {
+        let damaged = with(
+            self.editor,
+            move |editor| Ok(editor.damaged_entries(group)?),
+        )
+        .await?;
+        if damaged.is_empty() {
+            return Ok(false);
+        }
+        let names: Vec<_> = damaged.iter().map(ToString::to_string).collect();
+        let identity = with(self.editor, move |editor| identity_in(editor, group)).await?;
+        let identity = identity.ok_or(Failure::NoIdentity(group))?;
+        let (mut entries, mut sources, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+        for mut damaged in damaged {
+            while !damaged.indexes.is_empty() {
+                let index = damaged.indexes.start;
+                let fetched = self.fetch(&identity, &mut damaged).await;
+                let (source, supplied) = fetched.ok_or(Failure::NotSupplied { group, index })?;
+                bytes += supplied.records.iter().map(Vec::len).sum::<usize>();
+                if bytes > ENTRIES_BYTES_MAX {
+                    return Err(Failure::TooLarge);
+                }
+                sources.insert(source);
+                entries.push(supplied);
+            }
+        }
+        with(self.editor, move |editor| Ok(editor.heal(group, &entries))).await??;
+        let (names, sources) = (names.join(", "), Vec::from_iter(sources).join(", "));
+        log::warn!(
+            "the store was damaged: copied {names} of group {group} from {sources}; no data is lost"
+        );
+        Ok(true)
+    }
+
+    /// Asks all members for the first damaged entries, and returns the first response that `damaged` accepts.
+    async fn fetch(
+        &mut self,
+        identity: &Identity,
+        damaged: &mut DamagedEntries,
+    ) -> Option<(String, SuppliedEntries)> {
+        let (first, anchor, id) = (
+            damaged.indexes.start,
+            damaged.anchor.index,
+            identity.node_id,
+        );
+        let request = Content::EntriesRequest(EntriesRequest {
+            group: damaged.group,
+            cluster_id: identity.cluster_id.clone(),
+            first,
+            end: damaged.indexes.end,
+            anchor,
+        });
+        let peers = self.site.record.group(damaged.group)?.peers;
+        let mut responses = JoinSet::new();
+        for address in peers.into_iter().filter(|peer| !self.silent.contains(peer)) {
+            let (site, request) = (Arc::clone(self.site), request.clone());
+            responses.spawn(async move {
+                (site.exchange.request(id, &address, request).await, address)
+            });
+        }
+        while let Some(Ok((response, address))) = responses.join_next().await {
+            let Some(Content::Entries(entries)) = response else {
+                log::warn!("node at {address} has not responded to a request for entries");
+                self.silent.insert(address);
+                continue;
+            };
+            let supplied = SuppliedEntries {
+                first,
+                records: entries.records,
+                anchor: EntryId {
+                    index: anchor,
+                    term: entries.anchor_term,
+                },
+                commit: entries.commit,
+            };
+            match damaged.accept(&supplied) {
+                Ok(()) => return Some((address, supplied)),
+                Err(e) => log::warn!(
+                    "node at {address}, {damaged} of group {}: {e}",
+                    damaged.group
+                ),
+            }
+        }
+        None
+    }
+}
+
+/// Reads the whole store from the disk. Returns the description of its damage, if it has any.
+pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
+    let (dir, mut options) = (site.store_dir(), store_options(site.options.store.clone()));
+    options.verify = VerifyOnOpen::Full;
+    let (_awaited, is_awaited) = tokio::sync::watch::channel(());
+    let is_cancelled = move || is_awaited.has_changed().is_err();
+    blocking(move || {
+        tools::forget_cached_pages(&dir);
+        let store = RaftStore::open(&dir, options)?;
+        for group in store.groups()? {
+            if is_cancelled() {
+                return Err(RecoveryError::Closed);
+            }
+            store.group(group)?;
+        }
+        let mut position = Some(ScrubPosition::default());
+        while let Some(from) = position.filter(|_| store.damage().is_empty()) {
+            if is_cancelled() {
+                return Err(RecoveryError::Closed);
+            }
+            position = store.scrub(&from, CHECKED_BYTES)?;
+        }
+        Ok(store.damage().pop().map(|damage| damage.cause))
+    })
+    .await
+}
+
+/// Moves the closed store away, so that each group joins its cluster again with an empty one.
+///
+/// The last store with data that the others may still need is kept. It is deleted when another one is set aside,
+/// after the host has been a voter again in all its groups.
+pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
+    // Without the list of groups, an empty store would look like that of a new host.
+    site.record.save().await?;
+    let groups = site.record.get(|record| record.groups.clone());
+    let is_complete = groups.values().all(GroupRecord::was_voter);
+    let (store, kept) = (site.store_dir(), site.dir.join(SET_ASIDE));
+    let fate = blocking(move || {
+        if kept.exists() && !is_complete {
+            tools::delete(&store)?;
+            return Ok(format!(
+                "was an incomplete copy and is deleted; the one before is kept in {}",
+                kept.display()
+            ));
+        }
+        if kept.exists() {
+            tools::delete(&kept)?;
+        }
+        fs::rename(&store, &kept).map_err(RecoveryError::io("set aside", &store))?;
+        Ok(format!("is kept in {}", kept.display()))
+    });
+    let fate = fate.await?;
+    site.record.change(|record| {
+        add_now(&mut record.replaced_at);
+        record
+            .groups
+            .values_mut()
+            .for_each(|group| group.voter_id = 0);
+    });
+    site.record.save_or_warn().await;
+    let ids: BTreeSet<String> = groups.values().map(|group| group.id.to_string()).collect();
+    log::error!(
+        "the store was damaged: {damage}; the node joins its cluster again as a replacement of node {} and copies \
+         the data. No committed write is lost. The damaged store {fate}",
+        Vec::from_iter(ids).join(", ")
+    );
+    Ok(())
+}

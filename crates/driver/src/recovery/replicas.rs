@@ -1,0 +1,92 @@
+//! The nodes of a supervised store, without the types of their state machines.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use crate::consensus::peer::Consistency;
+use crate::model::error::Error;
+use crate::model::state_machine::StateMachine;
+use crate::node::Node;
+use crate::replica::NodeStatus;
+
+type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The calls of a [`Node`] that recovery needs.
+pub(super) trait AnyNode: Send + Sync {
+    /// Returns the status, unless the node has stopped.
+    fn status(&self) -> Boxed<'_, Option<NodeStatus>>;
+    /// Returns whether a linearizable read succeeds: the node reaches a leader, and has caught up.
+    fn can_read(&self) -> Boxed<'_, bool>;
+    fn stop_cause(&self) -> Option<Arc<Error>>;
+    fn shutdown(&self) -> Boxed<'_, ()>;
+}
+
+impl<M: StateMachine> AnyNode for Node<M> {
+    fn status(&self) -> Boxed<'_, Option<NodeStatus>> {
+        Box::pin(async { Node::status(self).await.ok() })
+    }
+
+    fn can_read(&self) -> Boxed<'_, bool> {
+        Box::pin(async { self.read(Consistency::Linearizable).await.is_ok() })
+    }
+
+    fn stop_cause(&self) -> Option<Arc<Error>> {
+        Node::stop_cause(self)
+    }
+
+    fn shutdown(&self) -> Boxed<'_, ()> {
+        Box::pin(Node::shutdown(self))
+    }
+}
+
+/// The latest node of each group, running or stopped.
+#[derive(Default)]
+pub(super) struct Replicas(Mutex<BTreeMap<u64, Arc<dyn AnyNode>>>);
+
+impl Replicas {
+    pub fn insert(&self, group: u64, node: Arc<dyn AnyNode>) {
+        self.0.lock().insert(group, node);
+    }
+
+    pub fn get(&self, group: u64) -> Option<Arc<dyn AnyNode>> {
+        self.0.lock().get(&group).cloned()
+    }
+
+    pub fn remove(&self, group: u64) -> Option<Arc<dyn AnyNode>> {
+        self.0.lock().remove(&group)
+    }
+
+    /// Returns the groups, each with the cause if its node has stopped.
+    pub fn stop_causes(&self) -> Vec<(u64, Option<Arc<Error>>)> {
+        let nodes = self.0.lock();
+        nodes
+            .iter()
+            .map(|(group, node)| (*group, node.stop_cause()))
+            .collect()
+    }
+
+    pub fn is_any_running(&self) -> bool {
+        self.0
+            .lock()
+            .values()
+            .any(|node| node.stop_cause().is_none())
+    }
+
+    /// Shuts all nodes down at the same time; leaders hand over first.
+    pub async fn shut_down(&self) {
+        let nodes: Vec<_> = self.0.lock().values().cloned().collect();
+        let shutdowns = nodes
+            .into_iter()
+            .map(|node| async move { node.shutdown().await });
+        shutdowns.collect::<JoinSet<()>>().join_all().await;
+    }
+
+    pub fn clear(&self) {
+        let nodes = std::mem::take(&mut *self.0.lock());
+        drop(nodes);
+    }
+}

@@ -1,0 +1,160 @@
+//! The state that the supervisor, the application's handles and the responder share.
+
+use std::error::Error as StdError;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use prost::Message;
+use raft_rocks::tools::{Editor, describe};
+use raft_rocks::{RaftStore, WeakStore};
+
+use super::error::{Result, blocking, damage_of};
+use super::exchange::Exchange;
+use super::options::RecoveryOptions;
+use super::record::{GroupRecord, RecordFile};
+use super::remedy::Damage;
+use super::replicas::Replicas;
+use crate::host::state::Host;
+use crate::model::error::Error;
+use crate::model::identity::Identity;
+use crate::model::log_store::LogStore;
+use crate::model::membership::Membership;
+
+/// Damage with its description.
+#[derive(Clone, Debug)]
+pub(super) struct Finding {
+    pub damage: Damage,
+    pub cause: String,
+}
+
+/// A host with its directory.
+///
+/// Invariants:
+/// 1. A site does not keep its store open, so the store closes with its last node.
+/// 2. [`suspects_damage`](Self::suspects_damage) is true from before the supervisor requests reports until the
+///    nodes have stopped, or the supervisor has dropped these reports.
+pub(super) struct Site {
+    pub dir: PathBuf,
+    pub options: RecoveryOptions,
+    pub record: RecordFile,
+    pub exchange: Exchange,
+    pub replicas: Replicas,
+    /// The store while it is open for nodes.
+    pub store: Mutex<WeakStore>,
+    /// The store while it is open for a repair.
+    pub editor: Mutex<Weak<Editor>>,
+    /// The worst damage since the store was opened.
+    pub finding: Mutex<Option<Finding>>,
+    pub repairs: AtomicU64,
+}
+
+impl Site {
+    /// Reads the record; this blocks.
+    pub fn new(host: Host, dir: &Path, options: RecoveryOptions) -> Self {
+        Site {
+            dir: dir.to_owned(),
+            options,
+            record: RecordFile::read(dir),
+            exchange: Exchange::new(host),
+            replicas: Replicas::default(),
+            store: Mutex::default(),
+            editor: Mutex::default(),
+            finding: Mutex::default(),
+            repairs: AtomicU64::new(0),
+        }
+    }
+
+    pub fn store_dir(&self) -> PathBuf {
+        self.dir.join("store")
+    }
+
+    pub fn open_store(&self) -> Option<RaftStore> {
+        self.store.lock().upgrade()
+    }
+
+    /// Returns an id of this host for the sender of a packet. With certificates, all its ids have the same number.
+    pub fn any_id(&self) -> Option<u64> {
+        self.record.get(|record| {
+            record
+                .groups
+                .values()
+                .map(|group| group.id)
+                .find(|id| *id != 0)
+        })
+    }
+
+    /// Keeps the damage that an error proves, if any; a failed read is of the kind `read`.
+    pub fn note_error(&self, error: &(dyn StdError + 'static), read: Damage) {
+        if let Some(damage) = damage_of(error, read) {
+            self.note(damage, describe(error));
+        }
+    }
+
+    fn note(&self, damage: Damage, cause: String) {
+        let mut finding = self.finding.lock();
+        if finding.as_ref().is_none_or(|known| known.damage < damage) {
+            *finding = Some(Finding { damage, cause });
+        }
+    }
+
+    /// Returns the worst damage that lasts. The supervisor alone calls this, between its requests for reports.
+    pub async fn examine(self: &Arc<Self>) -> Result<Option<Finding>> {
+        self.finding
+            .lock()
+            .take_if(|finding| finding.damage == Damage::Latent);
+        let Some(store) = self.open_store() else {
+            return Ok(self.finding.lock().clone());
+        };
+        if let Some(cause) = store.scrub_status().and_then(|status| status.damage) {
+            self.note(Damage::Latent, cause);
+        }
+        for (group, cause) in self.replicas.stop_causes() {
+            let Some(cause) = cause.filter(|cause| !matches!(**cause, Error::ShutDown)) else {
+                continue;
+            };
+            // raft-rs panics if it cannot read an entry, which hides the kind of error.
+            let mut damage = damage_of(&*cause, Damage::WhileRunning);
+            if damage.is_none() && is_damaged(&store, group) {
+                // A failed write or sync must end the process, whatever else is damaged.
+                let store = store.clone();
+                damage = blocking(move || Ok(store.sync().is_ok().then_some(Damage::WhileRunning)))
+                    .await?;
+            }
+            if let Some(damage) = damage {
+                self.note(damage, describe(&*cause));
+            }
+        }
+        Ok(self.finding.lock().clone())
+    }
+
+    /// Returns whether any read has found damage, also before it is confirmed. Other hosts must not count on
+    /// this one then.
+    pub fn suspects_damage(&self) -> bool {
+        let Some(store) = self.open_store() else {
+            return true;
+        };
+        let is_suspect = |(group, cause): &(u64, Option<Arc<Error>>)| {
+            cause.as_deref().is_some_and(Error::is_damage) || is_damaged(&store, *group)
+        };
+        store
+            .scrub_status()
+            .is_some_and(|status| status.damage.is_some())
+            || self.replicas.stop_causes().iter().any(is_suspect)
+            || self.finding.lock().is_some()
+    }
+}
+
+fn is_damaged(store: &RaftStore, group: u64) -> bool {
+    store.group(group).is_ok_and(|storage| storage.is_damaged())
+}
+
+/// Describes a stored node by its identity, and by its encoded membership if it has applied one.
+pub(super) fn stored_member(identity: &Identity, membership: Option<Vec<u8>>) -> GroupRecord {
+    let membership = membership.and_then(|bytes| Membership::decode(&*bytes).ok());
+    let members = membership
+        .as_ref()
+        .map_or(&identity.members, |known| &known.nodes);
+    GroupRecord::new(identity.node_id, &identity.cluster_id, members)
+}

@@ -1,0 +1,496 @@
+//! The application's handle of a supervised store.
+
+use std::collections::BTreeSet;
+use std::error::Error as StdError;
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raft_rocks::{RaftMachineStorage, RaftStore};
+use tokio::sync::{RwLock, watch};
+use tokio::time::{sleep, timeout};
+
+use super::error::{RecoveryError, Result, blocking, drop_blocking, joined};
+use super::record::GroupRecord;
+use super::remedy::Damage;
+use super::replicas::AnyNode;
+use super::site::{Site, stored_member};
+use crate::apply::applier::MEMBERSHIP_KEY;
+use crate::model::destruction::{adopt_records, destroy_replica};
+use crate::model::identity::{self, Identity};
+use crate::model::ids::{GroupId, NodeId, node_number};
+use crate::model::log_store::{LogStore, METADATA};
+use crate::model::membership::NodeInfo;
+use crate::model::state_machine::StateMachine;
+use crate::node::Node;
+use crate::node::lifecycle::{Builder, JoinOptions, StartError};
+use crate::options::{NodeOptions, store_options};
+use crate::replica::NodeStatus;
+
+/// How often the record is compared with the membership of a group.
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The way into a group that neither the store nor the record knows.
+#[derive(Clone, Debug)]
+pub enum Origin {
+    /// [`Builder::bootstrap`] with this id.
+    Bootstrap(NodeId),
+    /// [`Builder::bootstrap_with`].
+    BootstrapWith {
+        /// The id of this node.
+        id: NodeId,
+        /// The id of the cluster.
+        cluster_id: [u8; 16],
+        /// The initial members.
+        members: Vec<NodeInfo>,
+    },
+    /// [`Builder::join`] at these addresses. A replacement asks them too, in case its peers have moved.
+    Join(Vec<String>, JoinOptions),
+    /// None: the start fails with [`StartError::NoIdentity`].
+    Existing,
+}
+
+/// A supervised store, valid for one call of the application's function. It opens at its first use.
+///
+/// Each operation completes even if its future is dropped, and the store closes only after it. An error that
+/// proves damage also reaches the supervisor.
+#[derive(Clone)]
+pub struct Store {
+    site: Arc<Site>,
+    run: Arc<Run>,
+}
+
+#[derive(Default)]
+struct Run {
+    /// Operations hold this for reading.
+    is_closed: Arc<RwLock<bool>>,
+    /// Keeps the store open while no node does.
+    opened: tokio::sync::Mutex<Option<RaftStore>>,
+    /// The groups that are being started or destroyed.
+    busy: Mutex<BTreeSet<u64>>,
+    /// The damage for which the store closes.
+    closing: watch::Sender<Option<String>>,
+    is_notified: AtomicBool,
+}
+
+impl Store {
+    /// Returns the groups in the store or in the record, ascending. Start all of them: a group that is only in the
+    /// record has lost its replica, and its cluster waits for it.
+    ///
+    /// # Errors
+    /// As [`RaftStore::open`]; [`RecoveryError::InvalidRecord`]; [`RecoveryError::Closed`].
+    pub async fn groups(&self) -> Result<Vec<GroupId>> {
+        self.operate(async |this| {
+            this.open().await?;
+            let known = |(group, known): (&u64, &GroupRecord)| (known.id != 0).then_some(*group);
+            Ok(this
+                .site
+                .record
+                .get(|record| record.groups.iter().filter_map(known).collect()))
+        })
+        .await
+    }
+
+    /// Returns the storage of a group, for a state machine that keeps its data in the store. From now on the
+    /// store is not replaced without this group's other members.
+    ///
+    /// # Errors
+    /// As [`groups`](Self::groups) and [`RaftStore::group`]; [`RecoveryError::Io`]: the record was not written.
+    pub async fn group(&self, group: GroupId) -> Result<RaftMachineStorage> {
+        self.operate(async move |this| this.list(group).await).await
+    }
+
+    /// Returns the identity of the node that the store has in a group.
+    ///
+    /// # Errors
+    /// As [`group`](Self::group).
+    pub async fn identity(&self, group: GroupId) -> Result<Option<Identity>> {
+        self.operate(async move |this| {
+            let store = this.open().await?;
+            if this.site.record.group(group).is_none() {
+                return Ok(None);
+            }
+            blocking(move || {
+                let storage = store.group(group)?;
+                adopt_records(&storage)?;
+                Ok(identity::load(&storage)?)
+            })
+            .await
+        })
+        .await
+    }
+
+    /// Returns the latest id of this host in a group, if it is a member with a replica or must return as one.
+    /// [`start`](Self::start) ignores its origin then.
+    ///
+    /// # Errors
+    /// As [`group`](Self::group).
+    pub async fn member_id(&self, group: GroupId) -> Result<Option<NodeId>> {
+        let stored = self.identity(group).await?.map(|stored| stored.node_id);
+        let known = self.site.record.group(group).filter(GroupRecord::has_peers);
+        Ok(stored.or(known.map(|known| known.id)))
+    }
+
+    /// Starts the node of a group: the one in the store; else a replacement of the one in the record; else a new
+    /// one, as `origin` says. The node runs until it is shut down or the store closes.
+    ///
+    /// # Errors
+    /// As [`group`](Self::group); [`RecoveryError::Start`]; [`RecoveryError::Replaced`];
+    /// [`RecoveryError::Running`].
+    pub async fn start<M: StateMachine>(
+        &self,
+        group: GroupId,
+        machine: M,
+        options: NodeOptions,
+        origin: Origin,
+    ) -> Result<Node<M>> {
+        self.launch(
+            group,
+            machine,
+            options,
+            async move |builder, identity, known: GroupRecord| match (identity, origin) {
+                (Some(stored), _) if known.has_replaced(&stored) => {
+                    let (stored, by) = (stored.node_id, known.id);
+                    Err(RecoveryError::Replaced { stored, by })
+                }
+                (None, origin) if known.has_peers() => rejoin(builder, known, origin).await,
+                (None, Origin::Join(seeds, options)) => Ok(builder.join(seeds, options).await?),
+                (None, Origin::Bootstrap(id)) => blocking(move || Ok(builder.bootstrap(id)?)).await,
+                (
+                    None,
+                    Origin::BootstrapWith {
+                        id,
+                        cluster_id,
+                        members,
+                    },
+                ) => blocking(move || Ok(builder.bootstrap_with(id, cluster_id, members)?)).await,
+                (Some(_), _) | (None, Origin::Existing) => {
+                    blocking(move || Ok(builder.open()?)).await
+                }
+            },
+        )
+        .await
+    }
+
+    /// Starts the node of a group with `start`, which may block, for instance by
+    /// [`Builder::force_new_cluster`]. The record does not restrict it.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_with<M: StateMachine>(
+        &self,
+        group: GroupId,
+        machine: M,
+        options: NodeOptions,
+        start: impl FnOnce(Builder<RaftMachineStorage, M>) -> Result<Node<M>, StartError>
+        + Send
+        + 'static,
+    ) -> Result<Node<M>> {
+        let start = |builder, _, _| blocking(move || Ok(start(builder)?));
+        self.launch(group, machine, options, start).await
+    }
+
+    /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and removes the group
+    /// from the record. First let the node [`leave`](Node::leave).
+    ///
+    /// # Errors
+    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call.
+    pub async fn destroy(
+        &self,
+        group: GroupId,
+        delete_data: impl FnOnce(&RaftMachineStorage) -> io::Result<()> + Send + 'static,
+    ) -> Result<()> {
+        self.operate(async move |this| {
+            let _busy = Busy::claim(&this.run, group)?;
+            let storage = this.list(group).await?;
+            if let Some(node) = this.site.replicas.remove(group) {
+                node.shutdown().await;
+            }
+            // After a crash, the group must not return as the replacement of a lost replica.
+            this.site
+                .record
+                .change(|record| record.groups.entry(group).or_default().peers.clear());
+            this.site.record.save().await?;
+            blocking(move || Ok(destroy_replica(storage, delete_data)?)).await?;
+            this.site
+                .record
+                .change(|record| drop(record.groups.remove(&group)));
+            this.site.record.save().await
+        })
+        .await
+    }
+
+    /// Reports an error that the application has met in the store, for instance when it opened a state machine.
+    /// Has no effect unless the error or one of its sources proves damage.
+    pub fn report(&self, error: &(dyn StdError + 'static)) {
+        self.site.note_error(error, Damage::AtStart);
+    }
+
+    /// Returns a future that describes the damage when the store must close. After this call the supervisor no
+    /// longer drops the application's function then, but waits for its end and ignores its result.
+    pub fn closing(&self) -> impl Future<Output = String> + Send + use<> {
+        self.run.is_notified.store(true, Ordering::Relaxed);
+        let mut closing = self.run.closing.subscribe();
+        async move {
+            let cause = closing
+                .wait_for(Option::is_some)
+                .await
+                .ok()
+                .and_then(|cause| cause.clone());
+            match cause {
+                Some(cause) => cause,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Returns the number of repairs since the supervision began.
+    pub fn repairs(&self) -> u64 {
+        self.site.repairs.load(Ordering::Relaxed)
+    }
+}
+
+impl Store {
+    pub(super) fn new(site: &Arc<Site>) -> Self {
+        Store {
+            site: Arc::clone(site),
+            run: Arc::default(),
+        }
+    }
+
+    /// Announces the close. Returns whether the application listens.
+    pub(super) fn notify(&self, cause: &str) -> bool {
+        self.run.closing.send_replace(Some(cause.to_owned()));
+        self.run.is_notified.load(Ordering::Relaxed)
+    }
+
+    /// Waits for the operations in progress, refuses later ones, and shuts all nodes down.
+    pub(super) async fn stop(&self) {
+        *self.run.is_closed.write().await = true;
+        self.site.replicas.shut_down().await;
+    }
+
+    /// Leaves it to the nodes to keep the store open.
+    pub(super) async fn release(&self) -> Result<()> {
+        drop_blocking(self.run.opened.lock().await.take()).await
+    }
+
+    /// Runs an operation in a task of its own, before the close.
+    async fn operate<T, F>(&self, operation: impl FnOnce(Store) -> F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let is_closed = Arc::clone(&self.run.is_closed).read_owned().await;
+        if *is_closed {
+            return Err(RecoveryError::Closed);
+        }
+        let (this, operation) = (self.clone(), operation(self.clone()));
+        let task = tokio::spawn(async move {
+            let result = operation.await.inspect_err(|e| this.report(e));
+            drop(is_closed);
+            result
+        });
+        joined(task.await)
+    }
+
+    /// Returns the store; its open completes the record.
+    async fn open(&self) -> Result<RaftStore> {
+        let mut opened = self.run.opened.lock().await;
+        if let Some(store) = self.site.open_store() {
+            return Ok(store);
+        }
+        let site = Arc::clone(&self.site);
+        let store = blocking(move || {
+            let store =
+                RaftStore::open(site.store_dir(), store_options(site.options.store.clone()))?;
+            let is_unknown =
+                |group: &u64| site.record.group(*group).is_none_or(|known| known.id == 0);
+            let unknown = store.groups()?.into_iter().filter(is_unknown);
+            let (mut stored, mut failure) = (Vec::new(), None);
+            for group in unknown {
+                let known = describe(&store, group).unwrap_or_else(|e| {
+                    failure = Some(e);
+                    Some(GroupRecord::default())
+                });
+                stored.extend(known.map(|known| (group, known)));
+            }
+            site.record.complete(stored);
+            // A repair may make the store readable, which then completes the record.
+            site.record.check().map_err(|e| failure.unwrap_or(e))?;
+            Ok(store)
+        });
+        let store = opened.insert(store.await?);
+        *self.site.store.lock() = store.downgrade();
+        self.site.record.save_or_warn().await;
+        Ok(store.clone())
+    }
+
+    /// Opens a group, and lists it durably in the record unless it has a node.
+    async fn list(&self, group: GroupId) -> Result<RaftMachineStorage> {
+        let (store, record) = (self.open().await?, &self.site.record);
+        if record.group(group).is_none_or(|known| known.id == 0) {
+            if record.group(group).is_none() {
+                record.change(|record| record.learn(group, GroupRecord::default()));
+            }
+            record.save().await?;
+        }
+        blocking(move || Ok(store.group(group)?)).await
+    }
+
+    async fn launch<M: StateMachine, F: Future<Output = Result<Node<M>>> + Send + 'static>(
+        &self,
+        group: GroupId,
+        machine: M,
+        options: NodeOptions,
+        start: impl FnOnce(Builder<RaftMachineStorage, M>, Option<Identity>, GroupRecord) -> F
+        + Send
+        + 'static,
+    ) -> Result<Node<M>> {
+        self.operate(move |this| async move {
+            let (_busy, site) = (Busy::claim(&this.run, group)?, &this.site);
+            if site
+                .replicas
+                .get(group)
+                .is_some_and(|node| node.stop_cause().is_none())
+            {
+                return Err(RecoveryError::Running(group));
+            }
+            let (storage, host) = (this.list(group).await?, site.exchange.host.clone());
+            let prepared = blocking(move || {
+                let builder = host.builder(storage, machine, options)?;
+                Ok((builder.identity()?, builder))
+            });
+            let (identity, builder) = prepared.await?;
+            let started = start(
+                builder,
+                identity,
+                site.record.group(group).unwrap_or_default(),
+            )
+            .await;
+            this.record_stored(group).await;
+            let node = started?;
+            let erased: Arc<dyn AnyNode> = Arc::new(node.clone());
+            let weak = Arc::downgrade(&erased);
+            site.replicas.insert(group, erased);
+            tokio::spawn(keep_record(Arc::clone(site), group, weak));
+            Ok(node)
+        })
+        .await
+    }
+
+    /// Records what an attempt to start has left in a group. A failed one may have left nothing.
+    async fn record_stored(&self, group: GroupId) {
+        let (store, record) = (self.open().await, &self.site.record);
+        let Ok(stored) = blocking(move || describe(&store?, group)).await else {
+            // The group stays listed.
+            return;
+        };
+        record.change(|record| match stored {
+            Some(stored) => record.learn(group, stored),
+            None if record
+                .groups
+                .get(&group)
+                .is_some_and(GroupRecord::has_peers) => {}
+            None => drop(record.groups.remove(&group)),
+        });
+        record.save_or_warn().await;
+    }
+}
+
+/// The exclusive right to start or destroy a group.
+struct Busy<'a>(&'a Run, u64);
+
+impl<'a> Busy<'a> {
+    fn claim(run: &'a Run, group: GroupId) -> Result<Self> {
+        let is_free = run.busy.lock().insert(group);
+        is_free
+            .then(|| Busy(run, group))
+            .ok_or(RecoveryError::Running(group))
+    }
+}
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        self.0.busy.lock().remove(&self.1);
+    }
+}
+
+/// Describes a group of the store, unless it holds nothing.
+fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
+    let storage = store.group(group)?;
+    adopt_records(&storage)?;
+    let Some(identity) = identity::load(&storage)? else {
+        return Ok((storage.log_range().end > 1).then(GroupRecord::default));
+    };
+    Ok(Some(stored_member(
+        &identity,
+        storage.get(METADATA, MEMBERSHIP_KEY)?,
+    )))
+}
+
+/// Joins as the replacement of the recorded node. Raft allows no other way back: a store that lacks acknowledged
+/// entries or votes must not take part again under its id.
+async fn rejoin<M: StateMachine>(
+    builder: Builder<RaftMachineStorage, M>,
+    known: GroupRecord,
+    origin: Origin,
+) -> Result<Node<M>> {
+    let mut seeds = known.peers;
+    if let Origin::Join(others, _) = origin {
+        seeds.extend(others);
+    }
+    log::info!(
+        "joining the cluster of {} as a replacement of node {}",
+        seeds.join(", "),
+        known.id
+    );
+    let options = JoinOptions {
+        replaces: Some(known.id),
+        ..JoinOptions::default()
+    };
+    Ok(builder.join(seeds, options).await?)
+}
+
+/// Keeps the record of a group up to date with its membership, until the node stops or is forgotten.
+async fn keep_record(site: Arc<Site>, group: GroupId, node: Weak<dyn AnyNode>) {
+    let (mut was_removed, mut is_saved) = (false, true);
+    while let Some(running) = node.upgrade().filter(|node| node.stop_cause().is_none()) {
+        if let Ok(Some(status)) = timeout(RECORD_INTERVAL, running.status()).await {
+            // A node that a later store has replaced stops right after its removal, and needs its peers.
+            let is_removed = std::mem::replace(&mut was_removed, status.removed) && status.removed;
+            let current = member_record(&status, &site.exchange.host.options().address, is_removed);
+            if let Some(current) = current.filter(|_| running.stop_cause().is_none())
+                && site.record.update(group, current)
+            {
+                is_saved = false;
+            }
+        }
+        drop(running);
+        is_saved = is_saved || site.record.save_or_warn().await;
+        sleep(RECORD_INTERVAL).await;
+    }
+}
+
+/// Describes a running node, unless it does not know its place in the cluster.
+fn member_record(status: &NodeStatus, address: &str, is_removed: bool) -> Option<GroupRecord> {
+    let (id, membership) = (status.raft.id, &status.raft.membership);
+    let mut record = GroupRecord::new(id, &membership.cluster_id, &membership.nodes);
+    let is_successor = |member: &NodeInfo| {
+        member.id > id && node_number(member.id) == node_number(id) && member.address == address
+    };
+    if is_removed && !membership.nodes.iter().any(is_successor) {
+        record.peers.clear();
+        return Some(record);
+    }
+    if status.raft.conf_state.get_voters().contains(&id) {
+        record.voter_id = id;
+    }
+    membership
+        .nodes
+        .iter()
+        .any(|member| member.id == id)
+        .then_some(record)
+}

@@ -1,0 +1,345 @@
+//! Runs the application on its store, and the remedies between two runs.
+
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raft_rocks::tools::{self, describe};
+use tokio::time::{Instant, sleep};
+
+use super::error::{RecoveryError, Result, blocking, drop_blocking};
+use super::options::RecoveryOptions;
+use super::record::{add_now, count_recent};
+use super::remedy::{Damage, GroupReports, Limits, Obstacle, Remedy, Situation, Tried, remedy};
+use super::site::{Finding, Site};
+use super::store::Store;
+use super::{repair, reports, responder};
+use crate::host::state::Host;
+
+/// How often the store and the nodes are examined for damage.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a damaged host that serves asks the other members.
+const ASK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the same obstacle is logged.
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
+/// Time for which a host serves with its damaged store after its remedies have failed. It doubles with each
+/// failure, up to 256 times.
+const FAILURE_PAUSE: Duration = Duration::from_secs(600);
+/// Damage at a start within this time after a reread counts as the same.
+const REREAD_MEMORY: Duration = Duration::from_secs(3600);
+
+/// Calls `run` with the store in `dir`, and again after each repair or replacement of that store.
+///
+/// `run` starts its groups by [`Store::start`], and serves. When the store must close, `run` is dropped or
+/// [notified](Store::closing), and all nodes are shut down. The application must then drop its other handles of the
+/// store within 30 s. The host and its transport keep running.
+///
+/// If `run` returns `Ok`, so does this function: the nodes keep running and help damaged members, but the store gets
+/// no more remedies. If the future is dropped, the supervisor drops its handles of the nodes.
+///
+/// `dir` holds the store in `store`, a record of its groups and their members in `member.toml`, and the last store
+/// that was set aside in `store.damaged`. A host has at most one supervisor.
+///
+/// # Errors
+/// The error of `run`, unless it follows damage; [`RecoveryError::NotReplaced`]; or the store could not be closed or
+/// set aside. All nodes have stopped.
+pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
+    host: &Host,
+    dir: impl AsRef<Path>,
+    options: RecoveryOptions,
+    // With `AsyncFnMut` the compiler cannot prove `Send` for a function that borrows.
+    mut run: impl FnMut(Store) -> F,
+) -> Result<T, E> {
+    let (host, dir) = (host.clone(), dir.as_ref().to_owned());
+    let site = blocking(move || Ok(Arc::new(Site::new(host, &dir, options)))).await?;
+    responder::install(&site);
+    let mut supervisor = Supervisor::new(&site);
+    supervisor.repair_recorded_damage().await;
+    loop {
+        let store = Store::new(&site);
+        let ended = {
+            let mut running = pin!(run(store.clone()));
+            tokio::select! {
+                biased;
+                result = &mut running => Err(result),
+                due = supervisor.await_close() => {
+                    let (finding, was_serving) = due?;
+                    if store.notify(&finding.cause) {
+                        drop(running.await);
+                    }
+                    Ok(was_serving)
+                }
+            }
+        };
+        let (was_serving, error) = match ended {
+            Ok(was_serving) => (was_serving, None),
+            Err(Err(error)) => (false, Some(error)),
+            Err(Ok(value)) => {
+                store.release().await?;
+                supervisor.keeps_nodes = true;
+                return Ok(value);
+            }
+        };
+        let finding = supervisor.close(&store).await?;
+        // Damage that stops no node has not caused the error.
+        let finding = finding.filter(|found| error.is_none() || found.damage != Damage::Latent);
+        match (finding, error) {
+            (Some(finding), error) => {
+                // It may hold a handle of the store.
+                drop(error);
+                supervisor.treat(&finding, was_serving).await?;
+            }
+            (None, Some(error)) => return Err(error),
+            (None, None) => repair::await_closed(&site).await?,
+        }
+    }
+}
+
+struct Supervisor<'a> {
+    site: &'a Arc<Site>,
+    reread_at: Option<Instant>,
+    /// How often in a row the host has continued with its damaged store.
+    failures: u32,
+    /// The store is not closed before this time while a node runs.
+    paused_until: Instant,
+    /// The last obstacle that was logged, and when.
+    logged: Option<(Obstacle, Instant)>,
+    keeps_nodes: bool,
+}
+
+impl Drop for Supervisor<'_> {
+    fn drop(&mut self) {
+        if !self.keeps_nodes {
+            self.site.replicas.clear();
+        }
+    }
+}
+
+impl<'a> Supervisor<'a> {
+    fn new(site: &'a Arc<Site>) -> Self {
+        Supervisor {
+            site,
+            reread_at: None,
+            failures: 0,
+            paused_until: Instant::now(),
+            logged: None,
+            keeps_nodes: false,
+        }
+    }
+
+    fn decide(
+        &self,
+        damage: Damage,
+        is_serving: bool,
+        tried: Tried,
+        groups: &[GroupReports],
+    ) -> Remedy {
+        let options = &self.site.options;
+        let limits = self.site.record.get(|record| Limits {
+            is_enabled: options.is_enabled,
+            repairs_left: options
+                .repairs_max
+                .saturating_sub(count_recent(&record.repaired_at)),
+            replacements_left: options
+                .replacements_max
+                .saturating_sub(count_recent(&record.replaced_at)),
+        });
+        remedy(&Situation {
+            damage,
+            is_serving,
+            tried,
+            limits,
+            groups,
+        })
+    }
+
+    /// Repairs the damage that the last run knew. The host is down anyway, and once it runs its groups may not be
+    /// able to spare it.
+    async fn repair_recorded_damage(&self) {
+        if tools::had_damage(&self.site.store_dir())
+            && self.decide(Damage::Latent, false, Tried::default(), &[]) == Remedy::Repair
+        {
+            self.repair().await;
+        }
+    }
+
+    /// Waits until the store must close. Returns the damage, and whether any node still runs.
+    async fn await_close(&mut self) -> Result<(Finding, bool)> {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let Some(finding) = self.site.examine().await? else {
+                continue;
+            };
+            if !self.site.replicas.is_any_running() {
+                if finding.damage == Damage::Latent {
+                    // The application starts or ends.
+                    continue;
+                }
+                return Ok((finding, false));
+            }
+            if Instant::now() < self.paused_until {
+                continue;
+            }
+            let decide = |groups: &[_]| self.decide(finding.damage, true, Tried::default(), groups);
+            let mut decision = decide(&reports::unasked(self.site));
+            if matches!(&decision, Remedy::KeepRunning(obstacle) if obstacle.awaited_group().is_some())
+            {
+                decision = decide(&reports::gather(self.site).await);
+            }
+            let Remedy::KeepRunning(obstacle) = decision else {
+                return Ok((finding, true));
+            };
+            self.log_obstacle(&finding, obstacle);
+            sleep(ASK_INTERVAL.saturating_sub(POLL_INTERVAL)).await;
+        }
+    }
+
+    fn log_obstacle(&mut self, finding: &Finding, obstacle: Obstacle) {
+        let last = self.logged.as_ref();
+        if last.is_none_or(|(last, at)| *last != obstacle || at.elapsed() >= LOG_INTERVAL) {
+            log::error!(
+                "the store is damaged: {}; it is not replaced: {obstacle}",
+                finding.cause
+            );
+            self.logged = Some((obstacle, Instant::now()));
+        }
+    }
+
+    /// Stops all nodes, and returns the worst damage; they may have found more meanwhile.
+    async fn close(&self, store: &Store) -> Result<Option<Finding>> {
+        store.stop().await;
+        let finding = self.site.examine().await?;
+        self.site.replicas.clear();
+        std::mem::take(&mut *self.site.store.lock());
+        self.site.finding.lock().take();
+        store.release().await?;
+        Ok(finding)
+    }
+
+    /// Applies remedies to the closed store until it can be opened again.
+    async fn treat(&mut self, finding: &Finding, was_serving: bool) -> Result<()> {
+        repair::await_closed(self.site).await?;
+        match self.apply_remedies(finding).await {
+            Ok(()) => self.failures = 0,
+            Err(e) if was_serving => {
+                // Another member may have failed meanwhile, so that a group needs this host again.
+                log::error!(
+                    "the node continues with its damaged store: {}",
+                    describe(&e)
+                );
+                self.paused_until = Instant::now() + FAILURE_PAUSE * (1 << self.failures.min(8));
+                self.failures += 1;
+            }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+
+    async fn apply_remedies(&mut self, finding: &Finding) -> Result<()> {
+        let Finding { damage, cause } = finding;
+        let mut tried = Tried {
+            reread: self
+                .reread_at
+                .take()
+                .is_some_and(|at| at.elapsed() < REREAD_MEMORY),
+            repair: false,
+            // Each verification counts against the daily limit.
+            verify: *damage == Damage::Latent && self.failures > 0,
+        };
+        loop {
+            let mut decision = self.decide(*damage, false, tried, &reports::unasked(self.site));
+            if matches!(&decision, Remedy::Refuse(obstacle) if *obstacle != Obstacle::Disabled) {
+                decision = self.await_majority(*damage, tried).await?;
+            }
+            match decision {
+                Remedy::Reread => {
+                    log::warn!("{cause}; reading the store again");
+                    self.reread_at = Some(Instant::now());
+                    let dir = self.site.store_dir();
+                    return blocking(move || {
+                        tools::forget_cached_pages(&dir);
+                        Ok(())
+                    })
+                    .await;
+                }
+                Remedy::Repair if self.repair().await => return Ok(()),
+                Remedy::Repair => tried.repair = true,
+                Remedy::Verify if self.verify().await => return Ok(()),
+                Remedy::Verify => tried.verify = true,
+                Remedy::Replace => return repair::set_aside(self.site, cause).await,
+                Remedy::Refuse(obstacle) | Remedy::KeepRunning(obstacle) => {
+                    return Err(self.refusal(cause, obstacle));
+                }
+                Remedy::Close => return Err(RecoveryError::Closed),
+            }
+        }
+    }
+
+    /// Asks the members until their reports decide, or the time is over.
+    async fn await_majority(&self, damage: Damage, tried: Tried) -> Result<Remedy> {
+        // The store may know groups that the record lacks, and other damaged hosts may need its entries.
+        let editor = repair::edit(self.site).await.ok();
+        let deadline = Instant::now() + self.site.options.members_timeout;
+        let is_open = |decision: &Remedy| matches!(decision, Remedy::Refuse(obstacle) if obstacle.awaited_group().is_some());
+        let mut decision = self.decide(damage, false, tried, &reports::unasked(self.site));
+        while is_open(&decision) {
+            decision = self.decide(damage, false, tried, &reports::gather(self.site).await);
+            if !is_open(&decision) || Instant::now() >= deadline {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        if let Some(editor) = editor {
+            drop_blocking(repair::release(self.site, editor).await).await?;
+        }
+        Ok(decision)
+    }
+
+    fn refusal(&self, damage: &str, obstacle: Obstacle) -> RecoveryError {
+        let awaited = obstacle
+            .awaited_group()
+            .and_then(|group| self.site.record.group(group));
+        RecoveryError::NotReplaced {
+            damage: damage.to_owned(),
+            cluster: awaited.map(|known| known.cluster),
+            obstacle,
+        }
+    }
+
+    /// Returns whether the store was damaged and is repaired.
+    async fn repair(&self) -> bool {
+        let repaired = repair::repair(self.site).await;
+        let repaired =
+            repaired.inspect_err(|e| log::warn!("the store cannot be repaired: {}", describe(e)));
+        if !repaired.unwrap_or(false) {
+            return false;
+        }
+        self.site.repairs.fetch_add(1, Ordering::Relaxed);
+        self.count_repair().await;
+        true
+    }
+
+    /// Returns whether the store is intact on the disk.
+    async fn verify(&self) -> bool {
+        // Before the check, which can take long: an interrupted one counts.
+        self.count_repair().await;
+        match repair::verify(self.site).await {
+            Ok(None) => {
+                log::warn!("the store is intact on the disk; check the memory of this machine");
+                return true;
+            }
+            Ok(Some(damage)) => log::warn!("{damage}"),
+            Err(e) => log::warn!("{}", describe(&e)),
+        }
+        false
+    }
+
+    async fn count_repair(&self) {
+        self.site
+            .record
+            .change(|record| add_now(&mut record.repaired_at));
+        self.site.record.save_or_warn().await;
+    }
+}

@@ -1,0 +1,160 @@
+//! Hosts with several groups.
+
+use std::fs;
+use std::time::Duration;
+
+use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
+use raft_rocks_testkit::until;
+
+use crate::hosts::{COMMANDS, TestHost, damage_database, damage_entry, start_hosts};
+
+const REPLACED: u64 = 1_000_000_000;
+const THREE: &[u64] = &[1, 2, 3];
+const FIVE: &[u64] = &[1, 2, 3, 4, 5];
+
+/// Starts a damaged host, and returns why it keeps its store.
+async fn obstacle(host: &mut TestHost) -> Obstacle {
+    let timeout = std::mem::replace(&mut host.options.members_timeout, Duration::from_secs(2));
+    host.start();
+    host.options.members_timeout = timeout;
+    let failure = host.failure().await;
+    assert!(!host.was_replaced());
+    match failure {
+        RecoveryError::NotReplaced { obstacle, .. } => obstacle,
+        other => panic!("{other}"),
+    }
+}
+
+/// Damages the snapshot file of a running group, which no node reads by itself.
+async fn damage_snapshot(host: &TestHost, group: u64) {
+    let node = host.voter(group).await;
+    let applied = node.status().await.unwrap().raft.applied;
+    node.snapshot_now();
+    until("a snapshot", async || {
+        (node.status().await.ok()?.raft.first_index >= applied).then_some(())
+    })
+    .await;
+    let files = fs::read_dir(host.dir.path().join("store/snapshots")).unwrap();
+    let commands: Vec<u8> = (0..COMMANDS).collect();
+    let mut damaged = 0;
+    for path in files.map(|file| file.unwrap().path()) {
+        let mut bytes = fs::read(&path).unwrap_or_default();
+        if let Some(at) = bytes
+            .windows(commands.len())
+            .position(|part| part == commands)
+        {
+            bytes[at] ^= 1;
+            fs::write(path, bytes).unwrap();
+            damaged += 1;
+        }
+    }
+    assert!(damaged > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_that_are_all_damaged_heal_each_other() {
+    let mut hosts = start_hosts::<3>(&[(0, THREE), (1, THREE), (7, THREE)]).await;
+    for host in &mut hosts {
+        host.stop().await;
+    }
+    for host in &mut hosts {
+        damage_entry(host.dir.path(), 1, 3 * host.id);
+        damage_entry(host.dir.path(), 7, 12 - host.id);
+        host.start();
+    }
+    for host in &hosts {
+        host.assert_complete(host.id).await;
+        assert_eq!(host.store().repairs(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_damaged_hosts_are_replaced_only_when_every_group_can_spare_both() {
+    let groups = [(1, FIVE), (2, FIVE), (3, &[1, 2, 3, 4][..])];
+    let [mut first, mut second, third, fourth, _fifth] = start_hosts(&groups).await;
+    first.stop().await;
+    second.stop().await;
+    let current = second.dir.path().join("store/db/CURRENT");
+    let intact = fs::read(&current).unwrap();
+    for host in [&mut first, &mut second] {
+        damage_database(host.dir.path());
+        // Only the record knows group 3 now.
+        let origin = host.groups.remove(&3).unwrap();
+        assert!(obstacle(host).await.awaited_group().is_some());
+        host.groups.insert(3, origin);
+    }
+    // Once the second host has left group 3, it has a majority without both.
+    fs::write(&current, intact).unwrap();
+    second.start();
+    let node = third.voter(3).await;
+    until("the removal", async || {
+        let _ = node.remove(2).await;
+        node.membership().is_retired(2).then_some(())
+    })
+    .await;
+    second.voter(1).await;
+    second.store().destroy(3, |_| Ok(())).await.unwrap();
+    second.groups.remove(&3);
+    second.stop().await;
+    damage_database(second.dir.path());
+    first.start();
+    second.start();
+    first.assert_complete(REPLACED + 1).await;
+    second.assert_complete(REPLACED + 2).await;
+    assert_eq!(second.store().groups().await.unwrap(), [1, 2]);
+    fourth.assert_complete(4).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_with_damage_in_another_group_is_not_counted() {
+    let [mut first, second, third] = start_hosts(&[(1, THREE), (2, &[2, 3])]).await;
+    // Group 2 cannot spare the second host, which therefore serves with its damage.
+    second
+        .store()
+        .report(&raft_rocks_driver::Error::StateDiverged { index: 1 });
+    first.stop().await;
+    damage_database(first.dir.path());
+    let is_only_third =
+        |found: &Obstacle| matches!(found, Obstacle::NoMajority { intact, .. } if intact == &[3]);
+    // On a slow machine the others may lack a leader at first.
+    while !is_only_third(&obstacle(&mut first).await) {}
+    assert_eq!(second.calls(), 1);
+    second.assert_complete(2).await;
+    third.assert_complete(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_record_is_completed_with_groups_that_are_not_started() {
+    let [_first, _second, mut third] = start_hosts(&[(1, THREE), (2, &[2, 3])]).await;
+    third.stop().await;
+    fs::remove_file(third.dir.path().join("member.toml")).unwrap();
+    third.groups.remove(&2);
+    third.start();
+    third.assert_complete(3).await;
+    third.stop().await;
+    damage_database(third.dir.path());
+    while obstacle(&mut third).await.awaited_group() != Some(2) {}
+}
+
+/// The background scrub is off, so only the stream can find the damage.
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_in_a_snapshot_for_a_follower_starts_the_remedies() {
+    let [first, second, third, mut fourth] = start_hosts(&[(1, &[1, 2, 3, 4])]).await;
+    fourth.stop().await;
+    let node = first.voter(1).await;
+    until("the leadership", async || {
+        let _ = node.transfer_leader(1).await;
+        (node.leader().leader == Some(1)).then_some(())
+    })
+    .await;
+    // The machine ignores the repeated command, but the stopped host falls behind.
+    for _ in 0..5 {
+        until("a write", async || node.propose([COMMANDS - 1]).await.ok()).await;
+    }
+    damage_snapshot(&first, 1).await;
+    fourth.start();
+    fourth.assert_complete(4).await;
+    until("a remedy", async || (first.calls() > 1).then_some(())).await;
+    first.assert_complete(REPLACED + 1).await;
+    assert_eq!((second.calls(), third.calls()), (1, 1));
+}

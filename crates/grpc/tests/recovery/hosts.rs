@@ -1,0 +1,269 @@
+//! Hosts in this process, each with a supervisor that the test starts and ends.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raft_rocks::tools::{Change, Locked};
+use raft_rocks::{FsyncPolicy, keys};
+use raft_rocks_driver::recovery::{Origin, RecoveryError, RecoveryOptions, Store, supervise};
+use raft_rocks_driver::{
+    Consistency, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions,
+};
+use raft_rocks_testkit::{DEADLINE, free_address, until};
+use tempfile::TempDir;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+/// The commands of every group.
+pub const COMMANDS: u8 = 20;
+
+/// Remembers all commands.
+pub struct Journal(Vec<u8>);
+
+impl MemoryMachine for Journal {
+    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+        // A retry may repeat a command.
+        if !self.0.ends_with(command) {
+            self.0.extend(command);
+        }
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.clone()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+        self.0 = snapshot.to_vec();
+        Ok(())
+    }
+}
+
+/// The store and the nodes of the latest call of the application.
+#[derive(Default)]
+struct Run {
+    store: Option<Store>,
+    nodes: BTreeMap<u64, Node<Journal>>,
+    calls: usize,
+}
+
+type Supervisor = JoinHandle<Result<(), RecoveryError>>;
+
+pub struct TestHost {
+    pub id: u64,
+    pub dir: TempDir,
+    pub options: RecoveryOptions,
+    /// The groups that the application starts.
+    pub groups: BTreeMap<u64, Origin>,
+    host: Host,
+    _port: raft_rocks_grpc::Listening,
+    address: String,
+    run: Arc<Mutex<Run>>,
+    supervisor: Option<(watch::Sender<()>, Supervisor)>,
+}
+
+impl TestHost {
+    async fn new(id: u64) -> Self {
+        let address = free_address().unwrap().to_string();
+        let mut host = HostOptions::new(&address);
+        host.tick = Duration::from_millis(30);
+        let mut options = RecoveryOptions::default();
+        options.store.fsync = FsyncPolicy::Never;
+        options.store.reserve_bytes = 0;
+        options.store.scrub_bytes_per_second = Some(0);
+        let (host, _port) = raft_rocks_grpc::listen(host, None).await.unwrap();
+        TestHost {
+            id,
+            dir: tempfile::tempdir().unwrap(),
+            options,
+            groups: BTreeMap::new(),
+            host,
+            _port,
+            address,
+            run: Arc::default(),
+            supervisor: None,
+        }
+    }
+
+    pub fn start(&mut self) {
+        let (host, dir, options) = (
+            self.host.clone(),
+            self.dir.path().to_owned(),
+            self.options.clone(),
+        );
+        let (groups, run, (stop, stopped)) = (
+            self.groups.clone(),
+            Arc::clone(&self.run),
+            watch::channel(()),
+        );
+        *run.lock() = Run::default();
+        let application =
+            move |store| serve(store, groups.clone(), Arc::clone(&run), stopped.clone());
+        let task = tokio::spawn(async move { supervise(&host, dir, options, application).await });
+        self.supervisor = Some((stop, task));
+    }
+
+    pub async fn stop(&mut self) {
+        let (stop, task) = self.supervisor.take().unwrap();
+        drop(stop);
+        assert!(matches!(task.await.unwrap(), Err(RecoveryError::Closed)));
+        *self.run.lock() = Run::default();
+    }
+
+    /// Waits until the supervisor gives up.
+    pub async fn failure(&mut self) -> RecoveryError {
+        let (_stop, task) = self.supervisor.take().unwrap();
+        let ended = tokio::time::timeout(DEADLINE, task).await;
+        ended
+            .expect("the supervisor continues")
+            .unwrap()
+            .unwrap_err()
+    }
+
+    /// Returns how often the supervisor has called the application.
+    pub fn calls(&self) -> usize {
+        self.run.lock().calls
+    }
+
+    pub fn store(&self) -> Store {
+        self.run.lock().store.clone().unwrap()
+    }
+
+    pub fn was_replaced(&self) -> bool {
+        self.dir.path().join("store.damaged").exists()
+    }
+
+    /// Waits until the group has a node here that is a voter outside of any change.
+    pub async fn voter(&self, group: u64) -> Node<Journal> {
+        until("a voter", async || {
+            assert!(!self.supervisor.as_ref().unwrap().1.is_finished());
+            let node = self.run.lock().nodes.get(&group).cloned()?;
+            let status = node.status().await.ok()?.raft;
+            let voters = status.conf_state.get_voters();
+            (voters.contains(&status.id) && voters.len() == status.membership.nodes.len())
+                .then_some(node)
+        })
+        .await
+    }
+
+    /// Checks that every started group has all commands here, under this id.
+    pub async fn assert_complete(&self, id: u64) {
+        for group in self.groups.keys() {
+            let read = async || {
+                let node = self.voter(*group).await;
+                let commands = node
+                    .query(Consistency::Linearizable, |journal| journal.0.clone())
+                    .await;
+                Some((node.id(), commands.ok()?))
+            };
+            assert_eq!(
+                until("a read", read).await,
+                (id, (0..COMMANDS).collect()),
+                "group {group}"
+            );
+        }
+    }
+}
+
+async fn serve(
+    store: Store,
+    groups: BTreeMap<u64, Origin>,
+    run: Arc<Mutex<Run>>,
+    mut stopped: watch::Receiver<()>,
+) -> Result<(), RecoveryError> {
+    run.lock().calls += 1;
+    run.lock().store = Some(store.clone());
+    let mut options = NodeOptions::default();
+    (options.log.keep_entries, options.log.keep_entries_max) = (1, 1);
+    let start = |(group, origin)| {
+        let (store, options) = (store.clone(), options.clone());
+        async move {
+            (
+                group,
+                store
+                    .start(group, Journal(Vec::new()), options, origin)
+                    .await,
+            )
+        }
+    };
+    let mut starts: JoinSet<_> = groups.into_iter().map(start).collect();
+    while let Some(started) = starts.join_next().await {
+        let (group, node) = started.unwrap();
+        let node = node?;
+        run.lock().nodes.insert(group, node);
+    }
+    let _ = stopped.changed().await;
+    // An error makes the supervisor close the store.
+    Err(RecoveryError::Closed)
+}
+
+/// Starts hosts with the ids from 1, and groups on these hosts. The first host of a group founds it.
+pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost; N] {
+    let _ = env_logger::builder()
+        .filter_level(log::LevelFilter::Warn)
+        .is_test(true)
+        .try_init();
+    let mut hosts: Vec<TestHost> = Vec::new();
+    for id in 1..=N as u64 {
+        let mut host = TestHost::new(id).await;
+        for (group, members) in groups.iter().filter(|(_, members)| members.contains(&id)) {
+            let options = JoinOptions {
+                id: Some(id),
+                ..JoinOptions::default()
+            };
+            let founder = hosts.iter().find(|founder| founder.id == members[0]);
+            let join = |founder: &TestHost| Origin::Join(vec![founder.address.clone()], options);
+            host.groups
+                .insert(*group, founder.map_or(Origin::Bootstrap(id), join));
+        }
+        host.start();
+        for group in host.groups.keys() {
+            host.voter(*group).await;
+        }
+        hosts.push(host);
+    }
+    for (group, members) in groups {
+        let node = hosts[members[0] as usize - 1].voter(*group).await;
+        for command in 0..COMMANDS {
+            until("a write", async || node.propose([command]).await.ok()).await;
+        }
+    }
+    for host in &hosts {
+        host.assert_complete(host.id).await;
+        let own = groups
+            .iter()
+            .filter(|(_, members)| members.contains(&host.id));
+        let peers: usize = own.map(|(_, members)| members.len() - 1).sum();
+        until("a record of the members", async || {
+            let record = fs::read_to_string(host.dir.path().join("member.toml")).ok()?;
+            (record.matches("127.0.0.1:").count() == peers).then_some(())
+        })
+        .await;
+    }
+    hosts.try_into().ok().unwrap()
+}
+
+/// Damages the entry that lies `distance` before the last applied one, in the closed store of this directory.
+pub fn damage_entry(dir: &Path, group: u64, distance: u64) {
+    let dir = dir.join("store");
+    let store =
+        raft_rocks::RaftStore::open(&dir, raft_rocks_driver::store_options(Default::default()));
+    let index = store.unwrap().group(group).unwrap().hard_state().commit - distance;
+    let damage = Change::Put(keys::entry(group, index), b"damaged".to_vec());
+    Locked::take(&dir)
+        .unwrap()
+        .edit(None)
+        .unwrap()
+        .write(&[damage])
+        .unwrap();
+}
+
+/// Makes the closed store of this directory unreadable.
+pub fn damage_database(dir: &Path) {
+    fs::write(dir.join("store/db/CURRENT"), "MANIFEST-000000\n").unwrap();
+}

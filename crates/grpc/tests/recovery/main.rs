@@ -1,0 +1,12 @@
+//! Supervised hosts with damaged stores.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "a failed test may panic"
+)]
+
+mod application;
+mod groups;
+mod hosts;
+mod processes;
