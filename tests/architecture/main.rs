@@ -31,8 +31,7 @@ const ROOMS: [(&str, &str); 2] = [
     ),
     (
         "apps/server/src",
-        "hex kv settings telemetry service resp http store replacement scrub healing start \
-         instance departure disk_stall certs cli testing",
+        "hex kv settings telemetry service resp http store scrub start instance disk_stall certs cli testing",
     ),
 ];
 

@@ -2,25 +2,24 @@
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
-use std::pin::pin;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use raft_rocks::tools::describe;
+use raft_rocks_driver::Error;
+use raft_rocks_driver::recovery::Store;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::sync::{Mutex, watch};
 
 use crate::certs::{self, CertsArgs};
-use crate::departure::{damaged_and_spare, older_copy};
 use crate::disk_stall;
-use crate::healing::{heal, is_intact};
-use crate::instance::Instance;
-use crate::replacement::set_store_aside;
+use crate::instance::{Endpoint, Instance};
 use crate::settings::config::{self, Config, LogFormat, Settings};
 use crate::settings::reload;
+use crate::store::supervised;
 
 /// Node of a replicated key-value store for Redis clients. Without options it starts a single-node
 /// cluster.
@@ -42,10 +41,6 @@ const HELP: &str = "Every option can also be set by a variable, such as RAFT_ROC
 enum Subcommands {
     Certs(CertsArgs),
 }
-
-/// Time for which a node serves with its damaged store after a failed attempt to replace it. It doubles
-/// with each failure, up to 256 times.
-const REPLACEMENT_PAUSE: Duration = Duration::from_secs(600);
 
 /// How [`run_until`] ends a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,93 +144,90 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     run_until(settings, signalled).await
 }
 
-/// Runs a node until `stop` completes or the node stops by itself. If its store is damaged, replaces
-/// it and runs the node again.
+/// Runs a node until `stop` completes or the node stops by itself. If its store is damaged, repairs or
+/// replaces it and runs the node again.
 ///
 /// # Errors
 /// Returns why the node cannot start or has stopped by itself, and a remedy.
 pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> anyhow::Result<()> {
-    let mut stop = pin!(stop);
-    let stall_max = Duration::from_millis(settings.config.disk_stall_exit_ms);
-    let (mut next_attempt, mut failures) = (Instant::now(), 0);
-    loop {
-        let cancel = watch::Sender::new(false);
-        let mut cancelled = cancel.subscribe();
-        let mut starting = tokio::spawn(Instance::start_until(settings.clone(), async move {
-            // An error means that the sender is gone.
-            let _ = cancelled.wait_for(|cancelled| *cancelled).await;
-        }));
-        let instance = tokio::select! {
-            started = &mut starting => started??,
-            how = &mut stop => {
-                // The store must be closed before the process ends, so let the start finish.
-                tracing::info!("shutting down once the node has started");
-                cancel.send_replace(true);
-                return match starting.await? {
-                    Ok(instance) => end(instance, how).await,
-                    Err(_) => Ok(()),
-                };
+    let settings = Arc::new(settings);
+    let endpoint = Endpoint::start(&settings).await?;
+    let request = &watch::Sender::new(None);
+    // The result of the node that was stopped on request. It is locked while a node starts or runs.
+    let outcome = &Mutex::new(Ok(()));
+    let supervised = supervised(&settings, endpoint.host(), |store| {
+        let (settings, endpoint) = (&settings, &endpoint);
+        async move {
+            let mut outcome = outcome.lock().await;
+            let result = run_once(settings, endpoint, &store, request).await;
+            if request.borrow().is_none() {
+                return result;
             }
-        };
-        let stopped = async { Some(instance.node().stopped().await.to_string().into()) };
-        let mut is_older_copy = false;
-        let (cause, is_voluntary) = tokio::select! {
-            how = &mut stop => {
-                tracing::info!("shutting down");
-                return end(instance, how).await;
-            }
-            stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
-            damage = damaged_and_spare(&settings, &instance, next_attempt) => (Some(damage), true),
-            replaced = older_copy(&settings, &instance) => {
-                is_older_copy = true;
-                (Some(replaced), true)
-            }
-            cause = stopped => (cause, false),
-        };
-        match &cause {
-            None => tracing::info!("shutting down"),
-            Some(cause) => tracing::error!("the node has stopped: {cause}"),
+            *outcome = result;
+            drop(outcome);
+            // No remedy begins after the request.
+            std::future::pending().await
         }
-        let node = instance.node().clone();
-        // raft-rs panics if it cannot read an entry, which hides the kind of error.
-        let suspects_damage = instance.suspects_damage();
-        instance.shutdown().await?;
-        // Another thread of the node may have found the damage.
-        let error = node.stopped().await;
-        let is_damaged = is_voluntary || suspects_damage || error.is_damage();
-        let needs_new_store = is_older_copy || error.needs_new_store();
-        drop(node);
-        let Some(cause) = cause else {
-            return Ok(());
-        };
-        let stopped = anyhow::anyhow!("the node has stopped: {cause}");
-        if !is_damaged {
-            return Err(stopped);
-        }
-        // Each check counts against the daily limit of repairs.
-        let is_checked = is_voluntary && failures > 0;
-        let repaired =
-            async { heal(&settings).await || (!is_checked && is_intact(&settings).await) };
-        let is_usable = !needs_new_store
-            && tokio::select! {
-                is_usable = repaired => is_usable,
-                _ = &mut stop => return Ok(()),
-            };
-        if !is_usable && let Err(e) = set_store_aside(&settings, &cause).await {
-            if !is_voluntary || needs_new_store {
-                return Err(e.context(stopped));
-            }
-            // Another member may have failed meanwhile, so that the cluster needs this one again.
-            tracing::error!(
-                "the node continues with its damaged store: {}",
-                describe(e.as_ref())
-            );
-            next_attempt = Instant::now() + REPLACEMENT_PAUSE * (1 << failures.min(8));
-            failures += 1;
-        } else {
-            failures = 0;
+    });
+    let stopped = async {
+        let how = stop.await;
+        tracing::info!("shutting down");
+        request.send_replace(Some(how));
+        // The store must be closed before the process ends, so a start is completed. A remedy is not.
+        std::mem::replace(&mut *outcome.lock().await, Ok(()))
+    };
+    let result = tokio::select! {
+        result = supervised => result,
+        result = stopped => result,
+    };
+    let how = request.borrow().unwrap_or(Stop::Shutdown);
+    match how {
+        Stop::Shutdown => result.and(endpoint.stop().await),
+        Stop::Halt => {
+            endpoint.abort().await;
+            result
         }
     }
+}
+
+/// Runs a node until it stops, its store must close, or `request` says how to end it.
+async fn run_once(
+    settings: &Arc<Settings>,
+    endpoint: &Endpoint,
+    store: &Store,
+    request: &watch::Sender<Option<Stop>>,
+) -> anyhow::Result<()> {
+    let requested = || async {
+        let how = request
+            .subscribe()
+            .wait_for(Option::is_some)
+            .await
+            .map(|how| *how);
+        how.ok().flatten().unwrap_or(Stop::Halt)
+    };
+    let cancelled = async {
+        requested().await;
+    };
+    let instance = match Instance::start_on(settings, endpoint, store, cancelled).await {
+        Err(_) if request.borrow().is_some() => return Ok(()),
+        started => started?,
+    };
+    let stall_max = Duration::from_millis(settings.config.disk_stall_exit_ms);
+    let cause = tokio::select! {
+        how = requested() => return end(instance, how).await,
+        stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
+        damage = store.closing() => damage,
+        cause = instance.node().stopped() => {
+            if matches!(*cause, Error::ShutDown) {
+                tracing::info!("shutting down");
+                return instance.shutdown().await;
+            }
+            describe(&*cause)
+        }
+    };
+    tracing::error!("the node has stopped: {cause}");
+    instance.shutdown().await?;
+    bail!("the node has stopped: {cause}")
 }
 
 async fn end(instance: Instance, how: Stop) -> anyhow::Result<()> {

@@ -1,37 +1,35 @@
 //! A node with everything that serves it.
 
 mod checks;
+mod endpoint;
+mod server_task;
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
-use raft_rocks::tools::describe;
-use raft_rocks::{RaftMachineStorage, tools};
-use raft_rocks_driver::{Host, HostOptions, Node, NodeOptions};
-use raft_rocks_grpc::{GrpcTransport, Invitations, TransportOptions};
+use anyhow::Context as _;
+use raft_rocks::RaftMachineStorage;
+use raft_rocks_driver::recovery::Store;
+use raft_rocks_driver::{Node, NodeOptions};
 use tokio::net::TcpListener;
-use tokio::runtime::{EnterGuard, Handle, Runtime};
-use tokio::sync::watch;
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinSet;
 
-use self::checks::{
-    advertised, bind, check_directory, check_exposure, create_private, resolve_id, warn_if_exposed,
-};
+use self::checks::{advertised, bind, check_client_exposure, warn_if_exposed};
+pub(crate) use self::endpoint::Endpoint;
+use self::server_task::ServerTask;
 use crate::kv::{Machine, MemoryRows, NextPurge, RocksRows};
-use crate::replacement::{Record, is_damage};
-use crate::scrub::ScrubMonitor;
+use crate::scrub::{ScrubMonitor, publish_repairs};
 use crate::service::address::PublishedAddresses;
 use crate::service::clock_comparison::ClockComparison;
 use crate::service::expiry;
 use crate::service::frontend::Frontend;
 use crate::settings::config::{Backend, Config, Redirect, Settings};
-use crate::store::open_store;
-use crate::telemetry::{disk_usage, metrics};
-use crate::{healing, http, replacement, resp, start};
+use crate::start::Starter;
+use crate::store::{GROUP, lift, supervised};
+use crate::telemetry::disk_usage;
+use crate::{http, resp};
 
 /// Size of the largest request of a client with the encoding around it.
 const COMMAND_BYTES_MAX: usize = 3 << 20;
@@ -43,96 +41,65 @@ pub struct Instance {
     served: Arc<http::ServedNode>,
     clients: ServerTask<()>,
     http: Option<ServerTask<()>>,
-    peers: ServerTask<io::Result<()>>,
     scrub: ScrubMonitor,
     /// Tasks that run until they are aborted.
-    background: Vec<JoinHandle<()>>,
-    _raft_thread: RaftThread,
+    background: JoinSet<()>,
+    /// `None` if the caller keeps it for the next instance.
+    endpoint: Option<Endpoint>,
 }
 
 impl Instance {
-    /// Starts the node of the data directory, or a new one.
+    /// Starts the node of the data directory, or a new one. Repairs or replaces a store that does not open;
+    /// damage that is found later needs [`run_until`](crate::cli::run_until).
     ///
     /// # Errors
     /// Returns why the node cannot start, and a remedy.
     pub async fn start(settings: Settings) -> anyhow::Result<Self> {
-        Instance::start_until(settings, std::future::pending()).await
-    }
-
-    /// Like [`start`](Instance::start), but stops waiting for an invitation once `cancelled`
-    /// completes.
-    ///
-    /// # Errors
-    /// Like [`start`](Instance::start); or the node was not invited in time.
-    pub async fn start_until(
-        settings: Settings,
-        cancelled: impl Future<Output = ()>,
-    ) -> anyhow::Result<Self> {
         let settings = Arc::new(settings);
-        let mut cancelled = pin!(cancelled);
-        check_directory(&settings.config.dir)?;
-        if tools::had_damage(&settings.config.dir.join("store")) {
-            // The node is down anyway, and once it runs its cluster may not be able to spare it.
-            tokio::select! {
-                _ = healing::heal(&settings) => {}
-                () = &mut cancelled => anyhow::bail!("shut down during the repair of the store"),
+        let endpoint = Endpoint::start(&settings).await?;
+        let start = |store| {
+            let (settings, endpoint) = (&settings, &endpoint);
+            async move { Instance::start_on(settings, endpoint, &store, pending()).await }
+        };
+        match supervised(&settings, endpoint.host(), start).await {
+            Ok(instance) => Ok(Instance {
+                endpoint: Some(endpoint),
+                ..instance
+            }),
+            Err(e) => {
+                // The cause of the failed start matters more.
+                let _ = endpoint.stop().await;
+                Err(e)
             }
         }
-        let mut started = Instance::start_once(&settings, cancelled.as_mut()).await;
-        if let Some(damage) = damage_of(&started) {
-            tracing::warn!("{}; reading the store again", describe(damage.as_ref()));
-            replacement::forget_cached_pages(&settings.config.dir);
-            started = Instance::start_once(&settings, cancelled.as_mut()).await;
-        }
-        if damage_of(&started).is_some() && healing::heal(&settings).await {
-            started = Instance::start_once(&settings, cancelled.as_mut()).await;
-        }
-        let Some(damage) = damage_of(&started) else {
-            return started;
-        };
-        let set_aside = replacement::set_store_aside(&settings, &describe(damage.as_ref())).await;
-        if let Err(e) = set_aside {
-            tracing::error!(
-                "the damaged store is not replaced: {}",
-                describe(e.as_ref())
-            );
-            return started;
-        }
-        Instance::start_once(&settings, cancelled).await
     }
 
-    async fn start_once(
+    /// Starts the node on a store once. Stops waiting for an invitation when `cancelled` completes.
+    pub(crate) async fn start_on(
         settings: &Arc<Settings>,
+        endpoint: &Endpoint,
+        store: &Store,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
-        let settings = Arc::clone(settings);
-        let id = resolve_id(&settings)?;
-        create_private(&settings.config.dir)?;
+        endpoint.set_current(None);
+        publish_repairs(store.repairs());
         let listeners = Listeners::bind(&settings.config).await?;
-        let addresses = listeners.addresses()?;
-        check_exposure(
-            &settings,
-            addresses.peers,
-            addresses.clients,
-            addresses.http,
-        )?;
+        let addresses = listeners.addresses(endpoint.address)?;
+        check_client_exposure(settings, addresses.clients, addresses.http)?;
         let options = node_options(&settings.config, &addresses)?;
         // Opening a store can take long, so probes are answered before.
         let slot = http::NodeSlot::default();
         let http = listeners.http.map(|listener| {
-            let server = http::Server::new(slot.clone(), Arc::clone(&settings));
+            let server = http::Server::new(slot.clone(), Arc::clone(settings));
             ServerTask::spawn(|shutdown| server.serve(listener, shutdown))
         });
-        let member = Member::start(&settings, id, options, listeners.peers, &slot, cancelled);
-        match member.await {
-            Ok(member) => Ok(Instance::serve(
-                settings,
-                member,
-                listeners.clients,
-                http,
-                addresses,
-                &slot,
-            )),
+        match Member::start(settings, endpoint, store, options, &slot, cancelled).await {
+            Ok(member) => {
+                let (settings, clients) = (Arc::clone(settings), listeners.clients);
+                Ok(Instance::serve(
+                    settings, member, clients, http, addresses, &slot,
+                ))
+            }
             Err(e) => {
                 if let Some(http) = http {
                     // The cause of the failed start matters more.
@@ -159,7 +126,7 @@ impl Instance {
                 .inspect(|address| warn_if_exposed("--http-listen", *address));
         }
         let (node, dir) = (member.node, settings.config.dir.clone());
-        let (tls, wal_dir) = (settings.tls.clone(), settings.config.wal_dir.clone());
+        let wal_dir = settings.config.wal_dir.clone();
         let scheme = settings.http_scheme();
         let frontend = Arc::new(Frontend::new(node.clone(), settings, member.clocks.clock()));
         let server = resp::Server::new(Arc::clone(&frontend));
@@ -178,26 +145,21 @@ impl Instance {
         }
         let purge =
             expiry::purge_periodically(node.clone(), member.next_purge, member.clocks.clock());
-        let record = replacement::keep_record(node.clone(), dir.clone(), tls);
-        let sample = Arc::clone(&served).sample();
-        let background = vec![
-            tokio::spawn(disk_usage::measure(dir, wal_dir)),
-            tokio::spawn(purge),
-            tokio::spawn(member.clocks.repeat()),
-            tokio::spawn(sample),
-            tokio::spawn(record),
-            tokio::spawn(member.scrub.publish()),
-        ];
+        let mut background = JoinSet::new();
+        background.spawn(disk_usage::measure(dir, wal_dir));
+        background.spawn(purge);
+        background.spawn(member.clocks.repeat());
+        background.spawn(Arc::clone(&served).sample());
+        background.spawn(member.scrub.publish());
         Instance {
             node,
             addresses,
             served,
             clients,
             http,
-            peers: member.server,
             scrub: member.scrub,
             background,
-            _raft_thread: member.raft_thread,
+            endpoint: None,
         }
     }
 
@@ -221,17 +183,6 @@ impl Instance {
         self.addresses.http
     }
 
-    /// Waits until the node's data is known to be damaged, and describes the damage. The node still
-    /// runs.
-    pub async fn damage(&self) -> Arc<str> {
-        self.scrub.damage().await
-    }
-
-    /// Returns whether any read has found damage.
-    pub(crate) fn suspects_damage(&self) -> bool {
-        self.scrub.suspects_damage()
-    }
-
     /// Shuts down gracefully: completes requests in progress and transfers leadership.
     ///
     /// # Errors
@@ -242,108 +193,35 @@ impl Instance {
         if let Some(http) = self.http {
             http.stop().await?;
         }
-        self.background.iter().for_each(JoinHandle::abort);
-        drop(self.scrub);
+        drop(self.background);
         self.served.close().await;
         self.node.shutdown().await;
-        self.peers.stop().await??;
+        // The status reports damage for as long as the node runs.
+        drop(self.scrub);
+        if let Some(endpoint) = self.endpoint {
+            endpoint.stop().await?;
+        }
         Ok(())
     }
 
     /// Stops like a crash would, without completing requests.
     pub async fn halt(self) {
-        self.background.iter().for_each(JoinHandle::abort);
+        drop(self.background);
         self.clients.abort().await;
         if let Some(http) = self.http {
             http.abort().await;
         }
-        drop(self.scrub);
         self.served.close().await;
         self.node.halt().await;
-        self.peers.abort().await;
-    }
-}
-
-/// Returns the error of a start that has found damage.
-fn damage_of(started: &anyhow::Result<Instance>) -> Option<&anyhow::Error> {
-    started.as_ref().err().filter(|error| is_damage(error))
-}
-
-/// A running server with its shutdown signal.
-struct ServerTask<T> {
-    shutdown: watch::Sender<bool>,
-    task: JoinHandle<T>,
-}
-
-impl<T: Send + 'static> ServerTask<T> {
-    /// Spawns a server, which gets a future that completes at shutdown.
-    fn spawn<F>(serve: impl FnOnce(Pin<Box<dyn Future<Output = ()> + Send>>) -> F) -> Self
-    where
-        F: Future<Output = T> + Send + 'static,
-    {
-        let shutdown = watch::Sender::new(false);
-        let mut signal = shutdown.subscribe();
-        let signalled = async move {
-            // An error means that the sender was dropped.
-            let _ = signal.wait_for(|signal| *signal).await;
-        };
-        let task = tokio::spawn(serve(Box::pin(signalled)));
-        ServerTask { shutdown, task }
-    }
-
-    fn signal(&self) {
-        self.shutdown.send_replace(true);
-    }
-
-    async fn stop(self) -> Result<T, JoinError> {
-        self.signal();
-        self.task.await
-    }
-
-    async fn abort(self) {
-        self.task.abort();
-        // The result is the error of the aborted task.
-        let _ = self.task.await;
-    }
-}
-
-/// One thread for raft and the connections between nodes. A message passes through several tasks,
-/// and on one thread none of them has to wake another thread. Clients have other threads, so that
-/// their requests cannot delay a heartbeat.
-struct RaftThread(Option<Runtime>);
-
-impl RaftThread {
-    fn start() -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("raft")
-            .enable_all()
-            .build()?;
-        Ok(RaftThread(Some(runtime)))
-    }
-
-    fn handle(&self) -> Option<Handle> {
-        self.0.as_ref().map(Runtime::handle).cloned()
-    }
-
-    /// While the returned value lives, new tasks run on this thread.
-    fn enter(&self) -> Option<EnterGuard<'_>> {
-        self.0.as_ref().map(Runtime::enter)
-    }
-}
-
-impl Drop for RaftThread {
-    fn drop(&mut self) {
-        // A runtime must not be dropped in an asynchronous function.
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
+        drop(self.scrub);
+        if let Some(endpoint) = self.endpoint {
+            endpoint.abort().await;
         }
     }
 }
 
 struct Listeners {
     clients: TcpListener,
-    peers: TcpListener,
     http: Option<TcpListener>,
 }
 
@@ -358,7 +236,6 @@ impl Listeners {
     async fn bind(config: &Config) -> anyhow::Result<Self> {
         Ok(Listeners {
             clients: bind(&config.listen, "--listen").await?,
-            peers: bind(&config.peer_listen, "--peer-listen").await?,
             http: match config.http_listen() {
                 Some(address) => Some(bind(address, "--http-listen").await?),
                 None => None,
@@ -366,10 +243,10 @@ impl Listeners {
         })
     }
 
-    fn addresses(&self) -> io::Result<Addresses> {
+    fn addresses(&self, peers: SocketAddr) -> io::Result<Addresses> {
         Ok(Addresses {
             clients: self.clients.local_addr()?,
-            peers: self.peers.local_addr()?,
+            peers,
             http: self
                 .http
                 .as_ref()
@@ -379,11 +256,7 @@ impl Listeners {
     }
 }
 
-fn node_options(
-    config: &Config,
-    addresses: &Addresses,
-) -> anyhow::Result<(HostOptions, NodeOptions)> {
-    let peer = advertised(config.advertise.as_deref(), addresses.peers, "--advertise")?;
+fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOptions> {
     let client = config.client_advertise.as_deref();
     let client = advertised(client, addresses.clients, "--client-advertise")?;
     let http = config.http_advertise.as_deref();
@@ -394,10 +267,9 @@ fn node_options(
         client,
         http: http.transpose()?,
     };
-    let (mut host, mut options) = (HostOptions::new(peer), NodeOptions::default());
+    let mut options = NodeOptions::default();
     options.seeds.clone_from(&config.join);
     options.context = published.to_context();
-    host.tick = Duration::from_millis(config.tick_ms);
     options.peer.stall_ticks = config.disk_stall_ms.div_ceil(config.tick_ms);
     options.log.snapshot_entries = config.snapshot_entries;
     options.log.keep_entries = config.keep_entries;
@@ -408,7 +280,7 @@ fn node_options(
     options.alone_when_removed = config.alone_when_removed;
     options.command_bytes_max = COMMAND_BYTES_MAX;
     options.forward_requests = config.redirect == Redirect::Forward;
-    Ok((host, options))
+    Ok(options)
 }
 
 /// A member of a cluster that does not serve clients yet.
@@ -418,95 +290,60 @@ struct Member {
     scrub: ScrubMonitor,
     next_purge: NextPurge,
     clocks: ClockComparison,
-    server: ServerTask<io::Result<()>>,
-    raft_thread: RaftThread,
 }
 
 impl Member {
     async fn start(
         settings: &Arc<Settings>,
-        id: Option<u64>,
-        (mut host, options): (HostOptions, NodeOptions),
-        listener: TcpListener,
+        endpoint: &Endpoint,
+        store: &Store,
+        options: NodeOptions,
         slot: &http::NodeSlot,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
-        // The store looks for a recorder only when it opens.
-        metrics::process();
-        let opened = Arc::clone(settings);
-        let opened = tokio::task::spawn_blocking(move || open_machine(&opened));
-        let (storage, machine) = opened.await??;
-        let (config, tls) = (&settings.config, &settings.tls);
-        let raft_thread = RaftThread::start()?;
-        host.runtime = raft_thread.handle();
-        let transport = {
-            let _entered = raft_thread.enter();
-            GrpcTransport::new(TransportOptions::default(), tls.clone())?
-        };
-        let transport = Arc::new(transport);
+        let config = &settings.config;
+        let storage = store.group(GROUP).await.map_err(lift);
+        let storage =
+            storage.with_context(|| format!("opening {}", config.dir.join("store").display()))?;
+        let (rows, backend) = (storage.clone(), config.backend);
+        let machine = tokio::task::spawn_blocking(move || open_machine(rows, backend)).await??;
         let next_purge = machine.next_purge();
         let clock = Arc::clone(machine.clock());
         clock.set_error_ms(settings.clock_error_ms);
         clock.set_last_command(machine.time());
-        let host = Host::new(transport.clone(), host)?;
-        let builder = host.builder(storage.clone(), machine, options)?;
-        transport.report_to(host.transport_handle());
-        let is_new = builder.identity()?.is_none() && !Record::read(&config.dir)?.has_peers();
-        let waits = config.await_invitation && is_new;
-        let invitations = waits.then(Invitations::default);
+        let mut invitations = endpoint.invitations.clone();
+        if let Some(id) = store.member_id(GROUP).await.map_err(lift)? {
+            invitations
+                .take()
+                .inspect(|invitations| invitations.close(id));
+        }
         slot.set_opened(invitations.clone());
-        let mut server = raft_rocks_grpc::Server::new(host.transport_handle(), tls.clone());
-        server = server.with_entries(storage.entry_supplier());
+        let starter = Starter {
+            store,
+            machine,
+            options,
+            config,
+            id: endpoint.id,
+        };
+        let node = starter.start(invitations.as_ref(), cancelled).await?;
         let scrub = ScrubMonitor::new(storage.clone());
-        server = server.with_scrub(scrub.starter());
-        server = server.with_damage(scrub.damage_reporter());
-        if let Some(invitations) = &invitations {
-            server = server.with_invitations(invitations);
-        }
-        // A joining node receives packets before it exists as a `Node`.
-        let place = Arc::new(OnceLock::new());
-        let server = server.with_cluster(Arc::clone(&place));
-        let server = {
-            let _entered = raft_thread.enter();
-            ServerTask::spawn(|shutdown| server.serve(listener, shutdown))
-        };
-        let started = match &invitations {
-            None => start::start(builder, id, config).await,
-            Some(invitations) => {
-                start::join_by_invitation(builder, id, invitations, cancelled).await
-            }
-        };
-        match started {
-            Ok(node) => {
-                // Nothing else sets it.
-                let _ = place.set(node.clone());
-                // Before clients change anything.
-                let mut clocks = ClockComparison::new(clock, node.clone(), tls.clone());
-                clocks.compare().await;
-                Ok(Member {
-                    node,
-                    storage,
-                    scrub,
-                    next_purge,
-                    clocks,
-                    server,
-                    raft_thread,
-                })
-            }
-            Err(e) => {
-                // The cause of the failed start matters more.
-                let _ = server.stop().await;
-                Err(e)
-            }
-        }
+        endpoint.set_current(Some((node.clone(), scrub.observer())));
+        // Before clients change anything.
+        let mut clocks = ClockComparison::new(clock, node.clone(), settings.tls.clone());
+        clocks.compare().await;
+        Ok(Member {
+            node,
+            storage,
+            scrub,
+            next_purge,
+            clocks,
+        })
     }
 }
 
-fn open_machine(settings: &Settings) -> anyhow::Result<(RaftMachineStorage, Machine)> {
-    let storage = open_store(settings)?;
-    let machine = match settings.config.backend {
-        Backend::Rocksdb => Machine::open(RocksRows::new(storage.clone())?)?,
+fn open_machine(storage: RaftMachineStorage, backend: Backend) -> anyhow::Result<Machine> {
+    Ok(match backend {
+        Backend::Rocksdb => Machine::open(RocksRows::new(storage)?)?,
         Backend::Memory => Machine::open(MemoryRows::default())?,
-    };
-    Ok((storage, machine))
+    })
 }

@@ -11,14 +11,11 @@
 
 pub mod certs;
 pub mod cli;
-mod departure;
 mod disk_stall;
-mod healing;
 mod hex;
 pub mod http;
 pub mod instance;
 pub mod kv;
-mod replacement;
 pub mod resp;
 mod scrub;
 pub mod service;

@@ -1,20 +1,21 @@
-//! Publishes the results of the store's background scrub: as metrics, to other members, and to the node's remedies.
+//! Publishes the results of the store's background scrub: as metrics, and to other nodes.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::{EntrySupplier, RaftMachineStorage};
 use raft_rocks_driver::LogStore;
 use tokio::time::sleep;
 
 const PASSES: &str = "raft_rocks_server_scrubs_total";
+const REPAIRS: &str = "raft_rocks_server_store_repairs_total";
 const DAMAGED: &str = "raft_rocks_server_store_damaged";
 
 /// How often the store is asked for the results.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Observes the scrub. The functions and futures that it returns do not keep the store open.
+/// Observes the scrub. The views and futures that it returns do not keep the store open.
 pub struct ScrubMonitor {
     storage: Arc<RaftMachineStorage>,
 }
@@ -26,36 +27,9 @@ impl ScrubMonitor {
         ScrubMonitor { storage }
     }
 
-    /// Returns a function that starts to read the whole store without pauses.
-    pub fn starter(&self) -> impl Fn() + use<> {
-        let storage = Arc::downgrade(&self.storage);
-        move || {
-            storage.upgrade().map(|of| of.store().request_scrub());
-        }
-    }
-
-    /// Returns a function that tells other nodes of damage, also before it is confirmed: they must not count
-    /// on this node meanwhile.
-    pub fn damage_reporter(&self) -> impl Fn() -> bool + use<> {
-        let storage = Arc::downgrade(&self.storage);
-        let has_damage = |of: Arc<RaftMachineStorage>| of.is_damaged() || confirmed(&of).is_some();
-        move || storage.upgrade().is_some_and(has_damage)
-    }
-
-    /// Returns whether a read has found damage, confirmed or not, in a store that still accepts writes.
-    /// A failed write or sync must end the process, whatever else is damaged.
-    pub fn suspects_damage(&self) -> bool {
-        self.storage.is_damaged() && self.storage.sync().is_ok()
-    }
-
-    /// Waits until damage is confirmed, and describes it.
-    pub async fn damage(&self) -> Arc<str> {
-        loop {
-            if let Some(damage) = confirmed(&self.storage) {
-                return damage.into();
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Returns a view for other nodes.
+    pub fn observer(&self) -> StoreObserver {
+        StoreObserver(Arc::downgrade(&self.storage))
     }
 
     /// Returns a future that keeps the metrics up to date.
@@ -92,6 +66,36 @@ impl ScrubMonitor {
     }
 }
 
-fn confirmed(storage: &RaftMachineStorage) -> Option<String> {
-    storage.store().scrub_status()?.damage
+/// Does not keep the store open.
+#[derive(Clone)]
+pub struct StoreObserver(Weak<RaftMachineStorage>);
+
+impl StoreObserver {
+    /// Starts to read the whole store without pauses.
+    pub fn start_scrub(&self) {
+        self.0
+            .upgrade()
+            .map(|storage| storage.store().request_scrub());
+    }
+
+    /// Returns whether a read has found damage, also before it is confirmed.
+    pub fn has_damage(&self) -> bool {
+        self.0.upgrade().is_some_and(|storage| {
+            let status = storage.store().scrub_status();
+            storage.is_damaged() || status.is_some_and(|status| status.damage.is_some())
+        })
+    }
+
+    /// Returns a reader of the log.
+    pub fn entries(&self) -> Option<EntrySupplier> {
+        self.0.upgrade().map(|storage| storage.entry_supplier())
+    }
+}
+
+/// Publishes the repairs of the store that a process has made so far.
+pub fn publish_repairs(count: u64) {
+    if count > 0 {
+        describe_counter!(REPAIRS, "Repairs of damaged data in the store.");
+        counter!(REPAIRS).absolute(count);
+    }
 }

@@ -1,24 +1,120 @@
-//! Opens the node's store.
+//! Runs the node's store under the driver's recovery.
 
-use anyhow::Context as _;
-use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver::store_options;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use parking_lot::Mutex;
+use raft_rocks_driver::Host;
+use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
 
 use crate::kv::FAMILY;
-use crate::settings::config::Settings;
+use crate::settings::config::{Backend, OnDamage, Settings};
 
-/// Opens the store of the data directory.
+/// The group of the server's log.
+pub const GROUP: u64 = 0;
+/// The limit of repairs per day, in relation to that of replacements.
+const REPAIRS_PER_REPLACEMENT: usize = 2;
+/// Time for the other nodes to start and elect a leader.
+const LEADER_TICKS: u64 = 100;
+
+/// Calls `run` with the store of the data directory, and again after each remedy for its damage.
 ///
 /// # Errors
-/// As [`RaftMachineStorage::open`].
-pub fn open_store(settings: &Settings) -> anyhow::Result<RaftMachineStorage> {
-    let (config, mut options) = (&settings.config, settings.store.clone());
-    options.fsync = config.fsync_policy();
-    options.wal_dir.clone_from(&config.wal_dir);
-    options.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
-    options.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
-    options.column_families = vec![FAMILY.to_owned()];
-    let dir = config.dir.join("store");
-    let storage = RaftMachineStorage::open(&dir, store_options(options));
-    storage.with_context(|| format!("opening {}", dir.display()))
+/// The last error of `run`, with the reason why no remedy is left.
+pub fn supervised<T: Send, F, R>(
+    settings: &Settings,
+    host: &Host,
+    run: R,
+) -> impl Future<Output = anyhow::Result<T>> + Send + use<T, F, R>
+where
+    F: Future<Output = anyhow::Result<T>> + Send,
+    R: Fn(Store) -> F + Send,
+{
+    // The error must outlive a refusal of the supervisor, which gets `None` in its place.
+    let last = Arc::new(Mutex::new(None));
+    let shared = Arc::clone(&last);
+    let run = move |store: Store| {
+        // The supervisor then waits for the end of `run`, which closes its listeners in good order.
+        drop(store.closing());
+        shared.lock().take();
+        let (running, last) = (run(store.clone()), Arc::clone(&shared));
+        async move {
+            running.await.map_err(|error| {
+                store.report(error.as_ref());
+                *last.lock() = Some(error);
+                None::<RecoveryError>
+            })
+        }
+    };
+    let (host, dir, options) = (
+        host.clone(),
+        settings.config.dir.clone(),
+        recovery_options(settings),
+    );
+    async move {
+        let result = supervise(&host, dir, options, run).await;
+        conclude(result, last.lock().take())
+    }
+}
+
+/// Combines the result of the supervisor with the last error of the node.
+fn conclude<T>(
+    result: Result<T, Option<RecoveryError>>,
+    last: Option<anyhow::Error>,
+) -> anyhow::Result<T> {
+    match (result, last) {
+        (Ok(value), _) => Ok(value),
+        (
+            Err(Some(RecoveryError::NotReplaced {
+                obstacle, cluster, ..
+            })),
+            Some(error),
+        ) => {
+            let refusal = format!("the damaged store is not replaced: {obstacle}");
+            let Some(cluster) = cluster else {
+                tracing::error!("{refusal}");
+                return Err(error);
+            };
+            Err(error.context(format!(
+                "{refusal}. If a majority of the stores are lost, keep copies of all directories, start the most \
+                 recent intact member once with `--force-new-cluster {cluster}`, and every other node with an \
+                 empty directory, a new `--id` and `--join`; writes that it lacks are lost"
+            )))
+        }
+        (Err(Some(failure)), Some(error)) => Err(error.context(failure)),
+        (Err(failure), error) => Err(failure
+            .map(lift)
+            .or(error)
+            .unwrap_or_else(|| anyhow!("the node has stopped"))),
+    }
+}
+
+/// Converts an error, so that callers find those of the store and of a start by their types.
+pub fn lift(error: RecoveryError) -> anyhow::Error {
+    match error {
+        RecoveryError::Store(error) => error.into(),
+        RecoveryError::Start(error) => error.into(),
+        error => error.into(),
+    }
+}
+
+fn recovery_options(settings: &Settings) -> RecoveryOptions {
+    let (config, mut store) = (&settings.config, settings.store.clone());
+    store.fsync = config.fsync_policy();
+    store.wal_dir.clone_from(&config.wal_dir);
+    store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
+    store.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
+    store.column_families = vec![FAMILY.to_owned()];
+    store.is_for_group_zero = true;
+    let mut options = RecoveryOptions::default();
+    options.store = store;
+    options.is_enabled = config.on_damage == OnDamage::Heal;
+    options.machines_in_store = config.backend == Backend::Rocksdb;
+    options.replacements_max = settings.replacements_max;
+    options.repairs_max = settings
+        .replacements_max
+        .saturating_mul(REPAIRS_PER_REPLACEMENT);
+    options.members_timeout = Duration::from_millis(LEADER_TICKS * config.tick_ms);
+    options
 }

@@ -139,6 +139,129 @@ async fn entries_are_copied_from_members_that_start_later() {
     cluster.shutdown().await;
 }
 
+/// Changes one bit of the value that consists of `fill`, in the file of a stopped node that has it.
+fn flip(dir: &Path, extension: &str, fill: u8) {
+    let files = fs::read_dir(dir.join("store/db")).unwrap();
+    let files = files.map(|file| file.unwrap().path());
+    let mut files = files.filter(|path| path.extension().is_some_and(|of| of == extension));
+    let flipped = files.find_map(|path| {
+        let mut bytes = fs::read(&path).unwrap();
+        let at = bytes.windows(64).position(|part| part == [fill; 64])?;
+        bytes[at] ^= 1;
+        fs::write(path, bytes).ok()
+    });
+    flipped.unwrap();
+}
+
+/// Stops a cluster with the memory backend, whose keys `a` to `t` have long values of their letter.
+async fn stopped_with_letters() -> Cluster {
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| settings.config.backend = Backend::Memory);
+    cluster.start_all(3).await;
+    let mut client = cluster.client(1).await;
+    for letter in ('a'..='t').map(String::from) {
+        client
+            .run::<()>(&format!("SET {letter} {}", letter.repeat(20_000)))
+            .await;
+    }
+    for id in 1..=3 {
+        cluster.client(id).await.run::<String>("GET t").await;
+        recorded(&cluster.settings(id).config.dir).await;
+    }
+    for id in 1..=3 {
+        cluster.kill(id).await;
+    }
+    cluster
+}
+
+async fn assert_letters(cluster: &Cluster, id: u64) {
+    let mut client = cluster.client(id).await;
+    for letter in ('a'..='t').map(String::from) {
+        let found = client.run::<String>(&format!("GET {letter}")).await;
+        assert!(found == letter.repeat(20_000), "{letter} on node {id}");
+    }
+}
+
+/// A damaged node served no other, so that none of them started.
+#[tokio::test(flavor = "multi_thread")]
+async fn three_damaged_nodes_heal_each_other() {
+    let mut cluster = stopped_with_letters().await;
+    let mut starts = tokio::task::JoinSet::new();
+    for (id, fill) in [(1, b'd'), (2, b'j'), (3, b'p')] {
+        let mut settings = cluster.settings(id);
+        // The open writes the tables.
+        let store = Locked::take(&settings.config.dir.join("store")).unwrap();
+        drop(store.edit(None).unwrap());
+        flip(&settings.config.dir, "sst", fill);
+        // The nodes wait for each other for 100 ticks.
+        settings.config.tick_ms = 200;
+        starts.spawn(async move { (id, Instance::start(settings).await.unwrap()) });
+    }
+    cluster.nodes.extend(starts.join_all().await);
+    for id in 1..=3 {
+        assert_eq!(cluster.nodes[&id].node().id(), id);
+        assert_letters(&cluster, id).await;
+    }
+    cluster.shutdown().await;
+}
+
+/// A damaged write-ahead log may have lost a vote, so the nodes stay down; their error named no way back.
+#[tokio::test(flavor = "multi_thread")]
+async fn error_of_a_damaged_majority_names_the_way_back() {
+    let mut cluster = stopped_with_letters().await;
+    cluster.start(1).await;
+    let mut error = String::new();
+    for (id, fill) in [(2, b'd'), (3, b'j')] {
+        let settings = cluster.settings(id);
+        let dir = settings.config.dir.clone();
+        flip(&dir, "log", fill);
+        error = Instance::start(settings)
+            .await
+            .map(drop)
+            .unwrap_err()
+            .to_string();
+        assert!(dir.join("store/witness").exists());
+    }
+    let (_, rest) = error.split_once("`--force-new-cluster ").unwrap();
+    let (old, rest) = rest.split_once('`').unwrap();
+    assert!(
+        rest.contains("an empty directory, a new `--id` and `--join`"),
+        "{error}"
+    );
+
+    cluster.kill(1).await;
+    let mut settings = cluster.settings(1);
+    settings.config.force_new_cluster = Some(u128::from_str_radix(old, 16).unwrap().to_be_bytes());
+    cluster
+        .nodes
+        .insert(1, Instance::start(settings).await.unwrap());
+    for id in [4, 5] {
+        cluster.start(id).await;
+        cluster.until_voter(id).await;
+        assert_letters(&cluster, id).await;
+    }
+    cluster.shutdown().await;
+}
+
+/// The record has the limit of repairs, and its damage prevented them.
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_record_does_not_prevent_a_repair() {
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| {
+        settings.store.verify = VerifyOnOpen::Full;
+        settings.config.backend = Backend::Memory;
+    });
+    cluster.start_all(3).await;
+    let (dir, last) = write_keys(&cluster).await;
+    cluster.kill(3).await;
+    damage(&dir, &[last - 2]);
+    fs::write(dir.join("member.toml"), "damaged").unwrap();
+    cluster.start(3).await;
+    assert_eq!(cluster.nodes[&3].node().id(), 3);
+    recorded(&dir).await;
+    cluster.shutdown().await;
+}
+
 /// Its data is in the store, so that it does not need entries that it has applied.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_others_deletes_damaged_entries() {

@@ -250,6 +250,30 @@ async fn incomplete_store_does_not_replace_the_one_set_aside() {
     cluster.shutdown().await;
 }
 
+/// The record kept the higher id of a former cluster, so that the store counted as incomplete and was deleted.
+#[tokio::test(flavor = "multi_thread")]
+async fn store_of_a_lower_id_than_recorded_is_kept() {
+    let mut cluster = Cluster::of(3).await;
+    let dir = cluster.settings(3).config.dir;
+    cluster.kill(3).await;
+    let former =
+        "id = 1000000003\npeers = [\"former:1\"]\ncluster = \"00\"\nvoter_id = 1000000003\n";
+    fs::write(dir.join("member.toml"), former).unwrap();
+    fs::create_dir(dir.join("store.damaged")).unwrap();
+    cluster.start(3).await;
+    until("the lower id in the record", || async {
+        let record = fs::read_to_string(dir.join("member.toml")).unwrap();
+        record.contains("\nvoter_id = 3\n").then_some(())
+    })
+    .await;
+    cluster.kill(3).await;
+    damage_current(&dir);
+    fs::write(dir.join("store/current"), "").unwrap();
+    cluster.start(3).await;
+    assert!(dir.join("store.damaged/current").exists());
+    cluster.shutdown().await;
+}
+
 /// The certificate and `--id` have the node's number, not its new id.
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_node_can_force_new_cluster() {
@@ -429,7 +453,17 @@ fn node_with_a_wrong_value_is_replaced() {
 /// A copy of the whole directory does not know that its store was replaced since.
 #[test]
 fn older_copy_of_a_replaced_store_is_replaced() {
-    let mut cluster = common::processes(&[]);
+    start_older_copy(&[]);
+}
+
+/// The copy learned of its removal, and became a writable cluster with stale data.
+#[test]
+fn older_copy_of_a_replaced_store_does_not_continue_alone() {
+    start_older_copy(&["--alone-when-removed"]);
+}
+
+fn start_older_copy(flags: &[&str]) {
+    let mut cluster = common::processes(flags);
     cluster.assert_serving();
     let dir = cluster.nodes[2].dir.clone();
     common::until_blocking("a record of the members", || {

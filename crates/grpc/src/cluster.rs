@@ -1,6 +1,6 @@
 //! The `Cluster` service of a node.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::EntrySupplier;
@@ -26,25 +26,27 @@ const ADD_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Size of the entries in a response, unless the first one is larger.
 const ENTRIES_BYTES_MAX: u64 = 4 << 20;
 
+/// Returns a part of the running node, which a repair of its store replaces.
+pub(crate) type Current<T> = Arc<dyn Fn() -> Option<T> + Send + Sync>;
 /// Starts to read the node's whole store.
 pub(crate) type StartScrub = Arc<dyn Fn() + Send + Sync>;
 /// Returns whether the node knows of damage in its store.
 pub(crate) type IsDamaged = Arc<dyn Fn() -> bool + Send + Sync>;
 
 pub(crate) struct ClusterService<M: StateMachine> {
-    pub node: Arc<OnceLock<Node<M>>>,
+    pub node: Current<Node<M>>,
     pub guard: Guard,
     pub invitations: Option<Invitations>,
-    pub entries: Option<EntrySupplier>,
+    pub entries: Current<EntrySupplier>,
     pub scrub: Option<StartScrub>,
     pub is_damaged: IsDamaged,
 }
 
 impl<M: StateMachine> ClusterService<M> {
     /// Returns the node if the caller may use it.
-    fn node_for<T>(&self, request: &Request<T>) -> Result<&Node<M>, Status> {
+    fn node_for<T>(&self, request: &Request<T>) -> Result<Node<M>, Status> {
         let party = self.guard.check(request)?;
-        let node = self.node.get().ok_or_else(|| self.starting())?;
+        let node = (self.node)().ok_or_else(|| self.starting())?;
         if let Some(Party::Node(number)) = party {
             let membership = node.membership();
             let mut members = membership.nodes.iter();
@@ -133,7 +135,7 @@ impl<M: StateMachine> Cluster for ClusterService<M> {
             id: Some(request.id).filter(|id| *id != 0),
             as_voter: request.voter,
         };
-        let added = add_member(node, self.guard.tls.as_ref(), newcomer, timeout).await;
+        let added = add_member(&node, self.guard.tls.as_ref(), newcomer, timeout).await;
         let id = added.map_err(AddError::into_status)?;
         Ok(Response::new(AddResponse { id }))
     }
@@ -182,7 +184,7 @@ impl<M: StateMachine> Cluster for ClusterService<M> {
     ) -> Result<Response<EntriesResponse>, Status> {
         let cluster_id = self.node_for(&request)?.cluster_id();
         let refused = Status::failed_precondition;
-        let supplier = self.entries.clone();
+        let supplier = (self.entries)();
         let supplier =
             supplier.ok_or_else(|| refused("the node supplies no entries".to_owned()))?;
         let EntriesRequest {

@@ -83,6 +83,16 @@ impl Invitations {
         matches!(*self.state.borrow(), InvitationState::Waiting)
     }
 
+    /// Refuses all invitations, because the node has turned out to be the member `id`.
+    pub fn close(&self, id: u64) {
+        if let InvitationState::Invited(_, respond) =
+            self.state.send_replace(InvitationState::Joined(id))
+        {
+            // Fails when the caller has disconnected.
+            let _ = respond.send(Err(already_member(id)));
+        }
+    }
+
     /// Passes an invitation to [`next`](Self::next) and returns the receiver of its result.
     fn invite(
         &self,
@@ -96,10 +106,7 @@ impl Invitations {
                 true
             }
             InvitationState::Joined(id) => {
-                refused = Some(Status::failed_precondition(format!(
-                    "the node is already node {id} of a cluster; to join another one, start it \
-                     with an empty directory"
-                )));
+                refused = Some(already_member(*id));
                 false
             }
             InvitationState::Invited(..) | InvitationState::Joining => {
@@ -109,6 +116,12 @@ impl Invitations {
         });
         refused.map_or(Ok(response), Err)
     }
+}
+
+fn already_member(id: u64) -> Status {
+    Status::failed_precondition(format!(
+        "the node is already node {id} of a cluster; to join another one, start it with an empty directory"
+    ))
 }
 
 impl Invitation {

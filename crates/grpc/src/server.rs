@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::call::{Guard, MESSAGE_BYTES_MAX};
-use crate::cluster::{ClusterService, IsDamaged, StartScrub};
+use crate::cluster::{ClusterService, Current, IsDamaged, StartScrub};
 use crate::incoming::{BoundedIncoming, TlsIncoming};
 use crate::invitation::{Invitations, NewcomerService};
 use crate::peer::PeerService;
@@ -39,7 +39,7 @@ pub struct Server {
     guard: Guard,
     shutdown: watch::Sender<bool>,
     invitations: Option<Invitations>,
-    entries: Option<EntrySupplier>,
+    entries: Current<EntrySupplier>,
     scrub: Option<StartScrub>,
     is_damaged: IsDamaged,
 }
@@ -61,7 +61,7 @@ impl Server {
             guard,
             shutdown,
             invitations: None,
-            entries: None,
+            entries: Arc::new(|| None),
             scrub: None,
             is_damaged: Arc::new(|| false),
         }
@@ -85,9 +85,12 @@ impl Server {
     /// Also supplies entries to nodes whose own copies are damaged. Call this before
     /// [`with_cluster`](Server::with_cluster).
     #[must_use]
-    pub fn with_entries(self, entries: EntrySupplier) -> Self {
+    pub fn with_entries(
+        self,
+        entries: impl Fn() -> Option<EntrySupplier> + Send + Sync + 'static,
+    ) -> Self {
         Server {
-            entries: Some(entries),
+            entries: Arc::new(entries),
             ..self
         }
     }
@@ -116,8 +119,18 @@ impl Server {
     /// before it exists as a [`Node`].
     #[must_use]
     pub fn with_cluster<M: StateMachine>(self, node: Arc<OnceLock<Node<M>>>) -> Self {
+        self.with_current_node(move || node.get().cloned())
+    }
+
+    /// Like [`with_cluster`](Server::with_cluster), for a server that outlives its nodes: each call uses the one
+    /// that `node` returns.
+    #[must_use]
+    pub fn with_current_node<M: StateMachine>(
+        self,
+        node: impl Fn() -> Option<Node<M>> + Send + Sync + 'static,
+    ) -> Self {
         let cluster = ClusterService {
-            node,
+            node: Arc::new(node),
             guard: self.guard.clone(),
             invitations: self.invitations.clone(),
             entries: self.entries.clone(),

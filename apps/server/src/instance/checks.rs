@@ -44,19 +44,24 @@ pub(super) fn warn_if_exposed(flag: &str, address: SocketAddr) {
     }
 }
 
-/// Refuses addresses that other machines reach without TLS, unless an option allows it.
-pub(super) fn check_exposure(
-    settings: &Settings,
-    peers: SocketAddr,
-    clients: SocketAddr,
-    http: Option<SocketAddr>,
-) -> anyhow::Result<()> {
+/// Refuses an address for nodes that other machines reach without TLS, unless an option allows it.
+pub(super) fn check_peer_exposure(settings: &Settings, peers: SocketAddr) -> anyhow::Result<()> {
     let config = &settings.config;
     ensure!(
         settings.tls.is_some() || config.insecure || peers.ip().is_loopback(),
         "--peer-listen {peers} would accept any machine as a node; give --tls-ca, --tls-cert \
          and --tls-key (see `raft-rocks-server certs`), or --insecure in a trusted network"
     );
+    Ok(())
+}
+
+/// Refuses addresses for clients that other machines reach without TLS, unless an option allows it.
+pub(super) fn check_client_exposure(
+    settings: &Settings,
+    clients: SocketAddr,
+    http: Option<SocketAddr>,
+) -> anyhow::Result<()> {
+    let config = &settings.config;
     for (flag, address) in [("--listen", Some(clients)), ("--http-listen", http)] {
         if let Some(address) = address
             && !address.ip().is_loopback()
