@@ -1,0 +1,200 @@
+//! A host of replicated counters. Each counter is a shard with its own group; all groups of a host
+//! share one store and one port. The host repairs or replaces a damaged store by itself.
+//!
+//! `cargo run --example sharded_counter -- one --clients 127.0.0.1:7001 --peers 127.0.0.1:8001`
+//!
+//! Clients send lines, for instance with `nc`. The response is a number, `retry: ...` if the
+//! request had no effect, or `error: ...`. To move a replica, `join` one host and `leave` another.
+//!
+//! | request | response |
+//! |---|---|
+//! | `create SHARD` | the id of the first replica of a new shard |
+//! | `join SHARD PEER...` | the id of a new replica of the shard that runs at these addresses |
+//! | `leave SHARD` | 0, once this host has no replica of the shard |
+//! | `voters SHARD` | the number of replicas, once all of them have caught up |
+//! | `add SHARD AMOUNT`, `get SHARD` | the value of the counter |
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use clap::Parser;
+use parking_lot::Mutex;
+use raft_rocks::StoreOptions;
+use raft_rocks_driver::recovery::{Origin, RecoveryError, RecoveryOptions, Store, supervise};
+use raft_rocks_driver::{
+    Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, RequestError,
+    StartError,
+};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+type Result<T> = std::result::Result<T, Error>;
+
+/// Runs a host of replicated counters.
+#[derive(Parser)]
+pub struct Flags {
+    /// Directory for the store
+    dir: PathBuf,
+    /// Address to listen on for clients
+    #[arg(long)]
+    clients: String,
+    /// Address to listen on for other hosts
+    #[arg(long)]
+    peers: String,
+    /// Address at which other hosts reach this one [default: that of --peers]
+    #[arg(long)]
+    advertise: Option<String>,
+}
+
+#[derive(Default)]
+struct Counter(u64);
+
+impl MemoryMachine for Counter {
+    fn apply(&mut self, _index: u64, amount: &[u8]) -> Vec<u8> {
+        self.0 = self.0.wrapping_add(decode(amount).unwrap_or(0));
+        self.snapshot()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.to_be_bytes().to_vec()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+        decode(snapshot).map(|value| self.0 = value)
+    }
+}
+
+fn decode(bytes: &[u8]) -> io::Result<u64> {
+    let bytes = bytes.try_into().map_err(io::Error::other)?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
+/// The replicas of this host.
+struct Shards {
+    store: Store,
+    options: NodeOptions,
+    nodes: Mutex<BTreeMap<u64, Node<Counter>>>,
+}
+
+impl Shards {
+    fn node(&self, shard: u64) -> Result<Node<Counter>> {
+        let node = self.nodes.lock().get(&shard).cloned();
+        Ok(node.ok_or(RequestError::NotLeader { leader: None })?)
+    }
+
+    async fn start(&self, shard: u64, origin: Origin) -> Result<u64> {
+        if self.node(shard).is_err() {
+            let (counter, options) = (Counter::default(), self.options.clone());
+            let node = match self.store.start(shard, counter, options, origin).await {
+                // A crash has interrupted the destruction.
+                Err(RecoveryError::Start(StartError::NoIdentity)) => {
+                    return self.leave(shard).await;
+                }
+                node => node?,
+            };
+            self.nodes.lock().insert(shard, node);
+        }
+        Ok(self.node(shard)?.id())
+    }
+
+    async fn leave(&self, shard: u64) -> Result<u64> {
+        if let Ok(node) = self.node(shard) {
+            node.leave().await?;
+        }
+        self.nodes.lock().remove(&shard);
+        self.store.destroy(shard, |_| Ok(())).await?;
+        Ok(0)
+    }
+
+    async fn execute(&self, request: &str) -> Result<u64> {
+        let words: Vec<_> = request.split_whitespace().collect();
+        let [verb, shard, arguments @ ..] = words.as_slice() else {
+            return Err("expected a verb and a shard".into());
+        };
+        let shard = shard.parse()?;
+        let node = self.node(shard);
+        match (*verb, arguments) {
+            ("create", []) => self.start(shard, Origin::Bootstrap(1)).await,
+            ("join", peers) => {
+                let peers = peers.iter().map(ToString::to_string).collect();
+                let origin = Origin::Join(peers, JoinOptions::default());
+                self.start(shard, origin).await
+            }
+            ("leave", []) => self.leave(shard).await,
+            ("voters", []) => {
+                self.node(shard)?.read(Consistency::Linearizable).await?;
+                let conf = node?.status().await?.raft.conf_state;
+                let is_final = conf.learners.is_empty() && conf.voters_outgoing.is_empty();
+                let count = is_final.then_some(conf.voters.len() as u64);
+                Ok(count.ok_or(RequestError::ChangeInProgress)?)
+            }
+            ("add", [amount]) => {
+                let applied = node?.propose(amount.parse::<u64>()?.to_be_bytes()).await?;
+                Ok(decode(&applied.output.unwrap_or_default())?)
+            }
+            ("get", []) => Ok(node?.query(Consistency::Linearizable, |c| c.0).await?),
+            _ => Err("unknown request".into()),
+        }
+    }
+
+    async fn serve_client(self: Arc<Self>, stream: TcpStream) -> io::Result<()> {
+        let (input, mut output) = stream.into_split();
+        let mut lines = BufReader::new(input).lines();
+        while let Some(request) = lines.next_line().await? {
+            let response = match self.execute(&request).await {
+                Ok(number) => format!("{number}\n"),
+                Err(e) if e.downcast_ref().is_some_and(RequestError::is_retryable) => {
+                    format!("retry: {e}\n")
+                }
+                Err(e) => format!("error: {e}\n"),
+            };
+            output.write_all(response.as_bytes()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Starts the stored replicas and serves clients. Recovery drops this future, and with it the
+/// tasks, to repair the store.
+async fn serve(store: Store, options: NodeOptions, clients: &TcpListener) -> Result<()> {
+    let shards = Arc::new(Shards {
+        store,
+        options,
+        nodes: Mutex::default(),
+    });
+    let (mut starts, mut connections) = (JoinSet::new(), JoinSet::new());
+    for shard in shards.store.groups().await? {
+        let shards = Arc::clone(&shards);
+        starts.spawn(async move { shards.start(shard, Origin::Existing).await });
+    }
+    for started in starts.join_all().await {
+        started?;
+    }
+    loop {
+        let (stream, _) = clients.accept().await?;
+        connections.spawn(Arc::clone(&shards).serve_client(stream));
+        while connections.try_join_next().is_some() {}
+    }
+}
+
+/// Runs the host until it fails.
+pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Result<()> {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    let clients = TcpListener::bind(&flags.clients).await?;
+    let peers = TcpListener::bind(&flags.peers).await?;
+    let address = flags.advertise.unwrap_or(flags.peers);
+    let (host, _server) = raft_rocks_grpc::listen_on(peers, HostOptions::new(address), None)?;
+    let mut recovery = RecoveryOptions::default();
+    recovery.store = store;
+    let service = |store| serve(store, options.clone(), &clients);
+    supervise(&host, flags.dir, recovery, service).await
+}
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    run(Flags::parse(), Default::default(), NodeOptions::default()).await
+}
