@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup nemesis-program demo test check openapi fuzz sim nemesis damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo test check openapi fuzz sim nemesis sharded damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -81,6 +81,9 @@ sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--see
 
 nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")
 	@$(STAGE) "nemesis: clusters under faults" $(NEMESIS_PROGRAM) run $(NEMESIS)
+
+sharded: nemesis-program ## Checks 50 histories of the sharded counter: 64 groups under faults and moves (SHARDED="--histories 5")
+	@$(STAGE) "nemesis: hosts of many groups under faults" $(NEMESIS_PROGRAM) sharded $(SHARDED)
 
 damage: nemesis-program ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes")
 	@$(STAGE) "damage to one node of three" $(NEMESIS_PROGRAM) damage $(or $(DAMAGE),--cases 10000)

@@ -9,6 +9,7 @@
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
 //! - [`damage`]: damage to the files of one node, in many cases.
 //! - [`crash`]: the fault tests of a single store.
+//! - [`sharded`]: hosts of many groups under faults, with the sharded counter of `raft-rocks-grpc`.
 
 pub mod admin;
 pub mod checker;
@@ -26,6 +27,7 @@ pub mod process;
 pub mod proxy;
 pub mod report;
 pub mod run;
+pub mod sharded;
 pub mod shim;
 
 pub use raft_rocks_testkit::{DEADLINE as TIMEOUT, try_until as until};

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use raft_rocks_nemesis::node::configure;
-use raft_rocks_nemesis::{crash, damage, demo, process, run};
+use raft_rocks_nemesis::{crash, damage, demo, process, run, sharded};
 
 /// Runs clusters of raft-rocks-server on this machine under faults, and checks that no acknowledged
 /// write is lost and no read is stale.
@@ -26,6 +26,10 @@ enum Command {
     Damage(damage::Arguments),
     /// Tests a single store with power cuts, I/O errors, full disks and damaged files; needs root
     Crash(crash::Arguments),
+    /// Runs hosts of the sharded counter under faults, and moves replicas to a new host
+    Sharded(sharded::Arguments),
+    #[command(hide = true)]
+    Counter(sharded::Flags),
     #[command(hide = true)]
     Server(Server),
 }
@@ -45,6 +49,8 @@ fn main() -> ExitCode {
         Command::Run(arguments) => run::run(&arguments),
         Command::Damage(arguments) => damage::run(&arguments),
         Command::Crash(arguments) => crash::run(&arguments),
+        Command::Sharded(arguments) => sharded::run(&arguments).map(|()| true),
+        Command::Counter(flags) => sharded::serve(flags).map(|()| true),
         Command::Server(server) => return serve(server),
     };
     match result {

@@ -1,0 +1,117 @@
+//! The processes of the example on this machine, each behind a proxy.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use raft_rocks_testkit::{Process, command, free_address};
+
+use super::client::Client;
+use crate::dialer::Dialers;
+use crate::proxy::Network;
+
+/// The remedies by their messages, the most drastic one first.
+const REMEDIES: [(&str, &str); 2] = [
+    ("as a replacement of", "replacement"),
+    ("the store was damaged", "repair"),
+];
+
+/// A host, which may be down.
+pub struct Host {
+    pub dir: PathBuf,
+    /// The proxy through which other hosts reach it.
+    pub advertised: SocketAddr,
+    peers: SocketAddr,
+    clients: SocketAddr,
+    process: Option<Process>,
+}
+
+impl Host {
+    pub fn client(&self) -> Client {
+        Client::new(self.clients)
+    }
+
+    /// Returns what the running process has done about damage.
+    pub fn remedy(&self) -> Option<&'static str> {
+        let log = self.log();
+        let found = REMEDIES.iter().find(|(message, _)| log.contains(message));
+        found.map(|(_, name)| *name)
+    }
+
+    /// Returns the output of the running process.
+    fn log(&self) -> String {
+        self.process.as_ref().map(Process::log).unwrap_or_default()
+    }
+}
+
+/// The hosts of one history, numbered from 0. The drop kills them.
+pub struct Hosts {
+    pub network: Network,
+    program: PathBuf,
+    dialers: Dialers,
+    all: Vec<Host>,
+}
+
+impl Hosts {
+    /// Prepares hosts with their files in `dir`, without starting them.
+    pub async fn new(program: &Path, dir: &Path, count: usize) -> Result<Self> {
+        let dialers = Dialers::default();
+        let mut network = Network::new(dialers.clone());
+        let mut all = Vec::new();
+        for at in 0..count {
+            let host = Host {
+                dir: dir.join(format!("host-{at}")),
+                advertised: free_address()?,
+                peers: free_address()?,
+                clients: free_address()?,
+                process: None,
+            };
+            network.proxy(at, host.advertised, host.peers).await?;
+            all.push(host);
+        }
+        Ok(Hosts {
+            network,
+            program: program.to_owned(),
+            dialers,
+            all,
+        })
+    }
+
+    pub fn get(&self, at: usize) -> Result<&Host> {
+        self.all.get(at).context("no such host")
+    }
+
+    pub fn start(&mut self, at: usize) -> Result<()> {
+        let host = self.all.get_mut(at).context("no such host")?;
+        let mut command = command(&self.program, None);
+        command.env("RUST_LOG", "warn,raft_rocks_driver::recovery=info");
+        command.arg("counter").arg(&host.dir).args([
+            format!("--clients={}", host.clients),
+            format!("--peers={}", host.peers),
+            format!("--advertise={}", host.advertised),
+        ]);
+        let process = Process::start(&mut command, &host.dir.with_extension("log"))?;
+        self.dialers.set(at, process.pid().as_raw());
+        host.process = Some(process);
+        Ok(())
+    }
+
+    /// Kills a host (SIGKILL) and waits for its exit.
+    pub fn kill(&mut self, at: usize) -> Result<()> {
+        self.ensure_none_exited()?;
+        self.dialers.remove(at);
+        self.all.get_mut(at).context("no such host")?.process = None;
+        Ok(())
+    }
+
+    /// Fails if a process has exited by itself.
+    pub fn ensure_none_exited(&mut self) -> Result<()> {
+        for (at, host) in self.all.iter_mut().enumerate() {
+            if let Some(status) = host.process.as_mut().and_then(Process::exit_status) {
+                let log = host.log();
+                bail!("host {at} ended ({status}): {:?}", log.lines().last());
+            }
+        }
+        Ok(())
+    }
+}
