@@ -72,6 +72,11 @@ impl AddressBook {
         others.filter_map(|node| self.node(node.id))
     }
 
+    /// Returns the nodes whose addresses are not in the membership.
+    pub(crate) fn learned(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.learned.values()
+    }
+
     /// Returns the highest level that all members support.
     pub(crate) fn common_level(&self) -> u32 {
         let level = |node: &NodeInfo| self.levels.get(&node.id).copied().unwrap_or(0);
@@ -108,11 +113,12 @@ impl AddressBook {
         self.learned.insert(id, node);
     }
 
-    /// Remembers a member's address that another one has reported, unless the member itself has.
+    /// Remembers a member's address that another one has reported, unless the member itself has. The member may
+    /// have joined while this node was down, and may be the leader.
     pub(crate) fn learn_indirectly(&mut self, node: NodeInfo) {
         if self
             .member(node.id)
-            .is_some_and(|known| known.address != node.address)
+            .is_none_or(|known| known.address != node.address)
         {
             self.learned.entry(node.id).or_insert(node);
         }

@@ -58,8 +58,9 @@ impl<S: LogStore, R> Replica<S, R> {
             }
         } else if ticks.is_multiple_of(self.election_ticks()) {
             // Members may have exchanged their addresses, so the packets name no receiver.
-            let stored = self.book.others().map(|node| &node.address);
-            let addresses: BTreeSet<String> = stored.chain(&self.options.seeds).cloned().collect();
+            let nodes = self.book.others().chain(self.book.learned());
+            let known = nodes.map(|node| &node.address);
+            let addresses: BTreeSet<String> = known.chain(&self.options.seeds).cloned().collect();
             for address in addresses {
                 self.send(&node_at(0, address), Body::Moved);
             }

@@ -32,6 +32,7 @@ scripts! {
         all_nodes_move_and_meet_through_a_seed
         members_exchange_their_addresses
         moved_follower_publishes_its_address
+        moved_node_finds_a_leader_that_has_joined_meanwhile
         moved_sole_voter_publishes_its_address
         node_that_moves_before_its_first_snapshot_publishes_its_address
     }
