@@ -69,6 +69,9 @@ pub(super) struct MemberReport {
     /// The addresses of the other members, which the record of the damaged host may lack.
     #[prost(string, repeated, tag = "5")]
     pub peers: Vec<String>,
+    /// The learners that the leader is about to promote.
+    #[prost(uint64, repeated, tag = "6")]
+    pub promoted: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]

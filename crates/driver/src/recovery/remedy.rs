@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::ConfState;
 
+use crate::consensus::peer::RaftStatus;
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::membership::contains;
 
@@ -49,8 +50,24 @@ pub struct Report {
     pub id: NodeId,
     /// Its configuration.
     pub conf_state: ConfState,
+    /// The learners that the leader promotes by itself, perhaps just after this report.
+    pub promoted: Vec<NodeId>,
     /// Whether its host neither suspects damage in any group nor has a stalled disk.
     pub is_intact: bool,
+}
+
+impl Report {
+    /// Returns the report of the node with this status.
+    pub fn new(status: &RaftStatus, is_intact: bool) -> Self {
+        let mut promoted = status.conf_state.get_learners().to_vec();
+        promoted.retain(|id| status.membership.node(*id).is_some_and(|node| node.promote));
+        Report {
+            id: status.id,
+            conf_state: status.conf_state.clone(),
+            promoted,
+            is_intact,
+        }
+    }
 }
 
 /// A group of the damaged store, and the reports of its members.
@@ -70,7 +87,8 @@ pub struct GroupReports {
 ///
 /// Invariants of the result:
 /// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a majority of each
-///    known configuration. The damaged node is never one of them, under any of its ids.
+///    known configuration, also after the promotion of a learner. The damaged node is never one of them, under
+///    any of its ids.
 /// 2. A store that serves is closed under the same condition, so that its groups stay available. The exception
 ///    is the first repair for a node that has stopped: its group may need that node.
 /// 3. A remedy that keeps the store precedes its replacement.
@@ -231,8 +249,15 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
             check_majority(group, voters, &intact)?;
         }
     }
-    for Report { conf_state, .. } in reports() {
-        let voters = conf_state.get_voters();
+    for report in reports() {
+        let (conf_state, voters) = (&report.conf_state, report.conf_state.get_voters());
+        // A leader promotes a learner that had caught up just before it stopped.
+        for learner in &report.promoted {
+            let mut next = voters.to_vec();
+            next.retain(|id| node_number(*id) != node_number(*learner));
+            next.push(*learner);
+            check_majority(group, &next, &intact)?;
+        }
         if voters.is_empty() {
             return Err(Obstacle::NoLeader { group });
         }
@@ -279,6 +304,7 @@ mod tests {
         let report = |id: &u64| Report {
             id: *id,
             conf_state: conf_state.clone(),
+            promoted: Vec::new(),
             is_intact: true,
         };
         GroupReports {
@@ -338,6 +364,23 @@ mod tests {
         let mut learner = group(&[2], &[], &[2]);
         learner.reports[0].conf_state.set_learners(vec![1]);
         assert!(is_replaced(&[learner]));
+    }
+
+    #[test]
+    fn replacement_needs_a_majority_after_a_promotion() {
+        let with_learner = |voters: &[u64], intact: &[u64], learner| {
+            let mut known = group(voters, &[], intact);
+            for report in &mut known.reports {
+                report.conf_state.set_learners(vec![learner]);
+                report.promoted = vec![learner];
+            }
+            is_replaced(&[known])
+        };
+        assert!(!with_learner(&[2], &[2], 1));
+        assert!(with_learner(&[2, 3], &[2, 3], 1));
+        assert!(!with_learner(&[1, 2, 3], &[2, 3], 4));
+        assert!(with_learner(&[1, 2, 3], &[2, 3, 4], 4));
+        assert!(with_learner(&[1, 2, 3], &[2, 3], 1_000_000_001));
     }
 
     #[test]

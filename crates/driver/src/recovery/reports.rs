@@ -56,6 +56,7 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
                 reports.entry(member.group).or_default().push(Report {
                     id,
                     conf_state,
+                    promoted: member.promoted,
                     is_intact,
                 });
                 peers.push((member.group, member.peers));

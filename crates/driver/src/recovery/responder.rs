@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::error::{Result, blocking};
 use super::exchange::{Content, Entries, EntriesRequest, Envelope, MemberReport, Reports};
 use super::record::GroupRecord;
+use super::remedy::Report;
 use super::replicas::AnyNode;
 use super::site::Site;
 use crate::model::identity::{self, Identity};
@@ -106,6 +107,7 @@ async fn report(group: u64, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Dur
         id,
         conf_state: raft.conf_state.to_bytes().ok()?,
         peers,
+        promoted: Report::new(raft, true).promoted,
     };
     Some((report, status.disk_stall))
 }
