@@ -231,6 +231,12 @@ impl Checks {
         }
     }
 
+    /// Returns the index and the term of the last committed entry.
+    pub(crate) fn last_committed_entry(&self) -> Option<(u64, u64)> {
+        let (index, (term, ..)) = self.committed.last_key_value()?;
+        Some((*index, *term))
+    }
+
     pub(crate) fn last_committed(&self) -> u64 {
         self.committed.keys().next_back().copied().unwrap_or(0)
     }

@@ -35,10 +35,12 @@ pub(crate) enum Fault {
     CutLink,
     DeafLeader,
     Succession,
+    Move,
+    Damage,
 }
 
 /// The relative frequency of each fault.
-const WEIGHTS: [(Fault, usize); 32] = [
+const WEIGHTS: [(Fault, usize); 34] = [
     (Fault::Crash, 14),
     (Fault::CrashAtPoint, 10),
     (Fault::CrashAll, 2),
@@ -71,6 +73,8 @@ const WEIGHTS: [(Fault, usize); 32] = [
     (Fault::CutLink, 5),
     (Fault::DeafLeader, 4),
     (Fault::Succession, 10),
+    (Fault::Move, 5),
+    (Fault::Damage, 10),
 ];
 
 impl Fault {
@@ -120,6 +124,8 @@ impl Fault {
             Fault::CutLink => "cut link",
             Fault::DeafLeader => "deaf leader",
             Fault::Succession => "leader missed by a follower",
+            Fault::Move => "host moved",
+            Fault::Damage => "host damaged",
         }
     }
 }
@@ -179,6 +185,19 @@ pub const COUNTED: &[&str] = &[
     "packet refused",
     "host unreachable",
     "removal notice",
+    "run with several groups",
+    "woken by another group",
+    "host moved",
+    "host damaged",
+    "two hosts damaged",
+    "damage with a host down",
+    "damage during a change",
+    "damaged host keeps running",
+    "damaged host closed",
+    "damaged store repaired",
+    "replacement refused",
+    "damaged store replaced",
+    "store of several groups replaced",
     "message lost",
     "vote lost",
     "message duplicated",

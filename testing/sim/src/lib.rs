@@ -2,13 +2,15 @@
 //!
 //! Ticks, messages, syncs, applied entries, client requests and faults are events. The seed
 //! determines the options, the kinds of faults and the order,
-//! so that a run can be repeated. After every event, the simulator checks
+//! so that a run can be repeated. Some runs have several groups on the same hosts. After every event, the simulator checks
 //! the safety properties of Raft. At the end it stops all faults. All nodes must then reach the
 //! same state, and the operations of the clients must be linearizable.
 
 mod checks;
 mod client;
 mod faults;
+mod group;
+mod host;
 mod machine;
 mod network;
 mod node;

@@ -30,7 +30,7 @@ struct Arguments {
     /// The first seed. Default: a random one
     #[arg(long)]
     from: Option<u64>,
-    /// Events per seed before the faults end
+    /// Events per seed and group before the faults end
     #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u64).range(500..))]
     events: u64,
     /// Use durable stores in new directories here, preferably on a RAM disk
@@ -156,7 +156,7 @@ impl Totals {
 fn print_totals(totals: &Totals, arguments: &Arguments, begun: Instant) {
     for &what in COUNTED {
         let count = totals.counts.get(what).copied().unwrap_or(0);
-        println!("{what:28} {count:>10}");
+        println!("{what:32} {count:>10}");
     }
     println!(
         "{} seeds in {:.0?}: {} events, {} entries committed, {} operations answered, {} violations",

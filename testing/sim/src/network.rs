@@ -10,9 +10,9 @@ use raft_rocks_driver::node_number;
 pub(crate) type Time = u64;
 pub(crate) const MILLISECOND: Time = 1_000;
 
-/// Returns the address of a node's host.
-pub(crate) fn address_of(id: u64) -> String {
-    format!("host-{}", node_number(id))
+/// Returns the address of a host after so many moves.
+pub(crate) fn address_of(host: u64, moves: u64) -> String {
+    format!("host-{host}-{moves}")
 }
 
 /// Returns the number of the host with this address.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use raft::GetEntriesContext;
 
 use super::machine::{OwnDisk, Registers};
-use super::network::{Time, address_of};
+use super::network::Time;
 use super::store::SimStore;
 use raft_rocks_driver::core::{
     Applier, Committed, Envelope, Input, MemoryLimits, Replica, ReplicaConfig, SnapshotJob,
@@ -53,6 +53,11 @@ pub(crate) enum Caller {
     Client(usize),
     /// The new store of this lost node.
     Replacement(u64),
+    /// A damaged host, which has requested reports at this time.
+    Recovery {
+        host: u64,
+        asked_at: Time,
+    },
     /// A fault, which needs no result.
     Fault,
 }
@@ -108,7 +113,10 @@ pub(crate) struct Running<S: SimStore> {
 /// A node.
 pub(crate) struct Node<S: SimStore> {
     pub id: u64,
+    /// The address of its last start.
     pub address: String,
+    /// The seeds of its last start.
+    pub seeds: Vec<String>,
     pub running: Option<Running<S>>,
     /// Its store while it is down.
     pub store: Option<S>,
@@ -151,7 +159,8 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn new(id: u64, store: S) -> Self {
         Node {
             id,
-            address: address_of(id),
+            address: String::new(),
+            seeds: Vec::new(),
             running: None,
             store: Some(store),
             disk: OwnDisk::default(),
@@ -206,6 +215,7 @@ impl<S: SimStore> Node<S> {
             return Ok(());
         };
         self.start += 1;
+        self.seeds.clone_from(&options.seeds);
         self.disk_failed = false;
         let machine = self.machine(durability, &store)?;
         let mut applier = Applier::open(store.clone(), machine)?;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub struct Options {
     /// Determines the run.
     pub seed: u64,
-    /// The events before the faults end.
+    /// The events per group before the faults end.
     pub events: u64,
     /// An empty directory for durable stores. Without it the stores are in memory.
     pub durable_dir: Option<PathBuf>,

@@ -34,6 +34,8 @@ pub(crate) trait SimStore: LogStore {
     fn fetch_one(&self) {}
     /// Fails the disk.
     fn fail(&self);
+    /// Sets the result of [`LogStore::is_damaged`] until the next crash.
+    fn set_damaged(&self, is_damaged: bool);
     /// Returns the store after a crash, with `kept` of its unsynced writes.
     fn after_crash(self, kept: usize) -> io::Result<Self>;
     /// Returns the term of a durable entry, or `Some(None)` if a snapshot contains it.
@@ -69,6 +71,10 @@ impl SimStore for MemoryLog {
         MemoryLog::fail(self);
     }
 
+    fn set_damaged(&self, is_damaged: bool) {
+        MemoryLog::set_damaged(self, is_damaged);
+    }
+
     fn after_crash(self, kept: usize) -> io::Result<Self> {
         Ok(MemoryLog::after_crash(&self, kept))
     }
@@ -96,6 +102,7 @@ pub(crate) struct DurableLog {
 struct Held {
     waiting: std::collections::VecDeque<Box<dyn FnOnce(Result<()>) + Send>>,
     failed: bool,
+    is_damaged: bool,
 }
 
 fn poisoned() -> raft_rocks::Error {
@@ -156,6 +163,10 @@ impl SimStore for DurableLog {
         for on_durable in waiting {
             on_durable(Err(poisoned()));
         }
+    }
+
+    fn set_damaged(&self, is_damaged: bool) {
+        self.held.lock().is_damaged = is_damaged;
     }
 
     fn after_crash(self, _kept: usize) -> io::Result<Self> {
@@ -221,6 +232,10 @@ impl LogStore for DurableLog {
 
     fn group_id(&self) -> u64 {
         LogStore::group_id(&self.storage)
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.held.lock().is_damaged
     }
 
     fn submit_ready(

@@ -1,4 +1,6 @@
 //! The scheduler of a simulation.
+//!
+//! Each event belongs to a group. Node ids and most methods refer to the current one, [`World::group`].
 
 mod clients;
 mod crashes;
@@ -8,11 +10,13 @@ mod end;
 mod event;
 mod faults;
 mod follow_ups;
+mod hosts;
 mod limits;
 mod liveness;
 mod lost_store;
 mod outputs;
 mod packets;
+mod recovery;
 mod rules;
 mod steps;
 mod versions;
@@ -22,24 +26,23 @@ use std::time::Duration;
 
 use raft::eraftpb::ConfState;
 
-use super::checks::{Broken, Checks};
-use super::client::Client;
+use super::checks::Broken;
 use super::faults::Fault;
-use super::network::{MILLISECOND, Network, Time, address_of};
+use super::group::Group;
+use super::host::Host;
+use super::network::{MILLISECOND, Network, Time};
 use super::node::{LEVEL, Node, Running};
 use super::report::{Options, Report, Violation};
 use super::store::SimStore;
 use super::swarm;
 use event::Event;
-use raft_rocks_driver::core::{Applier, MemoryLimits, save_identity};
-use raft_rocks_driver::{
-    Durability, Error, HostOptions, Identity, Membership, NodeInfo, NodeOptions, RaftStatus,
-};
-use raft_storage_conformance::linearizability::{self, Operation};
+use raft_rocks_driver::core::{Applier, save_identity};
+use raft_rocks_driver::{Error, HostOptions, Identity, Membership, NodeInfo, RaftStatus};
+use raft_storage_conformance::linearizability;
 
 const SECOND: Time = 1_000 * MILLISECOND;
 const DAY: Time = 24 * 60 * 60 * SECOND;
-const GROUP: u64 = 0;
+/// The same in all groups, so that it does not tell their packets apart.
 const CLUSTER_ID: [u8; 16] = [7; 16];
 const KEYS: u64 = 3;
 const NODES_MAX: usize = 7;
@@ -50,26 +53,20 @@ pub(crate) struct World<S: SimStore> {
     options: Options,
     rng: fastrand::Rng,
     now: Time,
-    queue: BTreeMap<(Time, u64), Event>,
+    /// The events with their groups.
+    queue: BTreeMap<(Time, u64), (u64, Event)>,
     numbered: u64,
-    nodes: BTreeMap<u64, Node<S>>,
-    /// The new stores of lost nodes, until they have joined.
-    joining: BTreeMap<u64, S>,
+    /// The current group.
+    group: Group<S>,
+    other_groups: Vec<Group<S>>,
+    hosts: BTreeMap<u64, Host>,
     /// The number of stores so far.
     stores: u64,
     network: Network,
-    checks: Checks,
-    clients: Vec<Client>,
-    history: Vec<Operation>,
     requests: u64,
     values: u64,
-    durability: Durability,
     host_options: HostOptions,
-    node_options: NodeOptions,
     faults: Vec<Fault>,
-    reads_only_until: Time,
-    /// The highest term with a leader.
-    led_term: u64,
     calm: bool,
     /// Days that have passed between two events.
     days: u64,
@@ -92,44 +89,24 @@ fn io(id: u64) -> impl Fn(std::io::Error) -> Broken {
     move |e| ("a store opens again", format!("{id}: {e}"))
 }
 
-/// Describes the node with this id and store, which is to become a voter.
-fn info(id: u64, store: &impl SimStore) -> Result<NodeInfo, Broken> {
-    let store_id = store.store_id().map_err(|e| unexplained(id)(e.into()))?;
-    Ok(NodeInfo {
-        id,
-        address: address_of(id),
-        store_id: store_id.to_vec(),
-        context: Vec::new(),
-        promote: true,
-        replaces: 0,
-    })
-}
-
 impl<S: SimStore> World<S> {
     pub(crate) fn new(options: &Options) -> Self {
         let mut rng = fastrand::Rng::with_seed(options.seed);
-        let durabilities = [Durability::Memory, Durability::Own, Durability::Shared];
-        let durability = *rng.choice(&durabilities).unwrap_or(&Durability::Memory);
+        let groups = rng.choice([1, 1, 1, 1, 2, 3]).unwrap_or(1);
         World {
             options: options.clone(),
             now: 0,
             queue: BTreeMap::new(),
             numbered: 0,
-            nodes: BTreeMap::new(),
-            joining: BTreeMap::new(),
+            group: Group::new(0, &mut rng),
+            other_groups: (1..groups).map(|id| Group::new(id, &mut rng)).collect(),
+            hosts: BTreeMap::new(),
             stores: 0,
             network: Network::new(&mut rng),
-            checks: Checks::default(),
-            clients: (0..4).map(|at| Client::new(at % 2 == 0)).collect(),
-            history: Vec::new(),
             requests: 0,
             values: 0,
-            durability,
             host_options: swarm::draw_host(&mut rng),
-            node_options: swarm::draw(&mut rng),
             faults: Fault::draw_kinds(&mut rng),
-            reads_only_until: 0,
-            led_term: 0,
             calm: false,
             days: 0,
             report: Report::default(),
@@ -140,13 +117,14 @@ impl<S: SimStore> World<S> {
     pub(crate) fn run(mut self) -> Result<Report, Box<Violation>> {
         match self.run_to_the_end() {
             Ok(()) => {
-                self.report.committed = self.checks.last_committed();
+                let committed = self.groups().map(|group| group.checks.last_committed());
+                self.report.committed = committed.sum();
                 Ok(self.report)
             }
             Err((rule, seen)) => Err(Box::new(Violation {
                 seed: self.options.seed,
                 rule,
-                seen,
+                seen: format!("group {}: {seen}", self.group.id),
                 event: self.report.events,
                 trace: self.report.trace,
             })),
@@ -154,21 +132,58 @@ impl<S: SimStore> World<S> {
     }
 
     fn run_to_the_end(&mut self) -> Step {
-        self.begin()?;
-        while self.report.events < self.options.events {
+        if self.group_count() > 1 {
+            self.count("run with several groups");
+        }
+        self.in_each_group(Self::begin)?;
+        while self.report.events < self.options.events * self.group_count() {
             self.next_event()?;
         }
-        self.calm_down()?;
-        self.write_without_a_minority()?;
-        self.rest()?;
-        self.complete_a_transfer()?;
-        self.rest()?;
-        self.find_divergence()?;
-        self.rest()?;
-        for client in 0..self.clients.len() {
+        self.in_each_group(Self::calm_down)?;
+        self.finish_recoveries()?;
+        for phase in [
+            Self::write_without_a_minority,
+            Self::complete_a_transfer,
+            Self::find_divergence,
+        ] {
+            self.in_each_group(phase)?;
+            self.in_each_group(Self::rest)?;
+        }
+        self.in_each_group(Self::check_history)
+    }
+
+    fn groups(&self) -> impl Iterator<Item = &Group<S>> {
+        std::iter::once(&self.group).chain(&self.other_groups)
+    }
+
+    fn group_count(&self) -> u64 {
+        self.other_groups.len() as u64 + 1
+    }
+
+    /// Runs a step with another current group. After a violation that one stays the current one.
+    fn in_group(&mut self, id: u64, step: impl FnOnce(&mut Self) -> Step) -> Step {
+        let current = self.group.id;
+        self.switch_to(id);
+        step(self)?;
+        self.switch_to(current);
+        Ok(())
+    }
+
+    fn switch_to(&mut self, id: u64) {
+        if let Some(other) = self.other_groups.iter_mut().find(|other| other.id == id) {
+            std::mem::swap(&mut self.group, other);
+        }
+    }
+
+    fn in_each_group(&mut self, mut step: impl FnMut(&mut Self) -> Step) -> Step {
+        (0..self.group_count()).try_for_each(|id| self.in_group(id, &mut step))
+    }
+
+    fn check_history(&mut self) -> Step {
+        for client in 0..self.group.clients.len() {
             self.give_up(client);
         }
-        linearizability::check(&self.history).map_err(|(key, history)| {
+        linearizability::check(&self.group.history).map_err(|(key, history)| {
             let lines: Vec<_> = history.iter().map(|one| format!("{one:?}")).collect();
             (
                 "linearizability",
@@ -189,7 +204,11 @@ impl<S: SimStore> World<S> {
     }
 
     fn begin(&mut self) -> Step {
-        let count = *self.rng.choice(&[1, 2, 3, 3, 3, 4, 5, 5]).unwrap_or(&3);
+        let mut count = *self.rng.choice(&[1, 2, 3, 3, 3, 4, 5, 5]).unwrap_or(&3);
+        if self.group_count() > 1 && self.rng.bool() {
+            // One small group prevents the replacement of its hosts.
+            count = count.max(3);
+        }
         // A sole voter has nobody else to send to.
         let has_learner = count == 1 || self.rng.u32(0..8) == 0;
         let learner = has_learner.then_some(count + 1);
@@ -199,7 +218,7 @@ impl<S: SimStore> World<S> {
         let (mut members, mut stores) = (Vec::new(), Vec::new());
         for id in (1..=count).chain(learner) {
             let store = self.new_store()?;
-            let mut member = info(id, &store)?;
+            let mut member = self.info(id, &store)?;
             // The first learner never becomes a voter.
             member.promote = id <= count;
             members.push(member);
@@ -207,20 +226,20 @@ impl<S: SimStore> World<S> {
         }
         let mut membership = Membership::new(CLUSTER_ID, members);
         membership.level = if self.is_mixed() { 0 } else { LEVEL };
-        let durability = self.durability;
+        let durability = self.group.durability;
         self.note(|| format!("{count} voters, learner: {learner:?}, machine: {durability:?}"));
-        let options = (self.host_options.clone(), self.node_options.clone());
+        let options = (self.host_options.clone(), self.group.node_options.clone());
         self.note(|| format!("{options:?}"));
-        self.checks.changes(0, 1, &conf_state)?;
+        self.group.checks.changes(0, 1, &conf_state)?;
         for (id, store) in stores {
             self.create(id, store, &membership)?;
             let level = self.first_level(id);
-            if let Some(node) = self.nodes.get_mut(&id)
+            if let Some(node) = self.group.nodes.get_mut(&id)
                 && let Some(store) = &node.store
             {
                 node.level = level;
                 let machine = node
-                    .machine(self.durability, store)
+                    .machine(self.group.durability, store)
                     .map_err(unexplained(id))?;
                 let mut applier = Applier::open(store.clone(), machine).map_err(unexplained(id))?;
                 applier
@@ -229,7 +248,7 @@ impl<S: SimStore> World<S> {
             }
             self.start(id)?;
         }
-        for client in 0..self.clients.len() {
+        for client in 0..self.group.clients.len() {
             let at = self.now + self.rng.u64(0..SECOND);
             self.schedule(at, Event::Client { client });
         }
@@ -243,40 +262,62 @@ impl<S: SimStore> World<S> {
         S::create(self.stores, scratch, self.options.seed).map_err(io(self.stores))
     }
 
+    /// Describes the node with this id and store, which is to become a voter.
+    fn info(&self, id: u64, store: &S) -> Result<NodeInfo, Broken> {
+        let store_id = store.store_id().map_err(|e| unexplained(id)(e.into()))?;
+        Ok(NodeInfo {
+            id,
+            address: self.address(id),
+            store_id: store_id.to_vec(),
+            context: Vec::new(),
+            promote: true,
+            replaces: 0,
+        })
+    }
+
     /// Gives an empty store to a new node, which knows these members.
     fn create(&mut self, id: u64, store: S, known: &Membership) -> Step {
-        if self.nodes.contains_key(&id) {
+        if self.group.nodes.contains_key(&id) {
             let found = format!("{id} returns without log and vote");
             return Err(("a destroyed replica joins as a new member", found));
         }
         let identity = Identity {
             node_id: id,
             cluster_id: known.cluster_id.clone(),
-            store_id: info(id, &store)?.store_id,
+            store_id: self.info(id, &store)?.store_id,
             members: known.nodes.clone(),
             ..Identity::default()
         };
         save_identity(&store, &identity).map_err(unexplained(id))?;
-        self.nodes.insert(id, Node::new(id, store));
+        self.group.nodes.insert(id, Node::new(id, store));
         Ok(())
     }
 
     fn start(&mut self, id: u64) -> Step {
         self.upgrade(id);
         self.check_supplied_entries(id)?;
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let (group, address, seeds) = (self.group.id, self.address(id), self.seeds());
+        let host = self.host(id);
+        let (memory, is_damaged) = (host.memory.clone(), host.recovery.is_some());
+        if host.keeps_down(group) {
+            return Ok(());
+        }
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return Ok(());
         };
         if node.running.is_some() || node.is_lost || node.is_away {
             return Ok(());
         }
-        let mut options = self.node_options.clone();
+        let mut options = self.group.node_options.clone();
         let magnitude = options.peer.priority;
         options.peer.priority = self.rng.i64(-magnitude..=magnitude);
-        options.level = node.level;
-        let start = (GROUP, self.rng.u64(..));
-        let memory = MemoryLimits::new(&self.host_options);
-        node.start(self.durability, start, options, memory, self.now)
+        (options.level, options.seeds) = (node.level, seeds);
+        node.address = address;
+        if let Some(store) = &node.store {
+            store.set_damaged(is_damaged);
+        }
+        let start = (group, self.rng.u64(..));
+        node.start(self.group.durability, start, options, memory, self.now)
             .map_err(unexplained(id))?;
         let (start, tick) = (node.start, node.tick);
         let at = self.now + self.rng.u64(0..tick);
@@ -288,7 +329,8 @@ impl<S: SimStore> World<S> {
 
     fn schedule(&mut self, at: Time, event: Event) {
         self.numbered += 1;
-        self.queue.insert((at, self.numbered), event);
+        self.queue
+            .insert((at, self.numbered), (self.group.id, event));
     }
 
     fn count(&mut self, what: &'static str) {
@@ -297,22 +339,26 @@ impl<S: SimStore> World<S> {
 
     fn note(&mut self, line: impl FnOnce() -> String) {
         if self.options.trace {
-            let line = format!("{:>10.3} ms  {}", self.now as f64 / 1e3, line());
+            let (time, group) = (self.now as f64 / 1e3, self.group.id);
+            let line = format!("{time:>10.3} ms  g{group}  {}", line());
             self.report.trace.push(line);
         }
     }
 
     fn next_event(&mut self) -> Step {
-        let Some(((at, _), event)) = self.queue.pop_first() else {
+        let Some(((at, _), (group, event))) = self.queue.pop_first() else {
             return Err(("every node keeps ticking", self.describe()));
         };
         self.now = self.now.max(at);
         self.report.events += 1;
-        if let Some(until) = self.paused(&event) {
-            self.schedule(until, event);
-            return Ok(());
-        }
-        self.happen(event)
+        self.in_group(group, |world| match world.paused(&event) {
+            Some(until) => {
+                world.schedule(until, event);
+                Ok(())
+            }
+            None => world.happen(event),
+        })?;
+        self.wake_at_free_memory()
     }
 
     /// Returns the end of the pause of an event's node.
@@ -326,29 +372,23 @@ impl<S: SimStore> World<S> {
             | Event::StoreSnapshot { node, .. }
             | Event::Report { node, .. }
             | Event::Late { to: node, .. } => *node,
-            Event::Deliver { envelope, .. } => self.receiver(&envelope.address)?,
-            Event::DeliverSnapshot(stream) => self.receiver(&stream.envelope.address)?,
+            Event::Deliver { envelope, .. } => self.group.receiver(&envelope.address)?,
+            Event::DeliverSnapshot(stream) => self.group.receiver(&stream.envelope.address)?,
             _ => return None,
         };
-        let until = self.nodes.get(&node)?.paused_until;
+        let until = self.group.nodes.get(&node)?.paused_until;
         (until > self.now).then_some(until)
     }
 
-    /// Returns the node that runs at this address.
-    fn receiver(&self, address: &str) -> Option<u64> {
-        let mut nodes = self.nodes.values();
-        let node = nodes.find(|node| node.running.is_some() && node.address == address)?;
-        Some(node.id)
-    }
-
     fn is_paused(&self, id: u64) -> bool {
-        self.nodes
+        self.group
+            .nodes
             .get(&id)
             .is_some_and(|node| node.paused_until > self.now)
     }
 
     fn running(&mut self, id: u64, start: u64) -> Option<&mut Running<S>> {
-        let node = self.nodes.get_mut(&id)?;
+        let node = self.group.nodes.get_mut(&id)?;
         if node.start != start {
             return None;
         }
@@ -356,7 +396,7 @@ impl<S: SimStore> World<S> {
     }
 
     fn start_of(&self, id: u64) -> u64 {
-        self.nodes.get(&id).map_or(0, |node| node.start)
+        self.group.nodes.get(&id).map_or(0, |node| node.start)
     }
 
     fn now(&self) -> Duration {
@@ -379,14 +419,14 @@ impl<S: SimStore> World<S> {
             Event::StoreSnapshot { node, start } => self.store_snapshot(node, start),
             Event::Client { client } => self.ask(client),
             Event::GiveUp { client, request } => {
-                let waits = self.clients.get(client).and_then(|c| c.pending);
+                let waits = self.group.clients.get(client).and_then(|c| c.pending);
                 if waits.is_some_and(|pending| pending.request == request) {
                     return self.unknown(client);
                 }
                 Ok(())
             }
             Event::Retry { client, request } => {
-                let waits = self.clients.get(client).and_then(|c| c.pending);
+                let waits = self.group.clients.get(client).and_then(|c| c.pending);
                 if waits.is_some_and(|pending| pending.request == request) {
                     return self.request(client);
                 }
@@ -403,16 +443,17 @@ impl<S: SimStore> World<S> {
                 if self.running(node, start).is_none() || self.calm {
                     return Ok(());
                 }
-                self.crash(node, true)
+                self.crash_host(node, true)
             }
             Event::Replace { lost } => self.replace(lost),
+            Event::Decide { host } => self.decide(host),
             Event::Then(then) => self.follow_up(then),
         }
     }
 
     /// Returns the leader of the highest term.
     fn leader(&self) -> Option<u64> {
-        let running = self.nodes.values().filter_map(|node| {
+        let running = self.group.nodes.values().filter_map(|node| {
             let peer = node.running.as_ref()?.replica.peer();
             peer.is_leader().then(|| (peer.term(), node.id))
         });
@@ -420,19 +461,27 @@ impl<S: SimStore> World<S> {
     }
 
     fn status(&self, id: u64) -> Option<RaftStatus> {
-        let running = self.nodes.get(&id)?.running.as_ref()?;
+        let running = self.group.nodes.get(&id)?.running.as_ref()?;
         Some(running.replica.peer().status())
     }
 
     fn describe(&self) -> String {
-        let lines = self.nodes.values().map(|node| {
+        let lines = self.group.nodes.values().map(|node| {
             let status = node
                 .running
                 .as_ref()
                 .map(|running| running.replica.peer().status());
-            format!("{} (removed: {}): {status:?}", node.id, node.removed)
+            let Node {
+                id,
+                address,
+                removed,
+                is_lost,
+                ..
+            } = node;
+            format!("{id} at {address} (removed: {removed}, lost: {is_lost}): {status:?}")
         });
         let clients = self
+            .group
             .clients
             .iter()
             .map(|client| format!("{:?}", client.pending));

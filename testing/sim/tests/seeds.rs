@@ -57,7 +57,7 @@ fn simulated_clusters_keep_the_rules_of_raft() {
     let counts = run(from, count, Options::new);
     for &what in COUNTED {
         let times = counts.get(what).copied().unwrap_or(0);
-        println!("{what:28} {times:>10}");
+        println!("{what:32} {times:>10}");
         assert!(times > 0 || count < 500, "{what} never happened");
     }
 }

@@ -32,6 +32,7 @@ struct Inner {
     held: Option<Held>,
     store_id: [u8; 16],
     failed: bool,
+    is_damaged: bool,
     /// Whether the log is compacted up to the stored snapshot only.
     needs_snapshots: bool,
 }
@@ -221,6 +222,7 @@ impl MemoryLog {
             held,
             store_id,
             failed: false,
+            is_damaged: false,
             needs_snapshots: true,
         };
         MemoryLog {
@@ -286,6 +288,11 @@ impl MemoryLog {
         for on_durable in callbacks {
             on_durable(Err(poisoned()));
         }
+    }
+
+    /// Sets the result of [`LogStore::is_damaged`]. All data stays readable.
+    pub fn set_damaged(&self, is_damaged: bool) {
+        self.inner.lock().is_damaged = is_damaged;
     }
 
     /// Returns the store after a crash, with the durable writes and the first `kept` unsynced ones.
@@ -445,6 +452,10 @@ impl LogStore for MemoryLog {
 
     fn group_id(&self) -> u64 {
         0
+    }
+
+    fn is_damaged(&self) -> bool {
+        self.inner.lock().is_damaged
     }
 
     fn submit_ready(

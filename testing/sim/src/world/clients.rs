@@ -12,7 +12,7 @@ use raft_rocks_driver::{Applied, Consistency, RequestError};
 
 impl<S: SimStore> World<S> {
     pub(super) fn ask(&mut self, client: usize) -> Step {
-        let Some(own) = self.clients.get_mut(client) else {
+        let Some(own) = self.group.clients.get_mut(client) else {
             return Ok(());
         };
         if own.pending.is_some() {
@@ -23,7 +23,7 @@ impl<S: SimStore> World<S> {
         }
         own.sequence += 1;
         let key = self.rng.u64(1..=KEYS);
-        let lowest = if self.now < self.reads_only_until {
+        let lowest = if self.now < self.group.reads_only_until {
             5
         } else {
             0
@@ -54,6 +54,7 @@ impl<S: SimStore> World<S> {
     pub(super) fn request(&mut self, client: usize) -> Step {
         let request = self.new_request(client);
         let up: Vec<u64> = self
+            .group
             .nodes
             .values()
             .filter(|node| node.running.is_some() && !node.removed)
@@ -61,7 +62,7 @@ impl<S: SimStore> World<S> {
             .collect();
         let any = self.rng.choice(&up).copied().unwrap_or(0);
         let random = self.rng.u32(0..4) == 0;
-        let Some(own) = self.clients.get_mut(client) else {
+        let Some(own) = self.group.clients.get_mut(client) else {
             return Ok(());
         };
         let Some(pending) = own.pending.as_mut() else {
@@ -78,7 +79,11 @@ impl<S: SimStore> World<S> {
         };
         let waits = self.now + self.rng.u64(SECOND..3 * SECOND);
         self.schedule(waits, Event::GiveUp { client, request });
-        let paused_until = self.nodes.get(&to).map_or(0, |node| node.paused_until);
+        let paused_until = self
+            .group
+            .nodes
+            .get(&to)
+            .map_or(0, |node| node.paused_until);
         if paused_until > self.now {
             self.schedule(
                 paused_until,
@@ -94,14 +99,19 @@ impl<S: SimStore> World<S> {
     }
 
     pub(super) fn ask_node(&mut self, client: usize, request: u64, to: u64) -> Step {
-        let Some(own) = self.clients.get(client) else {
+        let Some(own) = self.group.clients.get(client) else {
             return Ok(());
         };
         let session = own.session(client);
         let Some(pending) = own.pending.filter(|pending| pending.request == request) else {
             return Ok(());
         };
-        let Some(running) = self.nodes.get_mut(&to).and_then(|n| n.running.as_mut()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get_mut(&to)
+            .and_then(|n| n.running.as_mut())
+        else {
             return Ok(());
         };
         (running.requests).insert(request, (Caller::Client(client), running.ticks));
@@ -117,19 +127,30 @@ impl<S: SimStore> World<S> {
 
     /// Passes a response to its caller.
     pub(super) fn finish(&mut self, id: u64, request: u64, result: RequestResult) -> Step {
-        let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get_mut(&id)
+            .and_then(|n| n.running.as_mut())
+        else {
             return Ok(());
         };
         let client = match running.requests.remove(&request) {
             Some((Caller::Client(client), _)) => client,
             Some((Caller::Replacement(lost), _)) => return self.finish_replacement(lost, result),
+            Some((Caller::Recovery { host, asked_at }, _)) => {
+                if result.is_ok() {
+                    self.report_to(host, asked_at, id);
+                }
+                return Ok(());
+            }
             Some((Caller::Fault, _)) => return Ok(()),
             None => {
                 let found = format!("{id} responds to request {request} again: {result:?}");
                 return Err(("every request has one response", found));
             }
         };
-        let Some(pending) = self.clients.get(client).and_then(|own| own.pending) else {
+        let Some(pending) = self.group.clients.get(client).and_then(|own| own.pending) else {
             return Ok(());
         };
         if pending.request != request {
@@ -149,14 +170,15 @@ impl<S: SimStore> World<S> {
             }
             (Ok(Response::Applied(_)), Call::Get { consistency }) => {
                 let value = running.applier.machine().get(pending.key);
-                if consistency == Consistency::Lease && self.node_options.peer.lease.is_some() {
+                if consistency == Consistency::Lease && self.group.node_options.peer.lease.is_some()
+                {
                     self.count("lease read");
                 }
                 self.answer(client, &pending, Some(value));
                 Ok(())
             }
             (Err(RequestError::NotLeader { leader }), _) => {
-                if let Some(own) = self.clients.get_mut(client) {
+                if let Some(own) = self.group.clients.get_mut(client) {
                     own.leader = leader.map_or(0, |leader| leader.id);
                 }
                 self.again(client)
@@ -178,12 +200,12 @@ impl<S: SimStore> World<S> {
         self.report.answered += 1;
         self.note(|| format!("client {client}: {pending:?} answered {old:?}"));
         let operation = Client::finished(pending, old, Some(self.now));
-        self.history.extend(operation);
+        self.group.history.extend(operation);
         self.next_operation(client);
     }
 
     fn next_operation(&mut self, client: usize) {
-        if let Some(own) = self.clients.get_mut(client) {
+        if let Some(own) = self.group.clients.get_mut(client) {
             own.pending = None;
         }
         let at = self.now + self.rng.u64(MILLISECOND..60 * MILLISECOND);
@@ -201,7 +223,11 @@ impl<S: SimStore> World<S> {
     /// Starts a new request; responses to earlier ones are ignored.
     fn new_request(&mut self, client: usize) -> u64 {
         self.requests += 1;
-        let pending = self.clients.get_mut(client).map(|own| &mut own.pending);
+        let pending = self
+            .group
+            .clients
+            .get_mut(client)
+            .map(|own| &mut own.pending);
         if let Some(Some(pending)) = pending {
             pending.request = self.requests;
         }
@@ -211,7 +237,7 @@ impl<S: SimStore> World<S> {
     /// Handles a request with an unknown outcome, which may be repeated in a session.
     pub(super) fn unknown(&mut self, client: usize) -> Step {
         let repeats = self.rng.u32(0..4) != 0;
-        let Some(own) = self.clients.get(client) else {
+        let Some(own) = self.group.clients.get(client) else {
             return Ok(());
         };
         let Some(pending) = own.pending else {
@@ -234,11 +260,14 @@ impl<S: SimStore> World<S> {
 
     pub(super) fn give_up(&mut self, client: usize) {
         let pending = self
+            .group
             .clients
             .get_mut(client)
             .and_then(|own| own.pending.take());
         if let Some(pending) = pending {
-            self.history.extend(Client::finished(&pending, None, None));
+            self.group
+                .history
+                .extend(Client::finished(&pending, None, None));
         }
     }
 }

@@ -13,7 +13,7 @@ use raft_rocks_driver::core::Input;
 impl<S: SimStore> World<S> {
     /// Handles a node that has stopped. After an injected fault it is restarted later.
     pub(super) fn stopped(&mut self, id: u64, error: Error) -> Step {
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return Ok(());
         };
         let Some(running) = node.running.as_mut() else {
@@ -32,7 +32,7 @@ impl<S: SimStore> World<S> {
         }
         let retired = running.replica.peer().membership().retired.clone();
         let output = running.replica.stop();
-        self.checks.retire(retired);
+        self.group.checks.retire(retired);
         self.note(|| format!("node {id} stops: {error}"));
         self.perform(id, output)?;
         let running = self.running(id, self.start_of(id));
@@ -45,7 +45,7 @@ impl<S: SimStore> World<S> {
 
     /// Crashes a node, and restarts it `soon` or later.
     pub(super) fn crash(&mut self, id: u64, soon: bool) -> Step {
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return Ok(());
         };
         let Some(running) = node.running.as_mut() else {
@@ -70,11 +70,11 @@ impl<S: SimStore> World<S> {
 
     /// Forgets entries that were neither durable nor sent: others may take their place.
     fn forget_what_nobody_saw(&mut self, id: u64) {
-        let Some(node) = self.nodes.get(&id) else {
+        let Some(node) = self.group.nodes.get(&id) else {
             return;
         };
-        let nodes = &self.nodes;
-        self.checks.forget(|index, term| {
+        let nodes = &self.group.nodes;
+        self.group.checks.forget(|index, term| {
             let has = |log: &S| log.term(index).ok() == Some(term);
             node.written.contains(&(index, term)) && !nodes.values().filter_map(Node::log).any(has)
         });

@@ -21,7 +21,7 @@ impl<S: SimStore> World<S> {
     pub(super) fn check_supplied_entries(&mut self, id: u64) -> Step {
         // Its own choices leave the rest of the run as it is.
         let mut rng = fastrand::Rng::with_seed(self.options.seed ^ self.now.rotate_left(32) ^ id);
-        let store = self.nodes.get(&id).filter(|node| !node.is_lost);
+        let store = self.group.nodes.get(&id).filter(|node| !node.is_lost);
         let Some(store) = store.and_then(|node| node.store.as_ref()) else {
             return Ok(());
         };
@@ -36,7 +36,12 @@ impl<S: SimStore> World<S> {
         let commit = store.durable_hard_state().commit;
         let damaged = DamagedEntries::new(GROUP, indexes.clone(), last, commit, term);
         let mut supplied = 0;
-        for node in self.nodes.values().filter(|node| node.running.is_some()) {
+        for node in self
+            .group
+            .nodes
+            .values()
+            .filter(|node| node.running.is_some())
+        {
             let mut damaged = damaged.clone();
             let entries = supply(node, &damaged, &mut rng).map_err(io(id))?;
             if damaged.accept(&entries).is_err() {

@@ -36,7 +36,7 @@ pub(super) fn alter<S: SimStore>(
 impl<S: SimStore> World<S> {
     /// Lets the state of a node diverge, unless another one's has: two wrong digests could be a majority.
     pub(super) fn diverge(&mut self, id: u64) -> bool {
-        let mut others = self.nodes.values().filter(|node| node.id != id);
+        let mut others = self.group.nodes.values().filter(|node| node.id != id);
         if others.any(|node| node.was_altered) {
             return false;
         }
@@ -45,7 +45,7 @@ impl<S: SimStore> World<S> {
         } else {
             Alteration::Reads
         };
-        if let Some(node) = self.nodes.get_mut(&id) {
+        if let Some(node) = self.group.nodes.get_mut(&id) {
             node.alteration = Some(alteration);
             node.was_altered = true;
         }
@@ -57,17 +57,19 @@ impl<S: SimStore> World<S> {
     pub(super) fn find_divergence(&mut self) -> Step {
         let voters = self.leader().and_then(|leader| self.status(leader));
         let voters = voters.map_or(Vec::new(), |status| status.conf_state.get_voters().to_vec());
-        let has_digests = self.node_options.digest_entries > 0;
+        let has_digests = self.group.node_options.digest_entries > 0;
         let Some(id) = self.rng.choice(voters.clone()).filter(|_| has_digests) else {
             return Ok(());
         };
         // Earlier alterations no longer have an effect, but the nodes may have objected to them.
         self.days += 1;
-        self.queue.retain(|_, event| match event {
-            Event::Deliver { envelope, .. } => !envelope.packet.raft_messages().is_empty(),
+        self.queue.retain(|_, (group, event)| match event {
+            Event::Deliver { envelope, .. } if *group == self.group.id => {
+                !envelope.packet.raft_messages().is_empty()
+            }
             _ => true,
         });
-        for node in self.nodes.values_mut() {
+        for node in self.group.nodes.values_mut() {
             node.was_altered = false;
         }
         self.diverge(id);
@@ -88,7 +90,10 @@ impl<S: SimStore> World<S> {
     }
 
     fn was_altered(&self, id: u64) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.was_altered)
+        self.group
+            .nodes
+            .get(&id)
+            .is_some_and(|node| node.was_altered)
     }
 
     /// Checks the members whose digests have begun to differ from those of a node.

@@ -3,20 +3,21 @@
 use super::{Step, World};
 use crate::node::{LEVEL, TICK};
 use crate::store::SimStore;
+use raft_rocks_driver::NodeInfo;
 
 impl<S: SimStore> World<S> {
     /// Ends all faults, and starts all nodes.
     pub(super) fn calm_down(&mut self) -> Step {
         self.calm = true;
         self.network.heal();
-        for own in &mut self.clients {
+        for own in &mut self.group.clients {
             // Some more operations observe the state after the faults.
             own.last_sequence = own.sequence + 5;
         }
         self.note(|| "no more faults".to_owned());
-        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        let ids: Vec<u64> = self.group.nodes.keys().copied().collect();
         for id in ids {
-            let must_restart = self.nodes.get_mut(&id).is_some_and(|node| {
+            let must_restart = self.group.nodes.get_mut(&id).is_some_and(|node| {
                 node.slow_disk_until = 0;
                 node.full_disk_until = 0;
                 node.slow_machine_until = 0;
@@ -28,7 +29,7 @@ impl<S: SimStore> World<S> {
                 }
                 node.disk_failed || node.was_altered || node.level < LEVEL
             });
-            if must_restart {
+            if must_restart || self.needs_new_seeds(id) {
                 self.crash(id, false)?;
             }
             self.start(id)?;
@@ -36,12 +37,19 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    /// Returns whether all operations and upgrades are complete, and every member has applied the whole log.
+    /// Returns whether all operations, upgrades and moves are complete, and every member has applied the whole log.
     pub(super) fn is_at_rest(&self) -> bool {
-        if self.clients.iter().any(|client| client.pending.is_some()) {
+        if self
+            .group
+            .clients
+            .iter()
+            .any(|client| client.pending.is_some())
+        {
             return false;
         }
-        let leader = self.leader().and_then(|leader| self.nodes.get(&leader));
+        let leader = self
+            .leader()
+            .and_then(|leader| self.group.nodes.get(&leader));
         let Some(running) = leader.and_then(|node| node.running.as_ref()) else {
             return false;
         };
@@ -59,6 +67,10 @@ impl<S: SimStore> World<S> {
             return false;
         }
         let members = [conf_state.get_voters(), conf_state.get_learners()].concat();
+        let has_moved = |node: &NodeInfo| node.address != self.address(node.id);
+        if membership.nodes.iter().any(has_moved) {
+            return false;
+        }
         members.iter().all(|id| {
             let own = self.status(*id);
             own.is_some_and(|own| own.applied == status.last_index)

@@ -76,6 +76,10 @@ pub(super) enum Event {
     Replace {
         lost: u64,
     },
+    /// A damaged host has waited for its reports.
+    Decide {
+        host: u64,
+    },
     Then(Then),
 }
 
@@ -87,6 +91,9 @@ pub(super) enum Then {
     Heal,
     /// A node that has left destroys its replica and joins again.
     Rejoin,
+    /// The host of this node is damaged during a change of the members.
+    Damage(u64),
+    CrashAll,
     /// This node, which transfers leadership, receives no more messages.
     Deafen(u64),
     /// The link between the leader and a follower is cut.

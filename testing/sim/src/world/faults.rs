@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 
 use raft::StateRole;
 use raft_rocks_driver::core::{Proposal, Request};
-use raft_rocks_driver::{MemberChange, RaftStatus, node_number};
+use raft_rocks_driver::{MemberChange, Membership, RaftStatus, node_number};
 
 use super::event::{Event, Then};
-use super::{KEYS, NODES_MAX, SECOND, Step, World, info};
+use super::{CLUSTER_ID, KEYS, NODES_MAX, SECOND, Step, World};
 use crate::checks::Broken;
 use crate::faults::Fault;
 use crate::machine;
@@ -23,7 +23,9 @@ impl<S: SimStore> World<S> {
         if self.calm {
             return Ok(());
         }
-        let at = self.now + self.rng.u64(20 * MILLISECOND..300 * MILLISECOND);
+        // The faults of the other groups hit the same hosts.
+        let pause = self.rng.u64(20 * MILLISECOND..300 * MILLISECOND);
+        let at = self.now + pause * (self.group_count() + 1) / 2;
         self.schedule(at, Event::Fault);
         let fault = *self.rng.choice(&self.faults).unwrap_or(&Fault::Heal);
         self.cause(fault)
@@ -39,8 +41,12 @@ impl<S: SimStore> World<S> {
     }
 
     /// Returns a random running node.
-    fn any_running(&mut self) -> Option<u64> {
-        let running = self.nodes.values().filter(|node| node.running.is_some());
+    pub(super) fn any_running(&mut self) -> Option<u64> {
+        let running = self
+            .group
+            .nodes
+            .values()
+            .filter(|node| node.running.is_some());
         let ids: Vec<u64> = running.map(|node| node.id).collect();
         self.rng.choice(&ids).copied()
     }
@@ -53,13 +59,13 @@ impl<S: SimStore> World<S> {
         let until = self.now + self.rng.u64(50 * MILLISECOND..2 * SECOND);
         match fault {
             Fault::FailedSync | Fault::Snapshot if self.is_paused(id) => return Ok(false),
-            Fault::Crash => self.crash(id, false)?,
-            Fault::Bounce => self.crash(id, true)?,
+            Fault::Crash => self.crash_host(id, false)?,
+            Fault::Bounce => self.crash_host(id, true)?,
             Fault::CrashAtPoint => self.plant(id),
             Fault::CrashAll => {
-                let all: Vec<u64> = self.nodes.keys().copied().collect();
+                let all: Vec<u64> = self.group.nodes.keys().copied().collect();
                 for id in all {
-                    self.crash(id, false)?;
+                    self.crash_host(id, false)?;
                 }
             }
             Fault::Partition | Fault::OneWayCut => return Ok(self.cut(fault)),
@@ -77,33 +83,22 @@ impl<S: SimStore> World<S> {
                 let Some(leader) = self.leader().filter(|_| self.cut(Fault::Isolate)) else {
                     return Ok(false);
                 };
-                self.hamper(leader, Fault::Pause, until);
+                self.hamper_host(leader, Fault::Pause, until)?;
             }
             Fault::Heal => self.network.reconnect(),
             Fault::LossyNetwork => {
                 self.network.lost_per_mille = self.rng.u32(0..300);
                 self.network.delay_max = self.rng.u64(1..60) * MILLISECOND;
             }
-            Fault::FailedSync => {
-                let Some(running) = self.nodes.get_mut(&id).and_then(|n| {
-                    n.disk_failed = true;
-                    n.running.as_mut()
-                }) else {
-                    return Ok(false);
-                };
-                running.replica.peer().store().fail();
-                self.after(id)?;
-                // Without a pending write, the next one fails.
-            }
+            Fault::FailedSync => self.on_host(node_number(id), Self::fail_disk)?,
+            Fault::SlowMachine | Fault::LongApply => self.hamper(id, fault, until, TICK),
             Fault::SlowDisk
             | Fault::FullDisk
-            | Fault::SlowMachine
             | Fault::LongSync
-            | Fault::LongApply
             | Fault::Pause
-            | Fault::ClockRate => {
-                self.hamper(id, fault, until);
-            }
+            | Fault::ClockRate => self.hamper_host(id, fault, until)?,
+            Fault::Move => self.move_host(id)?,
+            Fault::Damage => return self.damage(id),
             Fault::TransferLeader => return self.transfer(),
             Fault::Campaign => return self.campaign(id),
             Fault::AddNode
@@ -126,7 +121,7 @@ impl<S: SimStore> World<S> {
                     return Ok(false);
                 }
                 // Without writes, the follower that misses the leader does not fall behind.
-                self.reads_only_until = self.now + 500 * MILLISECOND;
+                self.group.reads_only_until = self.now + 500 * MILLISECOND;
                 self.then(50..100, Then::LoseLeader);
             }
         }
@@ -136,7 +131,7 @@ impl<S: SimStore> World<S> {
     /// Stops the node at a random fault point.
     fn plant(&mut self, id: u64) {
         let mut steps = self.rng.u32(0..40);
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return;
         };
         let injected = Arc::clone(&node.fault_injected);
@@ -171,9 +166,31 @@ impl<S: SimStore> World<S> {
         Ok(true)
     }
 
-    fn hamper(&mut self, id: u64, fault: Fault, until: Time) {
-        let rate = self.rng.u64(CLOCK_PERCENT_MIN..=CLOCK_PERCENT_MAX);
-        let Some(node) = self.nodes.get_mut(&id) else {
+    /// Fails the pending writes of a node, and all later ones.
+    fn fail_disk(&mut self, id: u64) -> Step {
+        if let Some(node) = self.group.nodes.get_mut(&id)
+            && let Some(running) = &node.running
+        {
+            node.disk_failed = true;
+            running.replica.peer().store().fail();
+        }
+        if self.is_paused(id) {
+            Ok(())
+        } else {
+            self.after(id)
+        }
+    }
+
+    fn hamper_host(&mut self, id: u64, fault: Fault, until: Time) -> Step {
+        let tick = TICK * self.rng.u64(CLOCK_PERCENT_MIN..=CLOCK_PERCENT_MAX) / 100;
+        self.on_host(node_number(id), |world, id| {
+            world.hamper(id, fault, until, tick);
+            Ok(())
+        })
+    }
+
+    fn hamper(&mut self, id: u64, fault: Fault, until: Time, tick: Time) {
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return;
         };
         match fault {
@@ -183,12 +200,12 @@ impl<S: SimStore> World<S> {
             Fault::LongSync => node.long_sync = true,
             Fault::LongApply => node.long_apply = true,
             Fault::Pause => node.paused_until = until.max(node.paused_until),
-            _ => node.tick = TICK * rate / 100,
+            _ => node.tick = tick,
         }
     }
 
     fn cut(&mut self, fault: Fault) -> bool {
-        let ids: BTreeSet<u64> = self.nodes.keys().copied().map(node_number).collect();
+        let ids: BTreeSet<u64> = self.group.nodes.keys().copied().map(node_number).collect();
         let side: BTreeSet<u64> = match fault {
             Fault::Isolate => self.leader().map(node_number).into_iter().collect(),
             _ => ids.iter().copied().filter(|_| self.rng.bool()).collect(),
@@ -210,7 +227,11 @@ impl<S: SimStore> World<S> {
     /// Cuts the link between the leader and a follower.
     pub(super) fn cut_link(&mut self) -> Option<(u64, u64)> {
         let leader = self.leader()?;
-        let others = self.nodes.values().filter(|node| node.running.is_some());
+        let others = self
+            .group
+            .nodes
+            .values()
+            .filter(|node| node.running.is_some());
         let others: Vec<u64> = others
             .map(|node| node.id)
             .filter(|id| *id != leader)
@@ -223,6 +244,7 @@ impl<S: SimStore> World<S> {
 
     pub(super) fn deafen(&mut self, id: u64) -> bool {
         let others: Vec<u64> = self
+            .group
             .nodes
             .keys()
             .copied()
@@ -253,12 +275,17 @@ impl<S: SimStore> World<S> {
         let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) else {
             return Ok(false);
         };
-        let Some(running) = self.nodes.get(&leader).and_then(|n| n.running.as_ref()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get(&leader)
+            .and_then(|n| n.running.as_ref())
+        else {
             return Ok(false);
         };
         let conf_state = running.replica.peer().conf_state().clone();
         let membership = running.replica.peer().membership().clone();
-        let numbers = self.nodes.keys().copied().map(node_number);
+        let numbers = self.group.nodes.keys().copied().map(node_number);
         let new = numbers.max().unwrap_or(0) + 1;
         let members = conf_state.get_voters().len() + conf_state.get_learners().len();
         let leaving = self.rng.choice(conf_state.get_voters()).copied();
@@ -281,8 +308,11 @@ impl<S: SimStore> World<S> {
             } else {
                 return Ok(false);
             };
-            changes.push(MemberChange::Learner(info(new, &store)?));
-            self.create(new, store, &membership)?;
+            let node = self.info(new, &store)?;
+            // As in the response to a join.
+            let known = membership.nodes.iter().chain([&node]).cloned();
+            self.create(new, store, &Membership::new(CLUSTER_ID, known))?;
+            changes.push(MemberChange::Learner(node));
             self.start(new)?;
         }
         if fault == Fault::Demote {
@@ -294,6 +324,10 @@ impl<S: SimStore> World<S> {
         let request = request.map_err(|e| ("a change can be encoded", e.to_string()))?;
         self.enqueue(leader, request, Caller::Fault);
         self.after(leader)?;
+        if let Some(any) = self.any_running().filter(|_| self.rng.bool()) {
+            let id = if adds && self.rng.bool() { new } else { any };
+            self.then(0..150, Then::Damage(id));
+        }
         if let [one, other] = *conf_state.get_voters()
             && !adds
             && leaving == Some(leader)

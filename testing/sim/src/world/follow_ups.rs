@@ -35,6 +35,12 @@ impl<S: SimStore> World<S> {
             }
             Then::Heal => self.network.reconnect(),
             Then::Rejoin => self.cause(Fault::Rejoin)?,
+            Then::Damage(id) => {
+                if self.faults.contains(&Fault::Damage) && self.damage(id)? {
+                    self.count("damage during a change");
+                }
+            }
+            Then::CrashAll => self.cause(Fault::CrashAll)?,
             Then::Deafen(id) => {
                 if self.deafen(id) {
                     self.count("deaf leader");
@@ -53,7 +59,7 @@ impl<S: SimStore> World<S> {
                 self.campaign(id)?;
             }
             Then::Hang(id) => {
-                if let Some(node) = self.nodes.get_mut(&id) {
+                if let Some(node) = self.group.nodes.get_mut(&id) {
                     node.long_sync = true;
                 }
                 self.then(5..50, Then::Silence(id));
@@ -70,6 +76,7 @@ impl<S: SimStore> World<S> {
     fn succeed(&mut self, leader: u64, follower: u64) -> Step {
         self.count("leader lost in restarts");
         let others: Vec<u64> = self
+            .group
             .nodes
             .keys()
             .copied()
@@ -85,7 +92,7 @@ impl<S: SimStore> World<S> {
             self.network.cut(leader, id);
             let restarts = if id == follower { 1 } else { 3 };
             if self.rng.u32(0..4) < restarts {
-                self.crash(id, true)?;
+                self.crash_host(id, true)?;
             }
         }
         self.then(2..12, Then::Campaign(candidate));
@@ -100,7 +107,7 @@ impl<S: SimStore> World<S> {
             return;
         }
         let start = self.start_of(id);
-        if let Some(node) = self.nodes.get_mut(&id) {
+        if let Some(node) = self.group.nodes.get_mut(&id) {
             node.long_sync = true;
         }
         self.count("hanging disk of a sole voter");

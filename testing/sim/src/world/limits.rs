@@ -68,8 +68,9 @@ impl<S: SimStore> World<S> {
     }
 
     pub(super) fn store_snapshot(&mut self, id: u64, start: u64) -> Step {
-        let (now, election_ticks) = (self.now, self.node_options.peer.election_ticks as u64);
+        let (now, election_ticks) = (self.now, self.group.node_options.peer.election_ticks as u64);
         let is_full = self
+            .group
             .nodes
             .get(&id)
             .is_some_and(|node| node.full_disk_until > now);
@@ -114,7 +115,7 @@ impl<S: SimStore> World<S> {
         let sizes = entries.map(RaftMessage::size);
         let part_max = sizes
             .clone()
-            .fold(self.node_options.peer.committed_bytes_max, u64::max);
+            .fold(self.group.node_options.peer.committed_bytes_max, u64::max);
         let bytes: u64 = sizes.sum();
         let running = self.running(id, self.start_of(id)).filter(|_| bytes > 0);
         let turns = running.map_or(0, |running| {
@@ -130,14 +131,19 @@ impl<S: SimStore> World<S> {
 
     /// Checks the number of applied entries in a log, unless its compaction waits for a snapshot.
     pub(super) fn check_log_length(&self, id: u64) -> Step {
-        let Some(running) = self.nodes.get(&id).and_then(|node| node.running.as_ref()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get(&id)
+            .and_then(|node| node.running.as_ref())
+        else {
             return Ok(());
         };
-        let needs_snapshots = self.durability != raft_rocks_driver::Durability::Shared;
+        let needs_snapshots = self.group.durability != raft_rocks_driver::Durability::Shared;
         if running.is_making_snapshot || (needs_snapshots && running.snapshot_retry_at.is_some()) {
             return Ok(());
         }
-        let options = &self.node_options.log;
+        let options = &self.group.node_options.log;
         // Only leaders keep entries for others.
         let kept_max = if running.led_term == 0 && !running.replica.peer().is_leader() {
             let by_bytes = options.keep_bytes_max * 17 / 16 / ENTRY_BYTES_MIN + 2;

@@ -29,7 +29,7 @@ impl<S: SimStore> World<S> {
     }
 
     fn election_timeout(&self) -> Time {
-        self.node_options.peer.election_ticks as u64 * TICK
+        self.group.node_options.peer.election_ticks as u64 * TICK
     }
 
     /// Stops as many voters as all configurations in force allow. The others must commit a write.
@@ -43,13 +43,13 @@ impl<S: SimStore> World<S> {
         away.iter().try_for_each(|id| self.crash(*id, true))?;
         let deadline = self.now + AFTERMATH + WRITE_ELECTIONS * self.election_timeout();
         let mut proposed = None;
-        while proposed.is_none_or(|index| self.checks.last_committed() < index) {
+        while proposed.is_none_or(|index| self.group.checks.last_committed() < index) {
             if self.now > deadline {
                 return Err(("a quorum commits a write", self.describe()));
             }
             if let Some(status) = self.leader().and_then(|leader| self.status(leader)) {
                 proposed = Some(proposed.unwrap_or(u64::MAX).min(status.last_index + 1));
-                proposed = proposed.max(Some(self.checks.last_committed() + 1));
+                proposed = proposed.max(Some(self.group.checks.last_committed() + 1));
                 self.burst(status.id, 1..2)?;
             }
             self.run_until(1, |_| false)?;
@@ -60,7 +60,7 @@ impl<S: SimStore> World<S> {
     }
 
     fn set_away(&mut self, away: &[u64]) {
-        for node in self.nodes.values_mut() {
+        for node in self.group.nodes.values_mut() {
             node.is_away = away.contains(&node.id);
         }
     }
@@ -77,9 +77,9 @@ impl<S: SimStore> World<S> {
         self.rng.shuffle(&mut voters);
         let known = voters.iter().filter_map(|id| self.status(*id));
         let oldest = known.map(|status| status.commit).min().unwrap_or(0);
-        let mut in_force: Vec<_> = self.checks.since(oldest).cloned().collect();
+        let mut in_force: Vec<_> = self.group.checks.since(oldest).cloned().collect();
         // The leader may promote a lost learner before it notices the loss.
-        let is_lost = |id: &u64| self.nodes.get(id).is_none_or(|node| node.is_lost);
+        let is_lost = |id: &u64| self.group.nodes.get(id).is_none_or(|node| node.is_lost);
         let mut promoted = latest.clone();
         promoted
             .voters
@@ -109,10 +109,14 @@ impl<S: SimStore> World<S> {
         };
         self.run_until(WRITE_ELECTIONS, |world| {
             let is_busy = |id: &u64| {
-                let running = world.nodes.get(id).and_then(|node| node.running.as_ref());
+                let running = world
+                    .group
+                    .nodes
+                    .get(id)
+                    .and_then(|node| node.running.as_ref());
                 world.is_paused(*id) || running.is_some_and(|running| running.is_syncing)
             };
-            !world.nodes.keys().any(is_busy)
+            !world.group.nodes.keys().any(is_busy)
         })?;
         for _ in 0..TRANSFER_ATTEMPTS {
             self.rest()?;

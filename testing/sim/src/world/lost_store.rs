@@ -5,7 +5,7 @@ use raft_rocks_driver::core::{Request, RequestResult, Response, load_identity};
 use raft_rocks_driver::{MembershipError, NodeInfo, RequestError};
 
 use super::event::Event;
-use super::{SECOND, Step, World, info, unexplained};
+use super::{SECOND, Step, World, unexplained};
 use crate::checks::Broken;
 use crate::network::MILLISECOND;
 use crate::node::{Caller, LEVEL, Node};
@@ -22,9 +22,10 @@ impl<S: SimStore> World<S> {
         let lost = self.rng.choice(&members).copied().unwrap_or(0);
         let is_healthy = |id| {
             let node = self
+                .group
                 .nodes
                 .get(&id)
-                .filter(|node| id != lost && !node.is_lost);
+                .filter(|node| id != lost && !node.is_lost && !self.is_damaged(id));
             let state = node.and_then(Node::log).map(S::durable_hard_state);
             state.is_some_and(|state| state.commit >= changed_at)
         };
@@ -37,11 +38,17 @@ impl<S: SimStore> World<S> {
         let learners = conf_state.get_learners();
         let itself: Vec<u64> = learners.iter().copied().filter(|id| *id == lost).collect();
         let is_replaceable = is_quorum_with(&itself) && is_quorum_with(learners);
-        if !is_replaceable || !self.nodes.contains_key(&lost) {
+        if !is_replaceable || self.group.nodes.get(&lost).is_none_or(|node| node.is_lost) {
             return Ok(false);
         }
+        self.replace_store(lost)?;
+        Ok(true)
+    }
+
+    /// Gives up the store of a node, and lets an empty one ask for its place.
+    pub(super) fn replace_store(&mut self, lost: u64) -> Step {
         self.crash(lost, false)?;
-        if let Some(node) = self.nodes.get_mut(&lost) {
+        if let Some(node) = self.group.nodes.get_mut(&lost) {
             // The checks still need its log: it may have acknowledged entries.
             node.is_lost = true;
         }
@@ -51,16 +58,16 @@ impl<S: SimStore> World<S> {
         } else {
             self.destroy(lost)?
         };
-        self.joining.insert(lost, store);
+        self.group.joining.insert(lost, store);
         self.schedule(self.now + SECOND / 10, Event::Replace { lost });
-        Ok(true)
+        Ok(())
     }
 
     /// Returns the configuration of the highest index, if no log has a later change: that could
     /// remove the remaining healthy members.
     pub(super) fn latest_configuration(&self) -> Option<(u64, ConfState)> {
-        let (index, conf_state) = self.checks.latest_configuration()?;
-        let has_later_change = self.nodes.values().filter_map(Node::log).any(|log| {
+        let (index, conf_state) = self.group.checks.latest_configuration()?;
+        let has_later_change = self.group.nodes.values().filter_map(Node::log).any(|log| {
             let first = log.first_index().unwrap_or(0).max(index + 1);
             let end = log.last_index().unwrap_or(0) + 1;
             let context = raft::GetEntriesContext::empty(false);
@@ -76,11 +83,11 @@ impl<S: SimStore> World<S> {
     pub(super) fn unneeded_node(&self) -> Option<u64> {
         let (changed_at, conf_state) = self.latest_configuration()?;
         let knows = |id: &u64| {
-            let log = self.nodes.get(id).and_then(Node::log);
+            let log = self.group.nodes.get(id).and_then(Node::log);
             log.is_some_and(|log| log.durable_hard_state().commit >= changed_at)
         };
         let membership = self.status(self.leader()?)?.membership;
-        let mut nodes = self.nodes.values();
+        let mut nodes = self.group.nodes.values();
         let removed = nodes.find(|node| !node.is_lost && membership.is_retired(node.id))?;
         let mut voters = conf_state
             .get_voters()
@@ -92,7 +99,7 @@ impl<S: SimStore> World<S> {
     /// Destroys the group of node `old`, and returns its store. The data of a machine in the store remains.
     pub(super) fn destroy(&mut self, old: u64) -> Result<S, Broken> {
         self.crash(old, false)?;
-        let store = self.nodes.get_mut(&old).and_then(|node| {
+        let store = self.group.nodes.get_mut(&old).and_then(|node| {
             node.is_lost = true;
             node.destroyed_terms = (0..).map_while(|index| node.durable_term(index)).collect();
             node.store.take()
@@ -113,24 +120,26 @@ impl<S: SimStore> World<S> {
         Ok(store)
     }
 
-    /// Returns whether a member has lost its store and is not replaced yet.
+    /// Returns whether a member has lost its store and is not replaced yet, or may lose it.
     pub(super) fn misses_a_member(&self, conf_state: &ConfState) -> bool {
         let halves = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
-        let is_lost = |id: &u64| self.nodes.get(id).is_some_and(|node| node.is_lost);
-        halves.concat().iter().any(is_lost)
+        let is_lost = |id: &u64| self.group.nodes.get(id).is_some_and(|node| node.is_lost);
+        (halves.concat().iter()).any(|id| is_lost(id) || self.is_damaged(*id))
     }
 
     /// Asks the leader to replace a node, until it is done.
     pub(super) fn replace(&mut self, lost: u64) -> Step {
-        let (Some(store), Some(node)) = (self.joining.get(&lost), self.nodes.get_mut(&lost)) else {
+        if let Some(node) = self.group.nodes.get_mut(&lost) {
+            // The leader counts the version that asks.
+            node.level = LEVEL;
+        }
+        let Some(store) = self.group.joining.get(&lost) else {
             return Ok(());
         };
-        // The leader counts the version that asks.
-        node.level = LEVEL;
         let node = NodeInfo {
             id: 0,
             replaces: lost,
-            ..info(lost, store)?
+            ..self.info(lost, store)?
         };
         let again = self.now + self.rng.u64(20 * MILLISECOND..SECOND / 2);
         self.schedule(again, Event::Replace { lost });
@@ -145,7 +154,7 @@ impl<S: SimStore> World<S> {
     pub(super) fn finish_replacement(&mut self, lost: u64, result: RequestResult) -> Step {
         match result {
             Ok(Response::Joined { id, membership }) => {
-                let Some(store) = self.joining.remove(&lost) else {
+                let Some(store) = self.group.joining.remove(&lost) else {
                     return Ok(());
                 };
                 self.count("lost node joined again");
@@ -155,7 +164,7 @@ impl<S: SimStore> World<S> {
             }
             // It was removed on request.
             Err(RequestError::InvalidChange(MembershipError::RetiredId(id))) if id == lost => {
-                self.joining.remove(&lost);
+                self.group.joining.remove(&lost);
                 Ok(())
             }
             // The leader has heard of it recently, for instance.

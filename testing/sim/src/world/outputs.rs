@@ -20,11 +20,21 @@ impl<S: SimStore> World<S> {
 
     /// Adds a request to the next turn of a node.
     pub(super) fn enqueue(&mut self, id: u64, request: Request, caller: Caller) {
+        self.enqueue_with(id, |number| Input::Request(request, number), caller);
+    }
+
+    /// Adds the input of a request or a read, which needs its number.
+    pub(super) fn enqueue_with(
+        &mut self,
+        id: u64,
+        input: impl FnOnce(u64) -> Input<u64>,
+        caller: Caller,
+    ) {
         self.requests += 1;
         let number = self.requests;
         if let Some(running) = self.running(id, self.start_of(id)) {
             running.requests.insert(number, (caller, running.ticks));
-            running.mailbox.push(Input::Request(request, number));
+            running.mailbox.push(input(number));
         }
     }
 
@@ -73,7 +83,7 @@ impl<S: SimStore> World<S> {
         }
         let (is_holding, peer) = (replica.is_holding(), replica.peer());
         let retired = peer.membership().retired.clone();
-        self.checks.retire(retired);
+        self.group.checks.retire(retired);
         if is_holding {
             self.count("turn at the memory limit");
         }
@@ -101,7 +111,7 @@ impl<S: SimStore> World<S> {
 
     /// Schedules the syncs, deferred reads, applies and next turn of a node.
     pub(super) fn go_on(&mut self, id: u64) {
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return;
         };
         let start = node.start;
@@ -193,7 +203,7 @@ impl<S: SimStore> World<S> {
                 Action::Compact(to) => failure = failure.or(self.compact(id, to).err()),
                 Action::SaveIdentity(identity) => {
                     self.follow_identity(id, &identity)?;
-                    let store = self.nodes.get(&id).and_then(Node::log);
+                    let store = self.group.nodes.get(&id).and_then(Node::log);
                     failure = failure.or(store.and_then(|log| save_identity(log, &identity).err()));
                 }
                 // Streams have no frames here, and the checks ask the replica for the rest.
@@ -216,15 +226,15 @@ impl<S: SimStore> World<S> {
         let running = self.running(id, self.start_of(id));
         let term = running.map_or(0, |running| running.replica.peer().term());
         let first = committed.entries.first().map_or(1, |entry| entry.index);
-        let before = self.checks.configuration_before(first);
+        let before = self.group.checks.configuration_before(first);
         for entry in &committed.entries {
             let index = entry.index;
-            if self.checks.commits(id, entry, term)? {
+            if self.group.checks.commits(id, entry, term)? {
                 self.check_quorum(id, &before, index, entry.term)?;
                 self.check_promotion(id, index, committed)?;
             }
             if let Some(Ok((conf_state, membership))) = committed.changes.get(&index) {
-                self.checks.changes(id, index, conf_state)?;
+                self.group.checks.changes(id, index, conf_state)?;
                 self.check_levels(id, index, membership)?;
             }
         }
@@ -236,12 +246,12 @@ impl<S: SimStore> World<S> {
         if identity.diverged != 0 {
             self.check_diverged(id, identity.diverged)?;
         }
-        let node = self.nodes.get_mut(&id);
+        let node = self.group.nodes.get_mut(&id);
         let Some(node) = node.filter(|node| identity.removed && !node.removed) else {
             return Ok(());
         };
         node.removed = true;
-        if !self.checks.is_retired(id) {
+        if !self.group.checks.is_retired(id) {
             let found = format!("no committed change has removed {id}");
             return Err(("only a removed node leaves", found));
         }

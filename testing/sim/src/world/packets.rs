@@ -20,6 +20,10 @@ impl<S: SimStore> World<S> {
             envelope.packet.raft_messages(),
             Refusal::of(&envelope.packet),
         );
+        if envelope.packet.group != self.group.id {
+            let found = format!("{id} sends one for group {}", envelope.packet.group);
+            return Err(("a packet stays in its group", found));
+        }
         for message in messages {
             self.check_vote(message)?;
             self.crash_after_vote(id, message);
@@ -41,7 +45,7 @@ impl<S: SimStore> World<S> {
         if let Some(Refusal::Request(number)) = refusal {
             self.count_forwarded(id, number);
             // A transport does not repeat a packet after a restart of its receiver.
-            let receiver = self.receiver(&envelope.address);
+            let receiver = self.group.receiver(&envelope.address);
             start = Some(receiver.map_or(0, |receiver| self.start_of(receiver)));
         }
         self.report_loss(id, &envelope, fate.arrivals.is_empty());
@@ -104,14 +108,14 @@ impl<S: SimStore> World<S> {
         }
     }
 
-    fn report(&mut self, node: u64, delay: Time, input: Input<u64>) {
+    pub(super) fn report(&mut self, node: u64, delay: Time, input: Input<u64>) {
         let (start, input) = (self.start_of(node), Box::new(input));
         self.schedule(self.now + delay, Event::Report { node, start, input });
     }
 
     pub(super) fn deliver(&mut self, envelope: Envelope, start: Option<u64>) -> Step {
         let Envelope { address, packet } = envelope;
-        let Some(id) = self.receiver(&address) else {
+        let Some(id) = self.group.receiver(&address) else {
             return Ok(());
         };
         let (is_raft, joins_turn) = (!packet.raft_messages().is_empty(), self.rng.u32(0..8) == 0);
@@ -141,7 +145,7 @@ impl<S: SimStore> World<S> {
         let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
         let mut data = Vec::new();
         let mut found = 0;
-        if let Some(store) = self.nodes.get(&from).and_then(Node::log) {
+        if let Some(store) = self.group.nodes.get(&from).and_then(Node::log) {
             let opened = store.open_snapshot();
             if let Some((at, mut reader)) = opened.map_err(|e| unexplained(from)(e.into()))? {
                 found = at;
@@ -180,7 +184,7 @@ impl<S: SimStore> World<S> {
 
     /// Returns whether a node has accepted the snapshot. It checks the sender like that of any packet.
     fn receive_snapshot(&mut self, stream: Stream) -> Result<bool, Broken> {
-        let Some(id) = self.receiver(&stream.envelope.address) else {
+        let Some(id) = self.group.receiver(&stream.envelope.address) else {
             return Ok(false);
         };
         let refused = |world: &mut Self| {

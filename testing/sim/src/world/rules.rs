@@ -14,7 +14,13 @@ use raft_rocks_driver::node_number;
 impl<S: SimStore> World<S> {
     /// Returns whether these nodes are a quorum, with voters of two zones if there are several.
     pub(super) fn can_commit(&self, conf_state: &ConfState, has: impl Fn(u64) -> bool) -> bool {
-        let zone = |id: &u64| self.node_options.peer.commit_zones.get(&node_number(*id));
+        let zone = |id: &u64| {
+            self.group
+                .node_options
+                .peer
+                .commit_zones
+                .get(&node_number(*id))
+        };
         let halves = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
         let spans_zones = |voters: &&[u64]| {
             let all: BTreeSet<_> = voters.iter().map(zone).collect();
@@ -28,25 +34,37 @@ impl<S: SimStore> World<S> {
     pub(super) fn check_quorum(&self, id: u64, before: &ConfState, index: u64, term: u64) -> Step {
         let has = |id: u64| {
             let durable = self
+                .group
                 .nodes
                 .get(&id)
                 .and_then(|node| node.durable_term(index));
             durable.is_some_and(|found| found.is_none_or(|found| found == term))
         };
-        let running = self.nodes.get(&id).and_then(|node| node.running.as_ref());
+        let running = self
+            .group
+            .nodes
+            .get(&id)
+            .and_then(|node| node.running.as_ref());
         let after = running.map(|running| running.replica.peer().conf_state());
         if is_quorum(before, has) || after.is_some_and(|after| is_quorum(after, has)) {
             return Ok(());
         }
         // A leader with a slow disk may not have reached the last change yet.
         if self
+            .group
             .checks
             .last_two(index)
             .any(|of_leader| is_quorum(of_leader, has))
         {
             return Ok(());
         }
-        let having: Vec<u64> = self.nodes.keys().copied().filter(|id| has(*id)).collect();
+        let having: Vec<u64> = self
+            .group
+            .nodes
+            .keys()
+            .copied()
+            .filter(|id| has(*id))
+            .collect();
         Err((
             "committed entries are durable on a quorum",
             format!("{id} hands out {index}, durable on {having:?} of {before:?}"),
@@ -58,8 +76,8 @@ impl<S: SimStore> World<S> {
         let Some(Ok((conf_state, _))) = committed.changes.get(&index) else {
             return Ok(());
         };
-        let before = self.checks.configuration_before(index);
-        for node in self.nodes.values_mut() {
+        let before = self.group.checks.configuration_before(index);
+        for node in self.group.nodes.values_mut() {
             node.is_demoted |= before.get_voters().contains(&node.id)
                 && conf_state.get_learners().contains(&node.id);
         }
@@ -71,12 +89,12 @@ impl<S: SimStore> World<S> {
         for voter in promoted {
             self.count("learner promoted");
             self.note(|| format!("node {voter} becomes a voter at {index}"));
-            let node = self.nodes.get(&voter);
+            let node = self.group.nodes.get(&voter);
             if node.is_some_and(|node| node.is_demoted) {
                 let found = format!("{id} promotes {voter} at {index}");
                 return Err(("a demoted node stays a learner", found));
             }
-            let has = index.saturating_sub(self.node_options.peer.promote_lag_max + 1);
+            let has = index.saturating_sub(self.group.node_options.peer.promote_lag_max + 1);
             if node.and_then(|node| node.durable_term(has)).is_none() {
                 return Err((
                     "promoted learners have caught up",
@@ -89,7 +107,7 @@ impl<S: SimStore> World<S> {
 
     /// Checks the changes of a node's log since the last call.
     pub(super) fn check_log(&mut self, id: u64) -> Step {
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.group.nodes.get_mut(&id) else {
             return Ok(());
         };
         let written = &mut node.written;
@@ -110,7 +128,7 @@ impl<S: SimStore> World<S> {
             let entries = store.entries(first, first + 1, None, context);
             for entry in entries.map_err(raft)? {
                 let before = store.term(first - 1).ok();
-                self.checks.written(id, &entry, before)?;
+                self.group.checks.written(id, &entry, before)?;
             }
         }
         let mut low = last + 1;
@@ -137,7 +155,7 @@ impl<S: SimStore> World<S> {
             running.terms.insert(entry.index, entry.term);
             written.insert((entry.index, entry.term));
             let before = store.term(entry.index - 1).ok();
-            self.checks.written(id, &entry, before)?;
+            self.group.checks.written(id, &entry, before)?;
         }
         Ok(())
     }
@@ -146,9 +164,9 @@ impl<S: SimStore> World<S> {
     pub(super) fn check_vote(&mut self, message: &Message) -> Step {
         let (from, term) = (message.from, message.term);
         match message.get_msg_type() {
-            MessageType::MsgRequestVote => self.checks.votes(from, term, from),
+            MessageType::MsgRequestVote => self.group.checks.votes(from, term, from),
             MessageType::MsgRequestVoteResponse if !message.reject => {
-                self.checks.votes(from, term, message.to)
+                self.group.checks.votes(from, term, message.to)
             }
             _ => Ok(()),
         }
@@ -156,11 +174,11 @@ impl<S: SimStore> World<S> {
 
     /// Checks that no other leader is elected while a leader serves reads alone.
     fn check_leases(&mut self) -> Step {
-        let (now, latest) = (self.now(), self.led_term);
-        if self.node_options.peer.lease.is_none() {
+        let (now, latest) = (self.now(), self.group.led_term);
+        if self.group.node_options.peer.lease.is_none() {
             return Ok(());
         }
-        for node in self.nodes.values_mut() {
+        for node in self.group.nodes.values_mut() {
             let Some(running) = node.running.as_mut() else {
                 continue;
             };
@@ -177,10 +195,15 @@ impl<S: SimStore> World<S> {
 
     /// Checks that the oldest request of a node has not outlived its timeout.
     pub(super) fn check_responses(&self, id: u64) -> Step {
-        let Some(running) = self.nodes.get(&id).and_then(|node| node.running.as_ref()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get(&id)
+            .and_then(|node| node.running.as_ref())
+        else {
             return Ok(());
         };
-        let options = &self.node_options.peer;
+        let options = &self.group.node_options.peer;
         let timeout = options.request_ticks.max(2 * options.election_ticks as u64);
         match running.requests.first_key_value() {
             Some((request, (caller, since))) if running.ticks > since + timeout + 1 => {
@@ -193,7 +216,7 @@ impl<S: SimStore> World<S> {
 
     /// Checks that neither the disk nor the machine delays the ticks.
     pub(super) fn check_ticks(&self, id: u64) -> Step {
-        let Some(node) = self.nodes.get(&id) else {
+        let Some(node) = self.group.nodes.get(&id) else {
             return Ok(());
         };
         let Some(running) = node.running.as_ref() else {
@@ -214,7 +237,12 @@ impl<S: SimStore> World<S> {
     /// Checks that a node begins an election only with a durable log: behind a hanging disk it could not
     /// vote for itself, and raft-rs panics in a sole voter.
     pub(super) fn check_campaign(&mut self, id: u64) -> Step {
-        let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get_mut(&id)
+            .and_then(|n| n.running.as_mut())
+        else {
             return Ok(());
         };
         let status = running.replica.peer().status();
@@ -243,7 +271,12 @@ impl<S: SimStore> World<S> {
     }
 
     pub(super) fn check_role(&mut self, id: u64) -> Step {
-        let Some(running) = self.nodes.get_mut(&id).and_then(|n| n.running.as_mut()) else {
+        let Some(running) = self
+            .group
+            .nodes
+            .get_mut(&id)
+            .and_then(|n| n.running.as_mut())
+        else {
             return Ok(());
         };
         if !running.replica.peer().is_leader() {
@@ -260,10 +293,11 @@ impl<S: SimStore> World<S> {
         }
         running.led_term = status.term;
         self.note(|| format!("node {id} leads in term {}", status.term));
-        self.checks.leads(id, status.term)?;
-        self.led_term = self.led_term.max(status.term);
+        self.group.checks.leads(id, status.term)?;
+        self.group.led_term = self.group.led_term.max(status.term);
         self.check_leases()?;
-        self.checks
+        self.group
+            .checks
             .is_complete(id, status.term, status.first_index, |index| {
                 store.term(index).ok()
             })

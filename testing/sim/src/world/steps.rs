@@ -20,7 +20,7 @@ impl<S: SimStore> World<S> {
         };
         running.ticked = at;
         running.ticks += 1;
-        let tick = self.nodes.get(&id).map_or(TICK, |node| node.tick);
+        let tick = self.group.nodes.get(&id).map_or(TICK, |node| node.tick);
         self.schedule(self.now + tick, Event::Tick { node: id, start });
         self.input(id, Input::Tick)?;
         self.check_responses(id)
@@ -75,7 +75,7 @@ impl<S: SimStore> World<S> {
 
     pub(super) fn apply(&mut self, id: u64, start: u64, took: Time) -> Step {
         let persists = self.rng.u32(0..10) < 2;
-        let alteration = self.nodes.get(&id).and_then(|node| node.alteration);
+        let alteration = self.group.nodes.get(&id).and_then(|node| node.alteration);
         let Some(running) = self.running(id, start) else {
             return Ok(());
         };
@@ -121,9 +121,9 @@ impl<S: SimStore> World<S> {
             ));
         }
         for (index, history) in trail {
-            self.checks.applies(id, index, history)?;
+            self.group.checks.applies(id, index, history)?;
         }
-        self.checks.keeps(id, applied, &conf_state)?;
+        self.group.checks.keeps(id, applied, &conf_state)?;
         self.carry_out(id, output)?;
         self.after(id)
     }

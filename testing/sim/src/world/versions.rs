@@ -21,9 +21,10 @@ impl<S: SimStore> World<S> {
     /// Upgrades a node that restarts, at the latest when the faults end.
     pub(super) fn upgrade(&mut self, id: u64) {
         let calm = self.calm;
-        if let Some(node) = self.nodes.get_mut(&id)
+        if let Some(node) = self.group.nodes.get_mut(&id)
             && node.level < LEVEL
             && node.start > 0
+            && node.running.is_none()
             && (calm || (node.start + id).is_multiple_of(2))
         {
             node.level = LEVEL;
@@ -35,7 +36,12 @@ impl<S: SimStore> World<S> {
     /// Checks that all members support what the cluster uses.
     pub(super) fn check_levels(&self, id: u64, index: u64, membership: &Membership) -> Step {
         let used = membership.level;
-        let supports = |id| self.nodes.get(&id).is_none_or(|node| node.level >= used);
+        let supports = |id| {
+            self.group
+                .nodes
+                .get(&id)
+                .is_none_or(|node| node.level >= used)
+        };
         match membership.nodes.iter().find(|node| !supports(node.id)) {
             None => Ok(()),
             Some(early) => Err((

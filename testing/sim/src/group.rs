@@ -1,0 +1,60 @@
+//! A simulated group: its nodes, its clients, and what the checks know about it.
+
+use std::collections::BTreeMap;
+
+use raft_rocks_driver::{Durability, NodeOptions, node_number};
+use raft_storage_conformance::linearizability::Operation;
+
+use super::checks::Checks;
+use super::client::Client;
+use super::network::Time;
+use super::node::Node;
+use super::store::SimStore;
+use super::swarm;
+
+pub(crate) struct Group<S: SimStore> {
+    pub id: u64,
+    pub nodes: BTreeMap<u64, Node<S>>,
+    /// The new stores of lost nodes, until they have joined.
+    pub joining: BTreeMap<u64, S>,
+    pub checks: Checks,
+    pub clients: Vec<Client>,
+    pub history: Vec<Operation>,
+    pub durability: Durability,
+    pub node_options: NodeOptions,
+    pub reads_only_until: Time,
+    /// The highest term with a leader.
+    pub led_term: u64,
+}
+
+impl<S: SimStore> Group<S> {
+    pub(crate) fn new(id: u64, rng: &mut fastrand::Rng) -> Self {
+        let durabilities = [Durability::Memory, Durability::Own, Durability::Shared];
+        Group {
+            id,
+            nodes: BTreeMap::new(),
+            joining: BTreeMap::new(),
+            checks: Checks::default(),
+            clients: (0..4).map(|at| Client::new(at % 2 == 0)).collect(),
+            history: Vec::new(),
+            durability: rng.choice(durabilities).unwrap_or(Durability::Memory),
+            node_options: swarm::draw(rng),
+            reads_only_until: 0,
+            led_term: 0,
+        }
+    }
+
+    /// Returns the node that has its store on this host.
+    pub(crate) fn node_on(&self, host: u64) -> Option<u64> {
+        let mut nodes = self.nodes.values();
+        let node = nodes.find(|node| node_number(node.id) == host && !node.is_lost)?;
+        Some(node.id)
+    }
+
+    /// Returns the node that runs at this address.
+    pub(crate) fn receiver(&self, address: &str) -> Option<u64> {
+        let mut nodes = self.nodes.values();
+        let node = nodes.find(|node| node.running.is_some() && node.address == address)?;
+        Some(node.id)
+    }
+}

@@ -1,0 +1,295 @@
+//! Damaged hosts, which gather reports from the other members and follow the driver's [`remedy`].
+//!
+//! The simulation keeps the data of a damaged store, so a repair only reopens it. The checks before a
+//! replacement read the stores, and use neither the reports nor the remedy.
+
+use std::collections::BTreeMap;
+
+use raft_rocks_driver::core::Input;
+use raft_rocks_driver::recovery::{
+    Damage, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy,
+};
+use raft_rocks_driver::{Consistency, node_number};
+
+use super::event::{Event, Then};
+use super::{REST, Step, World};
+use crate::checks::{Broken, is_quorum};
+use crate::group::Group;
+use crate::host::Recovery;
+use crate::network::{MILLISECOND, Time};
+use crate::node::{Caller, Node};
+use crate::store::SimStore;
+
+/// The obstacles after which an operator repairs the store.
+const OBSTACLES_MAX: u32 = 16;
+
+impl<S: SimStore> World<S> {
+    fn recovery(&mut self, host: u64) -> Option<&mut Recovery> {
+        self.hosts.get_mut(&host)?.recovery.as_mut()
+    }
+
+    /// Returns since when the host of a node knows of damage.
+    fn damaged_since(&self, id: u64) -> Option<Time> {
+        Some(self.hosts.get(&node_number(id))?.recovery.as_ref()?.since)
+    }
+
+    pub(super) fn is_damaged(&self, id: u64) -> bool {
+        self.damaged_since(id).is_some()
+    }
+
+    /// Damages the host of a node, and sometimes damages or crashes another one.
+    pub(super) fn damage(&mut self, id: u64) -> Result<bool, Broken> {
+        if self.is_damaged(id) {
+            return Ok(false);
+        }
+        let other = self
+            .any_running()
+            .filter(|other| *other != id && !self.is_damaged(*other));
+        self.damage_host(id)?;
+        match (other, self.rng.u32(0..4)) {
+            (Some(other), 0) => {
+                self.count("two hosts damaged");
+                self.damage_host(other)?;
+                self.request_reports(node_number(other))?;
+            }
+            (Some(other), 1) => {
+                self.count("damage with a host down");
+                self.crash_host(other, false)?;
+            }
+            _ => {}
+        }
+        self.request_reports(node_number(id))?;
+        Ok(true)
+    }
+
+    fn damage_host(&mut self, id: u64) -> Step {
+        let kinds = [
+            Damage::Latent,
+            Damage::AtStart,
+            Damage::WhileRunning,
+            Damage::Unusable,
+        ];
+        let damage = self.rng.choice(kinds).unwrap_or(Damage::Latent);
+        let recovery = Recovery {
+            damage,
+            since: self.now,
+            stopped: (damage != Damage::Latent).then_some(self.group.id),
+            is_closed: false,
+            tried: Tried::default(),
+            limits: Limits {
+                is_enabled: self.rng.u32(0..16) != 0,
+                repairs_left: self.rng.usize(0..3),
+                replacements_left: self.rng.usize(0..16),
+            },
+            asked_at: 0,
+            reports: BTreeMap::new(),
+            obstacles: 0,
+        };
+        self.host(id).recovery = Some(recovery);
+        let host = node_number(id);
+        self.note(|| format!("host {host} is damaged: {damage:?}"));
+        self.mark_stores(host, true)?;
+        match damage {
+            Damage::Latent => Ok(()),
+            Damage::AtStart => self.close(host),
+            Damage::WhileRunning | Damage::Unusable => self.crash(id, true),
+        }
+    }
+
+    fn mark_stores(&mut self, host: u64, is_damaged: bool) -> Step {
+        self.on_host(host, |world, id| {
+            if let Some(store) = world.group.nodes.get(&id).and_then(Node::log) {
+                store.set_damaged(is_damaged);
+            }
+            Ok(())
+        })
+    }
+
+    fn close(&mut self, host: u64) -> Step {
+        if let Some(recovery) = self.recovery(host) {
+            recovery.is_closed = true;
+        }
+        self.crash_host(host, true)
+    }
+
+    /// Asks every node that the host can reach for a linearizable read.
+    fn request_reports(&mut self, host: u64) -> Step {
+        let runs = |group: &Group<S>| {
+            let node = group.node_on(host).and_then(|id| group.nodes.get(&id));
+            node.is_some_and(|node| node.running.is_some())
+        };
+        let (asked_at, is_serving) = (self.now, self.groups().any(runs));
+        if let Some(recovery) = self.recovery(host) {
+            (recovery.asked_at, recovery.reports) = (asked_at, BTreeMap::new());
+            recovery.is_closed |= !is_serving && recovery.damage != Damage::Latent;
+        }
+        let at = self.now + self.rng.u64(10 * MILLISECOND..150 * MILLISECOND);
+        self.schedule(at, Event::Decide { host });
+        self.on_host(host, |world, _| {
+            let ids: Vec<u64> = world.group.nodes.keys().copied().collect();
+            for id in ids {
+                if world.is_paused(id) || world.network.is_cut(host, id) {
+                    continue;
+                }
+                let read = |number| Input::Read(Consistency::Linearizable, number);
+                world.enqueue_with(id, read, Caller::Recovery { host, asked_at });
+                world.after(id)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Sends the report of a node that has served its read.
+    pub(super) fn report_to(&mut self, host: u64, asked_at: Time, id: u64) {
+        let running = self.running(id, self.start_of(id));
+        let status = running.map(|running| running.replica.status());
+        let Some(status) =
+            status.filter(|status| !status.removed && !self.network.is_cut(id, host))
+        else {
+            return;
+        };
+        let (group, is_intact) = (self.group.id, !self.is_damaged(id));
+        if let Some(recovery) = self.recovery(host).filter(|of| of.asked_at == asked_at) {
+            let report = Report::new(&status.raft, is_intact);
+            recovery.reports.entry(group).or_default().push(report);
+        }
+    }
+
+    /// Asks for the next step of a damaged host, and takes it.
+    pub(super) fn decide(&mut self, host: u64) -> Step {
+        let Some(remedy) = self.remedy_for(host) else {
+            return Ok(());
+        };
+        self.note(|| format!("host {host}: {remedy:?}"));
+        let helps = self.rng.u32(0..5) == 0;
+        let Some(recovery) = self.recovery(host) else {
+            return Ok(());
+        };
+        match remedy {
+            Remedy::Replace => return self.replace_host(host),
+            Remedy::Reread | Remedy::Repair | Remedy::Verify if helps => {
+                self.count("damaged store repaired");
+                return self.reopen(host);
+            }
+            Remedy::Reread => recovery.tried.reread = true,
+            Remedy::Repair => recovery.tried.repair = true,
+            Remedy::Verify => recovery.tried.verify = true,
+            Remedy::Close => {
+                self.count("damaged host closed");
+                self.close(host)?;
+            }
+            Remedy::KeepRunning(_) | Remedy::Refuse(_) => {
+                recovery.obstacles += 1;
+                if recovery.obstacles > OBSTACLES_MAX {
+                    return self.reopen(host);
+                }
+                self.count(match remedy {
+                    Remedy::Refuse(_) => "replacement refused",
+                    _ => "damaged host keeps running",
+                });
+            }
+        }
+        self.request_reports(host)
+    }
+
+    fn remedy_for(&self, host: u64) -> Option<Remedy> {
+        let recovery = self.hosts.get(&host)?.recovery.as_ref()?;
+        let describe = |group: &Group<S>| {
+            let id = group.node_on(host)?;
+            let running = group.nodes.get(&id)?.running.as_ref();
+            Some(GroupReports {
+                group: group.id,
+                id: Some(id),
+                conf_state: running.map(|running| running.replica.peer().conf_state().clone()),
+                reports: recovery.reports.get(&group.id).cloned().unwrap_or_default(),
+            })
+        };
+        let mut groups: Vec<_> = self.groups().filter_map(describe).collect();
+        groups.sort_by_key(|known| known.group);
+        Some(remedy(&Situation {
+            damage: recovery.damage,
+            is_serving: !recovery.is_closed,
+            tried: recovery.tried,
+            limits: recovery.limits,
+            groups: &groups,
+        }))
+    }
+
+    fn reopen(&mut self, host: u64) -> Step {
+        self.note(|| format!("host {host} is intact again"));
+        self.host(host).recovery = None;
+        self.mark_stores(host, false)?;
+        self.on_host(host, Self::start)
+    }
+
+    fn replace_host(&mut self, host: u64) -> Step {
+        let asked_at = self.recovery(host).map_or(0, |recovery| recovery.asked_at);
+        let mut groups = 0;
+        self.on_host(host, |world, id| {
+            groups += 1;
+            world.check_replaceable(id, asked_at)?;
+            world.replace_store(id)?;
+            world.remove_zones();
+            Ok(())
+        })?;
+        self.host(host).recovery = None;
+        self.count("damaged store replaced");
+        // The others may forget their last commits.
+        self.then(0..100, Then::CrashAll);
+        if groups > 1 {
+            self.count("store of several groups replaced");
+        }
+        Ok(())
+    }
+
+    /// Removes the commit zones, as an operator must if a zone has lost its last voter.
+    fn remove_zones(&mut self) {
+        self.group.node_options.peer.commit_zones.clear();
+        let ids: Vec<u64> = self.group.nodes.keys().copied().collect();
+        for id in ids {
+            self.report(id, 0, Input::CommitZones(BTreeMap::new()));
+        }
+    }
+
+    /// Checks that a group can do without the store of a node. Damage after the request for reports is a
+    /// second fault, of which the host cannot know.
+    fn check_replaceable(&self, lost: u64, asked_at: Time) -> Step {
+        let (nodes, checks) = (&self.group.nodes, &self.group.checks);
+        if nodes.get(&lost).is_some_and(|node| node.running.is_some()) {
+            return Err(("only a closed store is replaced", format!("{lost} runs")));
+        }
+        let remains = |id: u64| id != lost && nodes.get(&id).is_some_and(|node| !node.is_lost);
+        let is_intact =
+            |id: u64| remains(id) && self.damaged_since(id).is_none_or(|since| since > asked_at);
+        // A log that has the last committed entry has all earlier ones.
+        if let Some((index, term)) = checks.last_committed_entry() {
+            let has = |node: &Node<S>| {
+                let durable = node.durable_term(index).filter(|_| remains(node.id));
+                durable.is_some_and(|found| found.is_none_or(|found| found == term))
+            };
+            if !nodes.values().any(has) {
+                let found = format!("only {lost} has entry {index}");
+                return Err(("a replaced store holds no last copy", found));
+            }
+        }
+        match checks.latest_configuration() {
+            Some((_, conf_state)) if !is_quorum(conf_state, is_intact) => {
+                let found = format!("{lost} is replaced in {conf_state:?}\n{}", self.describe());
+                Err(("a replaced store leaves an intact quorum", found))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs until no host is damaged.
+    pub(super) fn finish_recoveries(&mut self) -> Step {
+        let deadline = self.now + REST;
+        while self.hosts.values().any(|host| host.recovery.is_some()) {
+            if self.now > deadline {
+                return Err(("every recovery ends", self.describe()));
+            }
+            self.next_event()?;
+        }
+        Ok(())
+    }
+}
