@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 
 use super::Replica;
 use super::messages::Action;
@@ -99,6 +99,8 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Passes a message to raft. Messages with entries wait while the disk is busy.
     fn step(&mut self, message: Message) {
+        // The candidate still counts this removed node, and cannot win if its log is shorter.
+        self.is_quiet &= message.get_msg_type() != MessageType::MsgRequestPreVote;
         if !has_entries(&message) {
             self.peer.step(message);
         } else if self.held.is_empty() && self.memory.unpersisted.has_room() {
