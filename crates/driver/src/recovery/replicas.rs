@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::consensus::peer::Consistency;
 use crate::model::error::Error;
+use crate::model::membership::Membership;
 use crate::model::state_machine::StateMachine;
 use crate::node::Node;
 use crate::replica::NodeStatus;
@@ -21,6 +22,7 @@ pub(super) trait AnyNode: Send + Sync {
     fn status(&self) -> Boxed<'_, Option<NodeStatus>>;
     /// Returns whether a linearizable read succeeds: the node reaches a leader, and has caught up.
     fn can_read(&self) -> Boxed<'_, bool>;
+    fn membership(&self) -> Membership;
     fn stop_cause(&self) -> Option<Arc<Error>>;
     fn shutdown(&self) -> Boxed<'_, ()>;
 }
@@ -32,6 +34,10 @@ impl<M: StateMachine> AnyNode for Node<M> {
 
     fn can_read(&self) -> Boxed<'_, bool> {
         Box::pin(async { self.read(Consistency::Linearizable).await.is_ok() })
+    }
+
+    fn membership(&self) -> Membership {
+        Node::membership(self)
     }
 
     fn stop_cause(&self) -> Option<Arc<Error>> {

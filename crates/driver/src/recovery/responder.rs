@@ -53,7 +53,7 @@ pub(super) fn install(site: &Arc<Site>) {
         }
         let in_progress = Arc::clone(&in_progress);
         runtime.spawn(async move {
-            let response = respond(&site, content).await;
+            let response = respond(&site, &packet, content).await;
             if let Some((response, id)) = response.zip(site.any_id()) {
                 site.exchange.send(id, &packet.from_address, key, response);
             }
@@ -63,12 +63,24 @@ pub(super) fn install(site: &Arc<Site>) {
     *site.exchange.host.0.recovery.write() = Some(Arc::new(handler));
 }
 
-async fn respond(site: &Arc<Site>, request: Content) -> Option<Content> {
+async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<Content> {
     match request {
         Content::ReportsRequest(request) => {
             Some(Content::Reports(reports(site, request.groups).await))
         }
         Content::EntriesRequest(request) => {
+            // The certificate of a removed node stays valid. A closed store may not know the membership.
+            if let Some(node) = site.replicas.get(request.group) {
+                if node.membership().is_removed(packet.from) {
+                    return Some(Content::Entries(Entries::default()));
+                }
+            } else if site
+                .record
+                .group(request.group)
+                .is_some_and(|known| !known.peers.contains(&packet.from_address))
+            {
+                return None;
+            }
             let site = Arc::clone(site);
             let read = blocking(move || Ok(entries(&site, &request))).await;
             read.ok()?.map(Content::Entries)

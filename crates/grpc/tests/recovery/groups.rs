@@ -158,3 +158,19 @@ async fn damage_in_a_snapshot_for_a_follower_starts_the_remedies() {
     first.assert_complete(REPLACED + 1).await;
     assert_eq!((second.calls(), third.calls()), (1, 1));
 }
+
+/// Its certificate stays valid, so the members have to refuse it.
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_node_gets_no_entries() {
+    let [first, second, mut third] = start_hosts::<3>(&[(1, THREE)]).await;
+    third.stop().await;
+    for node in [first.voter(1).await, second.voter(1).await] {
+        until("the removal", async || {
+            let _ = node.remove(3).await;
+            node.membership().is_retired(3).then_some(())
+        })
+        .await;
+    }
+    damage_entry(third.dir.path(), 1, 3);
+    assert_eq!(obstacle(&mut third).await, Obstacle::NotMember { group: 1 });
+}
