@@ -325,6 +325,9 @@ impl<S: LogStore, R> Replica<S, R> {
             self.peer.tick_quietly(now);
         } else {
             self.peer.tick(now);
+        }
+        // Members that have forgotten a removal still need the node's vote.
+        if !self.is_quiet || self.peer.membership().node(self.peer.id()).is_some() {
             self.publish_address();
         }
         self.expire(self.peer.ticks());
