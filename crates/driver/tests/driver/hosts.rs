@@ -450,22 +450,26 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap();
-        let propose = || node.propose(vec![b'x'; 800]);
-        runtime.block_on(async { <[_; 3]>::from(tokio::join!(propose(), propose(), propose())) })
+        runtime.block_on(async {
+            let propose = |node: Node<Gated>| async move { node.propose(vec![b'x'; 800]).await };
+            JoinSet::from_iter(vec![node; 10].into_iter().map(propose))
+                .join_all()
+                .await
+        })
     });
-    let bytes = || hosts.hosts[&2].0.status().request_bytes;
     // A heartbeat and its response may be among them, and the last one may be on its way into the mailbox.
     until_blocking("the requests", || {
-        (bytes() == 2400 && hosts.network.traffic().delivered >= sent + 3).then_some(())
+        (hosts.network.traffic().delivered >= sent + 10).then_some(())
     });
     let results = tokio::task::spawn_blocking(|| proposals.join().unwrap())
         .await
         .unwrap();
+    let is_busy = |result: &Result<_, _>| *result == Err(RequestError::Busy);
+    assert!(results.iter().any(is_busy), "{results:?}");
     assert!(
-        results[0].is_ok()
-            && results
-                .iter()
-                .all(|result| matches!(result, Ok(_) | Err(RequestError::Busy))),
+        results
+            .iter()
+            .all(|result| result.is_ok() || is_busy(result)),
         "{results:?}"
     );
     let applied = results.iter().filter(|result| result.is_ok()).count();
