@@ -46,10 +46,16 @@ async fn request_ends_when_its_node_is_unreachable() {
     cluster.adapt = Box::new(|options| options.peer.request_ticks = 100_000);
     let cluster = cluster.start(&[1, 2, 3]).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    // A follower that has not heard of the leader would forward nothing.
+    retried("a read", || follower.read(Consistency::Linearizable)).await;
     cluster.network.isolate(&address(leader.id()));
     let asking = follower.clone();
     let asked = tokio::spawn(async move { asking.propose("lost").await });
-    status_when(&follower, "it is under way", |status| status.requests > 0).await;
+    // On a busy machine, the next leader may end it first.
+    status_when(&follower, "it is under way", |status| {
+        status.requests > 0 || asked.is_finished()
+    })
+    .await;
     // A transport reports a broken connection.
     follower
         .host()
