@@ -52,6 +52,9 @@ const APPLY_DELAY: Duration = Duration::from_millis(5);
 /// The bytes of these entries beyond which they do not wait.
 const COLLECTED_BYTES_MAX: usize = 64 << 10;
 
+/// Election timeouts for which a learned address lasts at least. A node that has moved repeats it sooner.
+const ADDRESS_ELECTIONS: u64 = 3;
+
 /// One member of one group. `R` identifies the caller of a request.
 pub struct Replica<S: LogStore, R> {
     peer: Peer<S>,
@@ -331,6 +334,13 @@ impl<S: LogStore, R> Replica<S, R> {
             self.publish_address();
         }
         self.expire(self.peer.ticks());
+        if self
+            .peer
+            .ticks()
+            .is_multiple_of(ADDRESS_ELECTIONS * self.election_ticks())
+        {
+            self.book.age();
+        }
         if self.options.level > self.peer.membership().level {
             self.peer.raise_level(self.book.common_level());
         }

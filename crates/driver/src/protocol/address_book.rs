@@ -1,6 +1,6 @@
 //! The members of a group as one node knows them: where its packets go, and whose packets it accepts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use raft::eraftpb::Message;
 
@@ -31,6 +31,8 @@ pub(crate) struct AddressBook {
     /// Senders with another address than in the membership, or not in it: they have moved, or were
     /// added while this node was down, and it can hear of that only if it responds to them.
     learned: HashMap<NodeId, NodeInfo>,
+    /// Those of them that have not been reported again since the last [`age`](Self::age).
+    unconfirmed: HashSet<NodeId>,
     /// The levels that other members have reported.
     levels: HashMap<NodeId, u32>,
 }
@@ -111,6 +113,7 @@ impl AddressBook {
         let mut node = node_at(id, packet.from_address.clone());
         node.store_id.clone_from(&packet.from_store);
         self.learned.insert(id, node);
+        self.unconfirmed.remove(&id);
     }
 
     /// Remembers a member's address that another one has reported, unless the member itself has. The member may
@@ -122,6 +125,13 @@ impl AddressBook {
         {
             self.learned.entry(node.id).or_insert(node);
         }
+    }
+
+    /// Forgets the learned addresses from which nothing has arrived since the last call. A late packet or a
+    /// lagging member may have named a former address, and its node may not know where to correct that.
+    pub(crate) fn age(&mut self) {
+        self.learned.retain(|id, _| !self.unconfirmed.contains(id));
+        self.unconfirmed = self.learned.keys().copied().collect();
     }
 
     pub(crate) fn envelope(&self, to: &NodeInfo, body: Body) -> Envelope {
@@ -220,6 +230,23 @@ fn packets(messages: Vec<Message>) -> Vec<Vec<Message>> {
 mod tests {
     use super::*;
     use raft::eraftpb::Entry;
+
+    #[test]
+    fn former_address_is_forgotten_unless_it_is_confirmed() {
+        let mut book = AddressBook::default();
+        book.set_membership(Membership::new(
+            [7; 16],
+            [2, 3].map(|id| node_at(id, "stored".to_owned())),
+        ));
+        book.learn_indirectly(node_at(2, "former".to_owned()));
+        let mut moved = book.envelope(&NodeInfo::default(), Body::Moved).packet;
+        (moved.from, moved.from_address) = (3, "new".to_owned());
+        for expected in [["former", "new"], ["stored", "new"], ["stored", "new"]] {
+            book.learn(&moved);
+            book.age();
+            assert_eq!([2, 3].map(|id| &book.node(id).unwrap().address), expected);
+        }
+    }
 
     #[test]
     fn packets_are_bounded_and_in_order() {
