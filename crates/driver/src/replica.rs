@@ -294,6 +294,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Returns whether [`drain`](Self::drain) has work without another input.
     pub fn has_more(&self) -> bool {
         self.is_due
+            || (!self.peer.is_leader() && self.requests.has(Wait::DISK))
             || self.peer.has_more()
             || (self.is_holding() && self.memory.unpersisted.has_room())
     }
