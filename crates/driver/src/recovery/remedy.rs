@@ -57,7 +57,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the report of the node with this status.
+    /// Returns the report of the node with this status. A leader does not count while a change is pending,
+    /// which may remove it or another intact voter.
     pub fn new(status: &RaftStatus, is_intact: bool) -> Self {
         let mut promoted = status.conf_state.get_learners().to_vec();
         promoted.retain(|id| status.membership.node(*id).is_some_and(|node| node.promote));
@@ -65,7 +66,7 @@ impl Report {
             id: status.id,
             conf_state: status.conf_state.clone(),
             promoted,
-            is_intact,
+            is_intact: is_intact && !status.has_pending_change,
         }
     }
 }

@@ -113,13 +113,14 @@ async fn report(group: u64, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Dur
     let GroupRecord {
         id, peers, cluster, ..
     } = GroupRecord::new(raft.id, &membership.cluster_id, &membership.nodes);
+    let own = Some(Report::new(raft, true)).filter(|own| own.is_intact)?;
     let report = MemberReport {
         group,
         cluster,
         id,
         conf_state: raft.conf_state.to_bytes().ok()?,
         peers,
-        promoted: Report::new(raft, true).promoted,
+        promoted: own.promoted,
     };
     Some((report, status.disk_stall))
 }

@@ -154,6 +154,8 @@ pub struct RaftStatus {
     pub reads: usize,
     /// Ticks for which the oldest write that is not durable has been waiting.
     pub stalled_ticks: u64,
+    /// On the leader, whether a change of the configuration may be in the log but not in force yet.
+    pub has_pending_change: bool,
     /// The configuration in force.
     pub conf_state: ConfState,
     /// The members.

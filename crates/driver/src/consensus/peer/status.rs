@@ -41,6 +41,7 @@ impl<S: LogStore> Peer<S> {
             proposals: 0,
             reads: 0,
             stalled_ticks: self.stalled_ticks(),
+            has_pending_change: self.is_leader() && raft.has_pending_conf(),
             conf_state: self.conf_state.clone(),
             membership: self.membership.clone(),
             progress,
