@@ -18,11 +18,11 @@ pub(crate) type Broken = (&'static str, &'static str);
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct HostOptions {
     /// The address of this host for the others, in the transport's form. Wildcards such as
-    /// `0.0.0.0` or `[::]` are refused. If it has changed, each node tells its group.
+    /// `0.0.0.0` or `[::]` are refused. If it has changed, each node notifies its group.
     pub address: String,
     /// The time between two ticks. Default: 100 ms.
     pub tick: Duration,
-    /// The runtime on which raft runs; `None`: one thread of its own. On the runtime of the transport
+    /// The runtime on which raft runs; `None`: one dedicated thread. On the runtime of the transport
     /// a request takes fewer thread switches, but a task that blocks there also delays heartbeats.
     /// The runtime needs timers, and must run until all nodes have stopped. In its context the drop
     /// of the last [`Node`](super::Node) does not wait; use [`halt`](super::Node::halt). Default:

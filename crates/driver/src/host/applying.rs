@@ -124,7 +124,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         Ok(())
     }
 
-    /// Tells the replica what is applied, and responds from this thread.
+    /// Reports the progress to the replica, and responds from this thread.
     fn report(
         self: &Arc<Self>,
         applier: &mut Applier<S, M>,

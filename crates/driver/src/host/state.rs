@@ -1,4 +1,4 @@
-//! What the groups of a store share: transport, threads, clock and memory limits.
+//! The shared state of the groups of a store: transport, threads, clock and memory limits.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -130,7 +130,7 @@ impl Host {
         })
     }
 
-    /// Sends a packet of the group with this mailbox, and tells it if the packet has not left.
+    /// Sends a packet of the group with this mailbox, and notifies it if the packet has not left.
     pub(crate) fn send_for(&self, mailbox: &Mailbox, envelope: Envelope) {
         let refusal = Refusal::of(&envelope.packet);
         match (self.send(envelope), refusal) {

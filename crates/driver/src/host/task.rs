@@ -172,7 +172,7 @@ async fn yield_once() {
     .await;
 }
 
-/// What ends the pause after a turn, other than a tick.
+/// The events that end the pause after a turn, other than a tick.
 struct Pause {
     timeout: Option<Duration>,
     can_wait: CanWait,

@@ -194,7 +194,7 @@ pub struct Builder<S: LogStore, M: StateMachine> {
     launch: Launch,
 }
 
-/// What a node needs in addition to its applier and its identity.
+/// The parts of a node other than its applier and its identity.
 struct Launch {
     options: NodeOptions,
     incarnation: u64,

@@ -74,7 +74,7 @@ impl AddressBook {
         others.filter_map(|node| self.node(node.id))
     }
 
-    /// Returns the nodes whose addresses are not in the membership.
+    /// Returns the nodes with learned addresses, members or not.
     pub(crate) fn learned(&self) -> impl Iterator<Item = &NodeInfo> {
         self.learned.values()
     }

@@ -68,7 +68,7 @@ impl GroupRecord {
     }
 }
 
-/// What a host knows without its store.
+/// The state of a host outside of its store.
 ///
 /// Invariants:
 /// 1. The record lists every group that can hold anything: a group is listed durably before its first write,

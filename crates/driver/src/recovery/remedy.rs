@@ -32,7 +32,7 @@ pub struct Tried {
     pub verify: bool,
 }
 
-/// What the options and the history of the disk still allow.
+/// The remedies that the options and the history of the disk still allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Whether the store may be changed at all.

@@ -21,7 +21,7 @@ use crate::protocol::transport::{Body, Envelope, Packet};
 /// runs on the thread that syncs the log store.
 pub type PersistedHook = Arc<dyn Fn(u64, raft_rocks::Result<Vec<Envelope>>) + Send + Sync>;
 
-/// What a replica starts with.
+/// The arguments of a replica.
 pub struct ReplicaConfig {
     /// The group in its packets.
     pub group: GroupId,
@@ -64,7 +64,7 @@ impl MemoryLimits {
     }
 }
 
-/// An input of a replica. Those of the applier and received snapshots have methods of their own.
+/// An input of a replica. Those of the applier and received snapshots have separate methods.
 #[derive(Debug)]
 pub enum Input<R> {
     /// One tick has passed. Missed ticks must not be repeated: a burst of them would let the leases and
@@ -109,7 +109,7 @@ impl<R> Input<R> {
     }
 }
 
-/// What a replica has to know about a packet that has not left.
+/// The description of a packet that has not left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// It had raft's messages for this node.

@@ -8,7 +8,7 @@ use crate::model::ids::NodeId;
 use crate::model::membership::NodeInfo;
 use crate::model::request::{Request, RequestKey};
 
-/// What a request waits for.
+/// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
     /// Room for more entries that are not durable.
@@ -109,7 +109,7 @@ impl<R> Requests<R> {
         self.remote > 0
     }
 
-    /// Returns whether the replica waits for a result of its own.
+    /// Returns whether the replica waits for the result of an internal request.
     pub(super) fn has_own(&self) -> bool {
         self.waiting
             .values()

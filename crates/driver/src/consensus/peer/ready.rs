@@ -5,7 +5,7 @@
 //! 3. raft continues. The other messages, confirmed reads and committed entries are output.
 //! 4. The store syncs. Acknowledgements leave from its thread, and [`on_persisted`](Peer::on_persisted)
 //!    follows.
-//! 5. [`release_persisted`](Peer::release_persisted) tells raft, and outputs the held messages and the
+//! 5. [`release_persisted`](Peer::release_persisted) notifies raft, and outputs the held messages and the
 //!    snapshot.
 //!
 //! Invariants:
