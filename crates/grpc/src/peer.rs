@@ -6,7 +6,7 @@
 //!    packet reaches raft.
 //! 2. tonic refuses messages whose declared length exceeds that of a packet, before it allocates.
 
-use raft_rocks_driver::{Lane, ReceiveError, TransportHandle};
+use raft_rocks_driver::{Lane, PacketError, ReceiveError, TransportHandle};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -72,8 +72,10 @@ impl PeerService {
     }
 
     fn accept(&self, packet: &[u8], certified: Option<u64>, lane: Lane) -> Result<(), Status> {
-        let packet = self.handle.decode(packet);
-        let packet = packet.map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let packet = self.handle.decode(packet).map_err(|e| match e {
+            PacketError::EarlierProtocol => Status::failed_precondition(e.to_string()),
+            _ => Status::invalid_argument(e.to_string()),
+        })?;
         if packet.lane() != lane {
             return Err(Status::invalid_argument("packet on the wrong stream"));
         }
@@ -86,9 +88,6 @@ impl PeerService {
             )));
         }
         match self.handle.receive(packet) {
-            Err(e @ ReceiveError::EarlierProtocol) => {
-                Err(Status::failed_precondition(e.to_string()))
-            }
             Err(e @ ReceiveError::Stopped) => Err(Status::unavailable(e.to_string())),
             // The stream also carries the packets of other groups.
             Ok(()) | Err(_) => Ok(()),

@@ -11,8 +11,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common::{Cluster, until};
-use prost::Message;
-use raft_rocks_driver::{Packet, ReceiveError, SendError, Transport};
+use raft_rocks_driver::{NodeInfo, Packet, PacketError, SendError, Transport};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::cluster_client::ClusterClient;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
@@ -47,55 +46,28 @@ fn versioned<T>(message: T) -> Request<T> {
     request
 }
 
-/// A packet as it is on the wire, with a request to join.
-#[derive(Clone, PartialEq, Message)]
-struct WirePacket {
-    #[prost(bytes = "vec", tag = "1")]
-    cluster_id: Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    from: u64,
-    #[prost(bytes = "vec", tag = "3")]
-    from_store: Vec<u8>,
-    #[prost(uint32, tag = "12")]
-    protocol: u32,
-    #[prost(message, optional, tag = "6")]
-    request: Option<WireRequest>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct WireRequest {
-    #[prost(uint64, tag = "2")]
-    counter: u64,
-    #[prost(message, optional, tag = "6")]
-    join: Option<WireNode>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct WireNode {
-    #[prost(uint64, tag = "1")]
-    id: u64,
-    #[prost(string, tag = "2")]
-    address: String,
-    #[prost(bytes = "vec", tag = "3")]
-    store_id: Vec<u8>,
+/// Returns a packet as it is on the wire, for group 0. `body` has the number of its variant first.
+fn wire_packet(cluster_id: &[u8], from: u64, body: Vec<u8>) -> Vec<u8> {
+    let (version, from_store) = (32_u8, vec![9_u8; 16]);
+    let header = (version, 0, cluster_id, from, from_store, "", 0, 0, "");
+    [postcard::to_allocvec(&header).unwrap(), body].concat()
 }
 
 fn join_packet(cluster_id: Vec<u8>, from: u64, node_id: u64) -> Packet {
-    let packet = WirePacket {
-        cluster_id,
-        from,
-        from_store: vec![9; 16],
-        protocol: 6,
-        request: Some(WireRequest {
-            counter: fastrand::u64(..),
-            join: Some(WireNode {
-                id: node_id,
-                address: "127.0.0.1:1".to_owned(),
-                store_id: vec![9; 16],
-            }),
-        }),
+    let node = NodeInfo {
+        id: node_id,
+        address: "127.0.0.1:1".to_owned(),
+        store_id: vec![9; 16],
+        ..NodeInfo::default()
     };
-    Packet::decode(&packet.encode_to_vec()).unwrap()
+    let (request, key, join) = (1_u8, (0_u64, fastrand::u64(..)), 2_u8);
+    let body = postcard::to_allocvec(&(request, key, join, node)).unwrap();
+    Packet::decode(&wire_packet(&cluster_id, from, body)).unwrap()
+}
+
+/// Returns a packet with one raft message of this type.
+fn wire_message(cluster_id: &[u8], message_type: u8) -> Vec<u8> {
+    wire_packet(cluster_id, 0, vec![0, 1, 2, 0x08, message_type])
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -206,22 +178,19 @@ async fn server_ends_stream_with_malformed_or_earlier_packet_but_not_with_foreig
     let mut stranger = join_packet(vec![8; 16], 2, 2);
     stranger.to = 1;
     // A raft message of the unknown type 99 is decoded only for the node's own cluster.
-    let raft = |cluster_id: &[u8], protocol: u8| {
-        [
-            &[0x0a, 16],
-            cluster_id,
-            &[0x60, protocol, 0x2a, 4, 0x0a, 2, 0x08, 99],
-        ]
-        .concat()
-    };
     let own = cluster.nodes[&1].cluster_id();
-    let refused = send_frames(channel.clone(), vec![raft(&own, 6)]).await;
+    let refused = send_frames(channel.clone(), vec![wire_message(&own, 99)]).await;
     assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
     // Other groups may share the stream, so only the last packet ends it.
-    let frames = vec![stranger.encode().unwrap(), raft(&[8; 16], 6), raft(&own, 5)];
+    let protobuf = [&[0x0a, 16], &own[..], &[0x60, 6]].concat();
+    let frames = vec![
+        stranger.encode().unwrap(),
+        wire_message(&[8; 16], 99),
+        protobuf,
+    ];
     let earlier = send_frames(channel.clone(), frames).await.unwrap_err();
     assert_eq!(earlier.code(), Code::FailedPrecondition);
-    assert_eq!(earlier.message(), ReceiveError::EarlierProtocol.to_string());
+    assert_eq!(earlier.message(), PacketError::EarlierProtocol.to_string());
     until("both foreign packets are refused", || async {
         (cluster.nodes[&1].status().await.unwrap().packets_refused == 2).then_some(())
     })
@@ -488,11 +457,6 @@ async fn certificate_of_removed_node_is_refused_under_every_id() {
     assert_eq!(cluster.nodes[&1].membership().nodes.len(), 1);
 }
 
-/// Returns a packet with one raft message of this type for group 0.
-fn raft_packet(message_type: u8) -> Packet {
-    Packet::decode(&[0x60, 6, 0x2a, 4, 0x0a, 2, 0x08, message_type]).unwrap()
-}
-
 /// They waited behind the entries of other groups, which caused elections.
 #[tokio::test]
 async fn heartbeats_do_not_wait_behind_entries() {
@@ -501,6 +465,7 @@ async fn heartbeats_do_not_wait_behind_entries() {
     let mut options = TransportOptions::default();
     options.packets_max = 10;
     let transport = GrpcTransport::new(options, None).unwrap();
+    let raft_packet = |message_type| Packet::decode(&wire_message(&[], message_type)).unwrap();
     let (append, heartbeat) = (3, 8);
     let mut ends = (0..100).map(|_| transport.send(&address, raft_packet(append)));
     assert!(ends.any(|end| end == Err(SendError::Full)));

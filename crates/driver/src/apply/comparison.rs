@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use prost::Message;
+use serde::{Deserialize, Serialize};
 
 use crate::apply::digest::Digest;
 
@@ -26,19 +26,14 @@ const DIGESTS_MAX: usize = 256;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A node's digest, as the others receive it.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestReport {
     /// Of the driver and the application.
-    #[prost(fixed64, tag = "1")]
     version: u64,
-    #[prost(uint64, tag = "2")]
     first: u64,
-    #[prost(uint64, tag = "3")]
     last: u64,
-    #[prost(fixed64, tag = "4")]
     checksum: u64,
     /// Whether the sender considers the receiver's state wrong.
-    #[prost(bool, tag = "5")]
     objects: bool,
 }
 

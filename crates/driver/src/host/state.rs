@@ -69,7 +69,7 @@ pub(crate) struct HostState {
 pub struct HostStatus {
     /// The groups that are starting, running or stopping, ascending.
     pub groups: Vec<GroupId>,
-    /// Packets for other groups, or of an earlier protocol.
+    /// Packets for other groups.
     pub packets_dropped: u64,
     /// Bytes of commands in progress.
     pub request_bytes: usize,

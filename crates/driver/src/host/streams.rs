@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
-use raft_rocks::SnapshotReference;
+use raft_rocks::{RaftMessage, SnapshotReference};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -19,7 +19,6 @@ use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
 use crate::protocol::snapshot_stream::{Action, Outgoing};
 use crate::protocol::transport::{Body, Chunk, Envelope, Packet, SendError, SnapshotFrame};
-use crate::protocol::wire;
 use crate::replica::Input;
 
 /// The pause after the transport's queue was full.
@@ -115,7 +114,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         };
         let reference = SnapshotReference::from_bytes(&message.get_snapshot().data)
             .map_err(io::Error::other)?;
-        let offer = wire::message_bytes(message).map_err(io::Error::other)?;
+        let offer = message.to_bytes()?;
         let (started, mut source) = (Instant::now(), None);
         let mut outgoing =
             Outgoing::new(reference.data_bytes, self.snapshot_timeout, Duration::ZERO);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use super::state::{Host, HostState};
 use crate::model::ids::node_number;
 use crate::model::membership::NodeInfo;
-use crate::protocol::transport::{Body, PROTOCOL, Packet, ReceiveError};
+use crate::protocol::transport::{Body, Packet, ReceiveError};
 use crate::protocol::wire::PacketError;
 use crate::replica::Input;
 
@@ -44,41 +44,25 @@ impl TransportHandle {
     ///
     /// # Errors
     /// [`ReceiveError::UnknownGroup`]: the packet is [dropped](crate::HostStatus::packets_dropped), but
-    /// others of its connection may be valid. [`ReceiveError::EarlierProtocol`], [`ReceiveError::Stopped`]:
-    /// none is.
+    /// others of its connection may be valid. [`ReceiveError::Stopped`]: none is.
     pub fn receive(&self, packet: Packet) -> Result<(), ReceiveError> {
         let host = self.0.upgrade().ok_or(ReceiveError::Stopped)?;
-        let error = if packet.protocol < PROTOCOL {
-            ReceiveError::EarlierProtocol
-        } else if let Body::Recovery(_) = packet.body {
+        if let Body::Recovery(_) = packet.body {
             let handler = host.recovery.read().clone();
-            return handler
-                .map(|handle| handle(packet))
-                .ok_or(ReceiveError::UnknownGroup);
+            let handle = handler.ok_or(ReceiveError::UnknownGroup)?;
+            handle(packet);
         } else if let Some(mailbox) = host.groups.read().get(&packet.group)
             // A node that is starting takes no packets, except for the response to its join.
             && (mailbox.cluster_id.get().is_some() || matches!(packet.body, Body::Response(..)))
         {
             mailbox.deliver(packet, &host.received);
-            return Ok(());
         } else {
-            ReceiveError::UnknownGroup
-        };
-        let dropped = host.packets_dropped.fetch_add(1, Ordering::Relaxed) + 1;
-        if dropped.is_power_of_two() {
-            let (from, group) = (packet.from, packet.group);
             // Groups that start, stop or move cause these.
-            let level = if error == ReceiveError::UnknownGroup {
-                log::Level::Debug
-            } else {
-                log::Level::Warn
-            };
-            log::log!(
-                level,
-                "packets of node {from} for group {group} are refused: {error}"
-            );
+            log::trace!("packet for group {}, which does not run here", packet.group);
+            host.packets_dropped.fetch_add(1, Ordering::Relaxed);
+            return Err(ReceiveError::UnknownGroup);
         }
-        Err(error)
+        Ok(())
     }
 
     /// Reports that packets to the host at this address were lost, or may have been. With `number`, the

@@ -16,12 +16,13 @@ use std::iter::successors;
 use prost::Message;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType};
 use raft_rocks::RaftMessage;
+use serde::{Deserialize, Serialize};
 
 use crate::model::error::{Error, Result};
 use crate::model::ids::{GENERATION, NodeId, node_number};
 
 /// A node, as the others know it.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct NodeInfo {
     /// The node's raft id, never 0.
     #[prost(uint64, tag = "1")]
@@ -54,7 +55,7 @@ pub(crate) const CONTEXT_BYTES_MAX: usize = 16 << 10;
 const CHANGES_MAX: usize = 64;
 
 /// The members of a cluster.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct Membership {
     /// The cluster's id, 16 random bytes. Packets of other clusters are refused.
     #[prost(bytes = "vec", tag = "1")]
@@ -71,7 +72,7 @@ pub struct Membership {
 }
 
 /// The reason why a membership change is invalid, the same on every node.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MembershipError {
     /// The id belonged to a node that was removed.
@@ -114,7 +115,7 @@ pub enum MembershipError {
 
 /// A part of a membership change. A member keeps its stored address and context, unless a
 /// [conditional change](crate::Node::change_membership_from) repeats its role.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
     /// Adds a node that replicates the log without a vote, or demotes a voter, which then stays a
     /// learner until it is promoted on request.
@@ -127,19 +128,8 @@ pub enum MemberChange {
     Remove(NodeId),
 }
 
-/// An encoded membership change.
-#[derive(Clone, PartialEq, Eq, Message)]
-pub struct MembershipChange {
-    /// raft's `ConfChangeV2`; several parts become one joint change.
-    #[prost(bytes = "vec", tag = "1")]
-    pub change: Vec<u8>,
-    /// The nodes that it adds.
-    #[prost(message, repeated, tag = "2")]
-    pub nodes: Vec<NodeInfo>,
-    /// The only configuration, raft's `ConfState`, in which it may be proposed; empty for any.
-    #[prost(bytes = "vec", tag = "3")]
-    pub seen: Vec<u8>,
-}
+/// The voters, learners, outgoing voters and future learners of a configuration, which has them in any order.
+pub type Roles = [BTreeSet<NodeId>; 4];
 
 /// The context of a configuration change.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -321,16 +311,20 @@ impl Membership {
     }
 }
 
-/// Returns whether a node is in any part of a configuration.
-pub(crate) fn contains(conf_state: &ConfState, id: NodeId) -> bool {
-    [
+/// Returns the nodes in each part of a configuration.
+pub(crate) fn roles(conf_state: &ConfState) -> Roles {
+    let parts = [
         conf_state.get_voters(),
         conf_state.get_learners(),
         conf_state.get_voters_outgoing(),
         conf_state.get_learners_next(),
-    ]
-    .iter()
-    .any(|part| part.contains(&id))
+    ];
+    parts.map(|part| part.iter().copied().collect())
+}
+
+/// Returns whether a node is in any part of a configuration.
+pub(crate) fn contains(conf_state: &ConfState, id: NodeId) -> bool {
+    roles(conf_state).iter().any(|part| part.contains(&id))
 }
 
 /// Returns whether a change has a part of this kind for a node.
@@ -339,23 +333,9 @@ pub(crate) fn changes(change: &ConfChangeV2, id: NodeId, kind: ConfChangeType) -
     parts.any(|part| part.node_id == id && part.get_change_type() == kind)
 }
 
-/// Returns raft's form of a change; several parts become one joint change.
-fn conf_change(parts: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
-    let singles = parts.iter().map(|(kind, id)| {
-        let mut single = ConfChangeSingle::default();
-        single.set_change_type(*kind);
-        single.node_id = *id;
-        single
-    });
-    let mut change = ConfChangeV2::default();
-    change.set_changes(singles.collect::<Vec<_>>().into());
-    change
-}
-
-/// Returns raft's form of a change, and the nodes that it adds.
+/// Returns raft's form of a change, and the nodes that it adds. Several parts become one joint change.
 pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<NodeInfo>) {
-    let mut nodes = Vec::new();
-    let mut parts = Vec::new();
+    let (mut joint, mut nodes) = (ConfChangeV2::default(), Vec::new());
     for change in changes {
         let (kind, id, node) = match change {
             MemberChange::Learner(node) => (ConfChangeType::AddLearnerNode, node.id, Some(node)),
@@ -363,39 +343,13 @@ pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<N
             MemberChange::Promote(id) => (ConfChangeType::AddNode, id, None),
             MemberChange::Remove(id) => (ConfChangeType::RemoveNode, id, None),
         };
-        parts.push((kind, id));
+        let mut single = ConfChangeSingle::default();
+        single.set_change_type(kind);
+        single.node_id = id;
+        joint.mut_changes().push(single);
         nodes.extend(node);
     }
-    (conf_change(&parts), nodes)
-}
-
-pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2> {
-    ConfChangeV2::from_bytes(bytes).map_err(|e| Error::format("membership change", e))
-}
-
-/// Returns a configuration, `None` for no bytes.
-pub(crate) fn decode_conf_state(bytes: &[u8]) -> Result<Option<ConfState>> {
-    if bytes.is_empty() {
-        return Ok(None);
-    }
-    let conf_state = ConfState::from_bytes(bytes);
-    conf_state
-        .map(Some)
-        .map_err(|e| Error::format("configuration", e))
-}
-
-/// Returns whether two configurations have the same nodes in each part, whose order is undefined.
-pub(crate) fn is_same_configuration(one: &ConfState, other: &ConfState) -> bool {
-    let parts = |conf: &ConfState| {
-        let parts = [
-            conf.get_voters(),
-            conf.get_learners(),
-            conf.get_voters_outgoing(),
-            conf.get_learners_next(),
-        ];
-        parts.map(|part| BTreeSet::from_iter(part.to_vec()))
-    };
-    parts(one) == parts(other)
+    (joint, nodes)
 }
 
 /// Returns the configuration change in an entry with its context.
@@ -404,7 +358,8 @@ pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, Chang
         return Ok(None);
     }
     // The driver proposes no changes of the first version.
-    let change = decode_conf_change(&entry.data)?;
+    let change = ConfChangeV2::from_bytes(&entry.data);
+    let change = change.map_err(|e| Error::format("membership change", e))?;
     let context = ChangeContext::decode(&entry.context[..]);
     let context = context.map_err(|e| Error::format("membership change", e))?;
     Ok(Some((change, context)))
@@ -413,6 +368,17 @@ pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, Chang
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn conf_change(parts: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
+        let mut change = ConfChangeV2::default();
+        for (kind, id) in parts {
+            let mut single = ConfChangeSingle::default();
+            single.set_change_type(*kind);
+            single.node_id = *id;
+            change.mut_changes().push(single);
+        }
+        change
+    }
 
     fn node(id: NodeId, store: u8) -> NodeInfo {
         NodeInfo {
@@ -436,9 +402,9 @@ mod tests {
 
     #[test]
     fn changes_of_later_versions_are_refused() {
-        assert!(decode_conf_change(&[0x08, 99]).is_err());
-        assert!(decode_conf_change(&[0x12, 2, 0x08, 99]).is_err());
-        assert!(decode_conf_change(&[0x08, 2, 0x12, 2, 0x08, 2]).is_ok());
+        assert!(ConfChangeV2::from_bytes(&[0x08, 99]).is_err());
+        assert!(ConfChangeV2::from_bytes(&[0x12, 2, 0x08, 99]).is_err());
+        assert!(ConfChangeV2::from_bytes(&[0x08, 2, 0x12, 2, 0x08, 2]).is_ok());
     }
 
     #[test]

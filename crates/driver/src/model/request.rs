@@ -3,19 +3,16 @@
 use std::sync::Arc;
 
 use prost::Message;
-use raft::eraftpb::ConfState;
-use raft_rocks::RaftMessage;
+use serde::{Deserialize, Serialize};
 
-use crate::model::membership::{
-    MemberChange, Membership, MembershipChange, MembershipError, NodeInfo, encode_changes,
-};
+use crate::model::membership::{MemberChange, Membership, MembershipError, NodeInfo, Roles};
 
 /// Identifies a command, so that a repetition of it is applied once. Get the first one from
 /// [`Node::open_session`](crate::Node::open_session).
 ///
 /// A cluster remembers the 10,000 sessions that were used last. Commands of the others fail with
 /// [`RequestError::SessionExpired`].
-#[derive(Clone, Copy, PartialEq, Eq, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Message, Serialize, Deserialize)]
 pub struct Session {
     /// The client, unique in the cluster and new for each session: a random number, for instance.
     #[prost(uint64, tag = "1")]
@@ -32,7 +29,7 @@ pub struct Session {
 
 /// Identifies a forwarded request over restarts and nodes, so that a response never meets another
 /// request.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Message, Serialize, Deserialize)]
 pub struct RequestKey {
     /// A random number per start of the node.
     #[prost(fixed64, tag = "1")]
@@ -43,19 +40,16 @@ pub struct RequestKey {
 }
 
 /// A command for the state machine.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// Set if a repetition must not be applied again.
-    #[prost(message, optional, tag = "1")]
     pub session: Option<Session>,
     /// The command.
-    #[prost(bytes = "vec", tag = "2")]
+    #[serde(with = "serde_bytes")]
     pub command: Vec<u8>,
     /// Set if the command was forwarded by a node that looks for it in its log.
-    #[prost(message, optional, tag = "3")]
     pub key: Option<RequestKey>,
     /// The only term in which it may be proposed; 0 for any.
-    #[prost(uint64, tag = "4")]
     pub term: u64,
 }
 
@@ -71,72 +65,33 @@ impl Proposal {
 }
 
 /// A request that only the leader carries out. Other nodes forward it, or name the leader.
-#[derive(Clone, PartialEq, prost::Oneof)]
-#[allow(missing_docs, reason = "public only for simulators")]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    #[prost(message, tag = "4")]
+    /// Replicates a command.
     Propose(Proposal),
-    #[prost(message, tag = "5")]
-    ChangeMembership(MembershipChange),
-    /// Adds this node as a learner. With id 0 the leader assigns one.
-    #[prost(message, tag = "6")]
+    /// Changes the membership; with roles, only if the members still have these.
+    ChangeMembership(Vec<MemberChange>, Option<Roles>),
+    /// Adds this node as a learner. The leader assigns an id if that is 0, or if the node replaces a member.
     Join(NodeInfo),
     /// Transfers leadership to this voter.
-    #[prost(uint64, tag = "7")]
     TransferLeader(u64),
-    /// As `Join`, for a member that has lost its store.
-    #[prost(message, tag = "8")]
-    Replace(NodeInfo),
     /// Stores the address and the context of this member.
-    #[prost(message, tag = "9")]
     Publish(NodeInfo),
 }
 
-impl Request {
-    /// Returns a change of the membership; with `seen`, only in that configuration.
-    pub fn change(
-        changes: Vec<MemberChange>,
-        seen: Option<&ConfState>,
-    ) -> Result<Self, RequestError> {
-        let invalid = |e: std::io::Error| MembershipError::Raft(e.to_string());
-        let (change, nodes) = encode_changes(changes);
-        let seen = seen.map_or(Ok(Vec::new()), RaftMessage::to_bytes);
-        Ok(Request::ChangeMembership(MembershipChange {
-            change: change.to_bytes().map_err(invalid)?,
-            nodes,
-            seen: seen.map_err(invalid)?,
-        }))
-    }
-
-    /// Returns the node that asks to become a member.
-    pub(crate) fn joining(&self) -> Option<&NodeInfo> {
-        match self {
-            Request::Join(node) | Request::Replace(node) => Some(node),
-            _ => None,
-        }
-    }
-
-    /// Returns its size, for the bounds of queues.
-    pub(crate) fn bytes(&self) -> usize {
-        match self {
-            Request::Propose(proposal) => proposal.command.len(),
-            other => other.encoded_len(),
-        }
-    }
-}
-
 /// The result of a request that the state machine has applied.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// The index of its entry in the log. For a read, an index that the machine has applied.
     pub index: u64,
     /// The state machine's output. `None` for a read, a membership change, a repeated command whose
     /// first output is not kept, and a forwarded command with more than 7 MiB of output.
+    #[serde(with = "serde_bytes")]
     pub output: Option<Vec<u8>>,
 }
 
 /// The response to a request that was carried out.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "public only for simulators")]
 pub enum Response {
     Applied(Applied),
@@ -162,7 +117,7 @@ impl Response {
 }
 
 /// The reason why a request was not carried out, or why its outcome is unknown.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RequestError {
     /// Nothing has happened: this node is not the leader.

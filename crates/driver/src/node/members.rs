@@ -8,7 +8,7 @@ use raft::eraftpb::ConfState;
 use super::Node;
 use crate::consensus::peer::Consistency;
 use crate::model::ids::NodeId;
-use crate::model::membership::{MemberChange, MembershipError, NodeInfo};
+use crate::model::membership::{MemberChange, MembershipError, NodeInfo, Roles, roles};
 use crate::model::request::{Request, RequestError};
 use crate::model::state_machine::StateMachine;
 use crate::replica::Input;
@@ -61,20 +61,19 @@ impl<M: StateMachine> Node<M> {
             // That of a node that has not joined yet.
             return Err(MembershipError::ConfigurationChanged.into());
         }
-        self.change(Some(seen), changes).await
+        self.change(Some(roles(seen)), changes).await
     }
 
     async fn change(
         &self,
-        seen: Option<&ConfState>,
+        seen: Option<Roles>,
         changes: Vec<MemberChange>,
     ) -> Result<(), RequestError> {
         if changes.is_empty() {
             return Ok(());
         }
-        self.request(Request::change(changes, seen)?)
-            .await
-            .map(drop)
+        let request = Request::ChangeMembership(changes, seen);
+        self.request(request).await.map(drop)
     }
 
     /// Lets this node, when it leads, commit entries only if voters of two zones have stored them

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use raft::eraftpb::Message;
 
-use super::transport::{Body, Envelope, PROTOCOL, Packet, ReceiveError, bytes_of};
+use super::transport::{Body, Envelope, Packet, ReceiveError, bytes_of};
 use crate::model::identity::Identity;
 use crate::model::ids::{GroupId, NodeId};
 use crate::model::membership::{Membership, NodeInfo};
+use crate::model::request::Request;
 
 /// Messages in one packet.
 const PACKET_MESSAGES: usize = 1024;
@@ -141,7 +142,6 @@ impl AddressBook {
             from: self.identity.node_id,
             from_store: self.identity.store_id.clone(),
             from_address: self.address.clone(),
-            protocol: PROTOCOL,
             level: self.level,
             to: to.id,
             to_store: to.store_id.clone(),
@@ -170,8 +170,7 @@ impl AddressBook {
     pub(crate) fn check(&self, packet: &Packet) -> Result<(), ReceiveError> {
         let (identity, membership) = (&self.identity, &self.membership);
         let is_retired = membership.is_removed(packet.from);
-        let is_join =
-            matches!(&packet.body, Body::Request(_, request) if request.joining().is_some());
+        let is_join = matches!(packet.body, Body::Request(_, Request::Join(_)));
         if is_join && packet.cluster_id.is_empty() && packet.to == 0 && !is_retired {
             return Ok(());
         }

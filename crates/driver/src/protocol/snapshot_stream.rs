@@ -17,11 +17,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks::SnapshotReference;
+use raft_rocks::{RaftMessage, SnapshotReference};
 
 use crate::model::log_store::LogStore;
 use crate::protocol::transport::{Chunk, SnapshotFrame};
-use crate::protocol::wire;
 
 /// Bytes of data in one frame.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
@@ -182,7 +181,7 @@ impl<S: LogStore> Incoming<S> {
     }
 
     fn accept(&mut self, from: u64, stream: u64, message: &[u8]) -> Result<(), String> {
-        let message = wire::message_from(message).map_err(|e| e.to_string())?;
+        let message = Message::from_bytes(message).map_err(|e| e.to_string())?;
         let snapshot = message.get_snapshot();
         let metadata = snapshot.get_metadata().clone();
         let reference = SnapshotReference::from_bytes(&snapshot.data).map_err(|e| e.to_string())?;
@@ -315,7 +314,7 @@ mod tests {
     }
 
     fn begin(message: &Message) -> SnapshotFrame {
-        let message = wire::message_bytes(message).unwrap();
+        let message = message.to_bytes().unwrap();
         SnapshotFrame::Begin(message)
     }
 

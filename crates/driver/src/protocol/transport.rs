@@ -5,21 +5,23 @@
 //! per address and lane, except for [urgent](Packet::is_urgent) ones. It also authenticates the sender, by [`Packet::may_come_from`]: the driver trusts
 //! [`Packet::from`].
 
-use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks::RaftMessage;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_bytes::{ByteBuf, Bytes};
 
 use crate::apply::comparison::DigestReport;
 use crate::consensus::peer::CanWait;
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::membership::NodeInfo;
-use crate::model::request::{Request, RequestKey, RequestResult, Response};
+use crate::model::request::{Request, RequestKey, RequestResult};
 use crate::model::retention::bytes_of_entries;
 
-/// The version of the protocol between nodes. Packets of earlier ones are refused.
-pub(crate) const PROTOCOL: u32 = 6;
+/// The limit of raft messages in a received packet.
+const MESSAGES_MAX: usize = 4096;
 
 /// The unit of communication between two nodes. Its content is for the driver alone.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Packet {
     /// The group of sender and receiver.
     pub group: GroupId,
@@ -31,8 +33,6 @@ pub struct Packet {
     pub from_store: Vec<u8>,
     /// The sender's address: a node that was down does not know the members added meanwhile.
     pub from_address: String,
-    /// The sender's version of the protocol.
-    pub(crate) protocol: u32,
     /// The [level](crate::NodeOptions::level) that the sender supports.
     pub level: u32,
     /// The receiver's id, 0 if the sender only knows its address.
@@ -43,14 +43,12 @@ pub struct Packet {
 }
 
 /// The content of a packet.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Body {
     /// Messages between the raft cores.
-    Raft(Vec<Message>),
+    Raft(#[serde(serialize_with = "write_raft", deserialize_with = "read_raft")] Vec<Message>),
     /// A forwarded request for the leader.
     Request(RequestKey, Request),
-    /// A received request that the host had no memory for. It is never sent.
-    Shed(RequestKey),
     /// The result of a forwarded request.
     Response(RequestKey, RequestResult),
     /// A part of the snapshot stream with this id, a random number of the sender.
@@ -64,7 +62,10 @@ pub enum Body {
     /// The response to that.
     Members(Vec<NodeInfo>),
     /// A message between the recoveries of two hosts, whose groups need not run.
-    Recovery(Vec<u8>),
+    Recovery(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// A received request that the host had no memory for. It is never sent.
+    #[serde(skip)]
+    Shed(RequestKey),
 }
 
 /// A packet and the address of its receiver.
@@ -86,32 +87,25 @@ impl Envelope {
 }
 
 /// A part of a snapshot stream.
-#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotFrame {
     /// Offers a snapshot: the encoded raft message, with the length and checksum of the data.
-    #[prost(bytes, tag = "2")]
     Begin(Vec<u8>),
     /// Requests the data from this offset on.
-    #[prost(uint64, tag = "3")]
     Resume(u64),
-    #[prost(message, tag = "4")]
     Chunk(Chunk),
     /// Acknowledges the data before this offset.
-    #[prost(uint64, tag = "5")]
     Ack(u64),
     /// Ends the stream: whether the receiver has the whole snapshot, or has refused it.
-    #[prost(bool, tag = "6")]
     Done(bool),
 }
 
 /// Data of a snapshot, with its CRC-32C.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
-    #[prost(uint64, tag = "1")]
     pub offset: u64,
-    #[prost(fixed32, tag = "2")]
     pub crc: u32,
-    #[prost(bytes = "vec", tag = "3")]
+    #[serde(with = "serde_bytes")]
     pub data: Vec<u8>,
 }
 
@@ -154,17 +148,7 @@ impl Packet {
     pub(crate) fn bytes(&self) -> usize {
         let content = match &self.body {
             Body::Raft(messages) => messages.iter().map(bytes_of).sum(),
-            Body::Request(_, request) => request.bytes(),
-            Body::Response(_, Ok(Response::Applied(applied))) => {
-                applied.output.as_ref().map_or(0, Vec::len)
-            }
-            Body::Response(_, Ok(Response::Joined { membership, .. })) => membership.encoded_len(),
-            Body::Response(_, Err(error)) => error.to_string().len(),
-            Body::Snapshot(_, frame) => frame.encoded_len(),
-            Body::Removed(node) => node.as_ref().map_or(0, NodeInfo::encoded_len),
-            Body::Members(nodes) => nodes.iter().map(NodeInfo::encoded_len).sum(),
-            Body::Recovery(message) => message.len(),
-            Body::Response(..) | Body::Shed(_) | Body::Digest(_) | Body::Moved => 0,
+            other => encoded_len(other),
         };
         let header = [&self.cluster_id, &self.from_store, &self.to_store].map(Vec::len);
         content + header.iter().sum::<usize>() + self.from_address.len()
@@ -203,8 +187,8 @@ impl Packet {
             Body::Request(_, request) if self.from == 0 || self.cluster_id.is_empty() => {
                 let is_own = match request {
                     // Later ids are assigned by the leader alone.
-                    Request::Join(joining) => joining.id == number,
-                    Request::Replace(joining) => node_number(joining.replaces) == number,
+                    Request::Join(node) if node.replaces == 0 => node.id == number,
+                    Request::Join(node) => node_number(node.replaces) == number,
                     _ => false,
                 };
                 is_own && (self.from == 0 || node_number(self.from) == number)
@@ -233,9 +217,6 @@ pub enum ReceiveError {
     /// No node of this group runs on the host.
     #[error("packet for a group that does not run here")]
     UnknownGroup,
-    /// The sender's version of the protocol is no longer supported.
-    #[error("sender runs an earlier version of the protocol; upgrade all nodes")]
-    EarlierProtocol,
     /// The response belongs to no request of this start.
     #[error("response to an unknown request")]
     UnknownRequest,
@@ -280,4 +261,25 @@ pub(crate) fn has_entries(message: &Message) -> bool {
 /// Returns the approximate size of a message in memory.
 pub(crate) fn bytes_of(message: &Message) -> usize {
     bytes_of_entries(message.get_entries()) + message.context.len() + 128
+}
+
+/// Returns the size of a part of a packet.
+pub(crate) fn encoded_len(part: &impl Serialize) -> usize {
+    postcard::serialize_with_flavor(part, postcard::ser_flavors::Size::default()).unwrap_or(0)
+}
+
+/// Writes raft's messages as protobuf, which has the same bytes with both codecs of raft-rs.
+fn write_raft<S: Serializer>(messages: &[Message], to: S) -> Result<S::Ok, S::Error> {
+    let encode = |message: &Message| message.to_bytes().map(ByteBuf::from);
+    let encoded: Result<Vec<_>, _> = messages.iter().map(encode).collect();
+    encoded.map_err(ser::Error::custom)?.serialize(to)
+}
+
+fn read_raft<'a, D: Deserializer<'a>>(from: D) -> Result<Vec<Message>, D::Error> {
+    let encoded = Vec::<&Bytes>::deserialize(from)?;
+    if encoded.len() > MESSAGES_MAX {
+        return Err(de::Error::custom("too many messages"));
+    }
+    let decode = |bytes| Message::from_bytes(bytes).map_err(de::Error::custom);
+    encoded.iter().map(|bytes| decode(bytes)).collect()
 }

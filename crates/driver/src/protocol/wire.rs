@@ -1,129 +1,45 @@
-//! The encoding of packets: protobuf, with raft's messages as byte fields, so that both codecs of
-//! raft-rs produce the same bytes.
+//! The encoding of packets: the version of the protocol in one byte, and then [postcard]. That identifies fields
+//! and variants by their order, so every change other than a new last variant needs a new version.
+//!
+//! [postcard]: https://postcard.jamesmunns.com/wire-format
 
-use std::sync::Arc;
+use crate::model::ids::{GroupId, NodeId};
+use crate::protocol::transport::Packet;
 
-use prost::{Message as _, Oneof};
-use raft::eraftpb::Message;
-use raft_rocks::RaftMessage;
+/// The version of the protocol. Earlier ones used protobuf, and their packets began with a lower byte.
+const PROTOCOL: u8 = 32;
+/// The number of the variant with raft's messages in a body.
+const RAFT: u32 = 0;
 
-use crate::apply::comparison::DigestReport;
-use crate::model::membership::{Membership, MembershipError, NodeInfo};
-use crate::model::request::{Applied, Request, RequestError, RequestKey, RequestResult, Response};
-use crate::protocol::transport::{Body, PROTOCOL, Packet, SnapshotFrame};
+/// The fields of a [`Packet`] before its body.
+type Header<'a> = (
+    GroupId,
+    &'a [u8],
+    NodeId,
+    &'a [u8],
+    &'a str,
+    u32,
+    NodeId,
+    &'a [u8],
+);
 
-/// The limit of raft messages in a received packet.
-const MESSAGES_MAX: usize = 4096;
-
-/// The bytes or the content of a packet are invalid.
+/// The reason why a packet cannot be encoded or decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid packet: {0}")]
-pub struct PacketError(String);
-
-fn bad(why: impl ToString) -> PacketError {
-    PacketError(why.to_string())
+#[non_exhaustive]
+pub enum PacketError {
+    /// The sender's version of the protocol is no longer supported.
+    #[error("sender runs an earlier version of the protocol; upgrade all nodes")]
+    EarlierProtocol,
+    /// It has this many bytes, more than [`Packet::BYTES_MAX`].
+    #[error("invalid packet: {0} bytes exceed {max}", max = Packet::BYTES_MAX)]
+    TooLarge(usize),
+    /// Its bytes or its content are invalid.
+    #[error("invalid packet: {0}")]
+    Invalid(String),
 }
 
-fn too_long(bytes: usize) -> PacketError {
-    bad(format!("{bytes} bytes exceed {}", Packet::BYTES_MAX))
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct WirePacket {
-    #[prost(bytes = "vec", tag = "1")]
-    cluster_id: Vec<u8>,
-    #[prost(uint64, tag = "2")]
-    from: u64,
-    #[prost(bytes = "vec", tag = "3")]
-    from_store: Vec<u8>,
-    #[prost(uint64, tag = "4")]
-    to: u64,
-    #[prost(bytes = "vec", tag = "10")]
-    to_store: Vec<u8>,
-    #[prost(string, tag = "11")]
-    from_address: String,
-    #[prost(uint32, tag = "12")]
-    protocol: u32,
-    #[prost(uint64, tag = "13")]
-    group: u64,
-    #[prost(uint32, tag = "14")]
-    level: u32,
-    #[prost(oneof = "WireBody", tags = "5, 6, 7, 21, 22, 23, 24, 25, 26")]
-    body: Option<WireBody>,
-}
-
-/// Earlier versions of the protocol have used the tags 8, 9 and 20.
-#[derive(Clone, PartialEq, Oneof)]
-enum WireBody {
-    #[prost(message, tag = "5")]
-    Raft(WireMessages),
-    #[prost(message, tag = "6")]
-    Request(WireRequest),
-    #[prost(message, tag = "7")]
-    Response(WireResponse),
-    #[prost(message, tag = "21")]
-    Snapshot(WireFrame),
-    #[prost(message, tag = "22")]
-    Removed(WireNodes),
-    #[prost(message, tag = "23")]
-    Digest(DigestReport),
-    #[prost(bool, tag = "24")]
-    Moved(bool),
-    #[prost(message, tag = "25")]
-    Members(WireNodes),
-    #[prost(bytes, tag = "26")]
-    Recovery(Vec<u8>),
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct WireNodes {
-    #[prost(message, repeated, tag = "1")]
-    nodes: Vec<NodeInfo>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct WireMessages {
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    messages: Vec<Vec<u8>>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct WireRequest {
-    #[prost(fixed64, tag = "1")]
-    incarnation: u64,
-    #[prost(uint64, tag = "2")]
-    counter: u64,
-    #[prost(oneof = "Request", tags = "4, 5, 6, 7, 8, 9")]
-    request: Option<Request>,
-}
-
-/// `code` determines the fields in use.
-#[derive(Clone, PartialEq, prost::Message)]
-struct WireResponse {
-    #[prost(fixed64, tag = "1")]
-    incarnation: u64,
-    #[prost(uint64, tag = "2")]
-    counter: u64,
-    #[prost(uint32, tag = "3")]
-    code: u32,
-    #[prost(uint64, tag = "4")]
-    number: u64,
-    #[prost(bytes = "vec", optional, tag = "5")]
-    output: Option<Vec<u8>>,
-    #[prost(string, tag = "6")]
-    text: String,
-    #[prost(message, optional, tag = "7")]
-    leader: Option<NodeInfo>,
-    #[prost(message, optional, tag = "8")]
-    membership: Option<Membership>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct WireFrame {
-    #[prost(fixed64, tag = "1")]
-    stream: u64,
-    #[prost(oneof = "SnapshotFrame", tags = "2, 3, 4, 5, 6")]
-    frame: Option<SnapshotFrame>,
+fn invalid(why: impl ToString) -> PacketError {
+    PacketError::Invalid(why.to_string())
 }
 
 impl Packet {
@@ -132,21 +48,10 @@ impl Packet {
     /// # Errors
     /// It exceeds [`Packet::BYTES_MAX`].
     pub fn encode(self) -> Result<Vec<u8>, PacketError> {
-        let wire = WirePacket {
-            group: self.group,
-            protocol: self.protocol,
-            cluster_id: self.cluster_id,
-            from: self.from,
-            from_store: self.from_store,
-            from_address: self.from_address,
-            level: self.level,
-            to: self.to,
-            to_store: self.to_store,
-            body: Some(encode_body(self.body)?),
-        };
-        match wire.encoded_len() {
-            len if len > Packet::BYTES_MAX => Err(too_long(len)),
-            _ => Ok(wire.encode_to_vec()),
+        let room = Vec::with_capacity(self.bytes() + 64);
+        match postcard::to_extend(&(PROTOCOL, self), room).map_err(invalid)? {
+            bytes if bytes.len() > Packet::BYTES_MAX => Err(PacketError::TooLarge(bytes.len())),
+            bytes => Ok(bytes),
         }
     }
 
@@ -154,217 +59,45 @@ impl Packet {
     /// [`TransportHandle::decode`](crate::TransportHandle::decode).
     ///
     /// # Errors
-    /// The bytes are invalid, or exceed [`Packet::BYTES_MAX`].
+    /// The bytes are invalid, of another version, or exceed [`Packet::BYTES_MAX`].
     pub fn decode(bytes: &[u8]) -> Result<Self, PacketError> {
         Packet::decode_for(bytes, |_, _| true)
     }
 
-    /// Decodes a packet; without its raft messages unless `is_own` accepts its group and cluster, and without
-    /// any content if its protocol is an earlier one.
+    /// Decodes a packet; without its raft messages unless `is_own` accepts its group and cluster.
     pub(crate) fn decode_for(
         bytes: &[u8],
-        is_own: impl FnOnce(u64, &[u8]) -> bool,
+        is_own: impl FnOnce(GroupId, &[u8]) -> bool,
     ) -> Result<Self, PacketError> {
-        if bytes.len() > Packet::BYTES_MAX {
-            return Err(too_long(bytes.len()));
-        }
-        let wire = WirePacket::decode(bytes).map_err(bad)?;
-        let body = match wire.body {
-            _ if (1..PROTOCOL).contains(&wire.protocol) => Body::Raft(Vec::new()),
-            Some(WireBody::Raft(_)) if !is_own(wire.group, &wire.cluster_id) => {
-                Body::Raft(Vec::new())
-            }
-            body => decode_body(body.ok_or_else(|| bad("no body"))?)?,
+        let bytes = match bytes {
+            _ if bytes.len() > Packet::BYTES_MAX => return Err(PacketError::TooLarge(bytes.len())),
+            [PROTOCOL, bytes @ ..] => bytes,
+            [first, ..] if *first < PROTOCOL => return Err(PacketError::EarlierProtocol),
+            _ => return Err(invalid("unknown version of the protocol")),
         };
-        Ok(Packet {
-            group: wire.group,
-            protocol: wire.protocol,
-            cluster_id: wire.cluster_id,
-            from: wire.from,
-            from_store: wire.from_store,
-            from_address: wire.from_address,
-            level: wire.level,
-            to: wire.to,
-            to_store: wire.to_store,
-            body,
-        })
+        let (header, body) = postcard::take_from_bytes::<Header<'_>>(bytes).map_err(invalid)?;
+        if postcard::from_bytes(body) == Ok(RAFT) && !is_own(header.0, header.1) {
+            let empty = postcard::to_allocvec(&(header, RAFT, 0_usize)).map_err(invalid)?;
+            return postcard::from_bytes(&empty).map_err(invalid);
+        }
+        postcard::from_bytes(bytes).map_err(invalid)
     }
-}
-
-pub(crate) fn message_bytes(message: &Message) -> Result<Vec<u8>, PacketError> {
-    message.to_bytes().map_err(bad)
-}
-
-pub(crate) fn message_from(bytes: &[u8]) -> Result<Message, PacketError> {
-    Message::from_bytes(bytes).map_err(bad)
-}
-
-fn encode_body(body: Body) -> Result<WireBody, PacketError> {
-    Ok(match body {
-        Body::Raft(messages) => {
-            let messages: Result<_, _> = messages.iter().map(message_bytes).collect();
-            WireBody::Raft(WireMessages {
-                messages: messages?,
-            })
-        }
-        Body::Request(key, request) => WireBody::Request(WireRequest {
-            incarnation: key.incarnation,
-            counter: key.counter,
-            request: Some(request),
-        }),
-        Body::Shed(_) => return Err(bad("a request without its content")),
-        Body::Response(key, result) => WireBody::Response(encode_response(key, result)),
-        Body::Snapshot(stream, frame) => WireBody::Snapshot(WireFrame {
-            stream,
-            frame: Some(frame),
-        }),
-        Body::Removed(successor) => WireBody::Removed(WireNodes {
-            nodes: Vec::from_iter(successor),
-        }),
-        Body::Digest(report) => WireBody::Digest(report),
-        Body::Moved => WireBody::Moved(true),
-        Body::Members(nodes) => WireBody::Members(WireNodes { nodes }),
-        Body::Recovery(message) => WireBody::Recovery(message),
-    })
-}
-
-fn decode_body(body: WireBody) -> Result<Body, PacketError> {
-    Ok(match body {
-        WireBody::Raft(WireMessages { messages }) => {
-            if messages.len() > MESSAGES_MAX {
-                return Err(bad(format!(
-                    "{} messages exceed {MESSAGES_MAX}",
-                    messages.len()
-                )));
-            }
-            let messages: Result<_, _> = messages.iter().map(|bytes| message_from(bytes)).collect();
-            Body::Raft(messages?)
-        }
-        WireBody::Request(wire) => {
-            let (incarnation, counter) = (wire.incarnation, wire.counter);
-            let request = wire.request.ok_or_else(|| bad("empty request"))?;
-            Body::Request(
-                RequestKey {
-                    incarnation,
-                    counter,
-                },
-                request,
-            )
-        }
-        WireBody::Response(wire) => decode_response(wire)?,
-        WireBody::Snapshot(wire) => {
-            Body::Snapshot(wire.stream, wire.frame.ok_or_else(|| bad("empty frame"))?)
-        }
-        WireBody::Removed(mut wire) => Body::Removed(wire.nodes.pop()),
-        WireBody::Digest(report) => Body::Digest(report),
-        WireBody::Moved(_) => Body::Moved,
-        WireBody::Members(wire) => Body::Members(wire.nodes),
-        WireBody::Recovery(message) => Body::Recovery(message),
-    })
-}
-
-fn encode_response(key: RequestKey, result: RequestResult) -> WireResponse {
-    let mut wire = WireResponse {
-        incarnation: key.incarnation,
-        counter: key.counter,
-        ..WireResponse::default()
-    };
-    match result {
-        Ok(Response::Applied(Applied { index, output })) => {
-            (wire.code, wire.number, wire.output) = (1, index, output);
-        }
-        Ok(Response::Joined { id, membership }) => {
-            (wire.code, wire.number, wire.membership) = (3, id, Some(membership));
-        }
-        Ok(Response::LeaderTransferred) => wire.code = 4,
-        Err(RequestError::NotLeader { leader }) => {
-            (wire.code, wire.leader) = (10, leader.map(|node| *node));
-        }
-        Err(RequestError::Dropped) => wire.code = 11,
-        Err(RequestError::OutcomeUnknown) => wire.code = 12,
-        Err(RequestError::Busy) => wire.code = 13,
-        Err(RequestError::ChangeInProgress) => wire.code = 14,
-        Err(RequestError::Rejected(text)) => (wire.code, wire.text) = (15, text),
-        Err(RequestError::StaleSequence) => wire.code = 16,
-        Err(RequestError::SessionExpired) => wire.code = 31,
-        Err(RequestError::TooLarge { bytes, max }) => {
-            (wire.code, wire.number) = (17, bytes as u64);
-            wire.text = max.to_string();
-        }
-        Err(RequestError::Removed) => wire.code = 18,
-        Err(RequestError::Stopped { cause }) => (wire.code, wire.text) = (19, cause.to_string()),
-        Err(RequestError::InvalidChange(error)) => {
-            (wire.code, wire.number, wire.text) = match error {
-                MembershipError::RetiredId(id) => (20, id, String::new()),
-                MembershipError::StoreMismatch(id) => (21, id, String::new()),
-                MembershipError::UnknownNode(id) => (22, id, String::new()),
-                MembershipError::Raft(text) => (23, 0, text),
-                MembershipError::InvalidId(id) => (24, id, String::new()),
-                MembershipError::UnexpectedNode(id) => (25, id, String::new()),
-                MembershipError::TooLarge => (26, 0, String::new()),
-                MembershipError::EarlierVersion => (27, 0, String::new()),
-                MembershipError::ConfigurationChanged => (29, 0, String::new()),
-                MembershipError::AddressInUse(id) => (30, id, String::new()),
-            };
-        }
-    }
-    wire
-}
-
-fn decode_response(wire: WireResponse) -> Result<Body, PacketError> {
-    let (index, id, text) = (wire.number, wire.number, wire.text);
-    let result = match wire.code {
-        1 => Ok(Response::Applied(Applied {
-            index,
-            output: wire.output,
-        })),
-        3 => Ok(Response::Joined {
-            id,
-            membership: wire.membership.unwrap_or_default(),
-        }),
-        4 => Ok(Response::LeaderTransferred),
-        10 => Err(RequestError::NotLeader {
-            leader: wire.leader.map(Box::new),
-        }),
-        11 => Err(RequestError::Dropped),
-        12 => Err(RequestError::OutcomeUnknown),
-        13 => Err(RequestError::Busy),
-        14 => Err(RequestError::ChangeInProgress),
-        15 => Err(RequestError::Rejected(text)),
-        16 => Err(RequestError::StaleSequence),
-        17 => Err(RequestError::TooLarge {
-            bytes: usize::try_from(wire.number).map_err(bad)?,
-            max: text.parse().map_err(bad)?,
-        }),
-        18 => Err(RequestError::Removed),
-        19 => Err(RequestError::Stopped {
-            cause: Arc::from(text),
-        }),
-        20 => Err(MembershipError::RetiredId(id).into()),
-        21 => Err(MembershipError::StoreMismatch(id).into()),
-        22 => Err(MembershipError::UnknownNode(id).into()),
-        23 => Err(MembershipError::Raft(text).into()),
-        24 => Err(MembershipError::InvalidId(id).into()),
-        25 => Err(MembershipError::UnexpectedNode(id).into()),
-        26 => Err(MembershipError::TooLarge.into()),
-        27 => Err(MembershipError::EarlierVersion.into()),
-        29 => Err(MembershipError::ConfigurationChanged.into()),
-        30 => Err(MembershipError::AddressInUse(id).into()),
-        31 => Err(RequestError::SessionExpired),
-        other => return Err(bad(format!("response of kind {other}"))),
-    };
-    let key = RequestKey {
-        incarnation: wire.incarnation,
-        counter: wire.counter,
-    };
-    Ok(Body::Response(key, result))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fmt::Write;
+
+    use raft::eraftpb::{ConfChangeV2, Message};
+    use raft_rocks::RaftMessage;
+
     use super::*;
-    use crate::model::membership::MembershipChange;
-    use crate::model::request::{Proposal, Session};
+    use crate::apply::comparison::DigestReport;
+    use crate::model::membership::{MemberChange, Membership, MembershipError, NodeInfo};
+    use crate::model::request::{
+        Applied, Proposal, Request, RequestError, RequestKey, Response, Session,
+    };
+    use crate::protocol::transport::{Body, SnapshotFrame};
 
     fn packet(body: Body) -> Packet {
         Packet {
@@ -373,7 +106,6 @@ mod tests {
             from_store: vec![1; 16],
             from_address: "one:1".to_owned(),
             group: 3,
-            protocol: PROTOCOL,
             level: 1,
             to: 2,
             to_store: vec![2; 16],
@@ -411,31 +143,56 @@ mod tests {
                 key: Some(key),
                 term: 3,
             }),
-            Request::ChangeMembership(MembershipChange {
-                change: vec![3],
-                nodes: vec![node.clone()],
-                seen: vec![4],
-            }),
+            Request::ChangeMembership(
+                vec![
+                    MemberChange::Learner(node.clone()),
+                    MemberChange::Voter(node.clone()),
+                    MemberChange::Promote(5),
+                    MemberChange::Remove(6),
+                ],
+                Some([1, 2, 3, 4].map(|id| [id].into())),
+            ),
             Request::Join(node.clone()),
             Request::TransferLeader(3),
             Request::Publish(node.clone()),
-            Request::Replace(node.clone()),
         ];
         bodies.extend(requests.map(|request| Body::Request(key, request)));
-        // Every code, and the gaps between them.
-        let responses = (0..40).filter_map(|code| {
-            let wire = WireResponse {
-                code,
-                number: 4,
-                output: Some(vec![]),
-                text: "8".to_owned(),
-                leader: Some(node.clone()),
-                membership: Some(Membership::new([7; 16], [node.clone()])),
-                ..WireResponse::default()
-            };
-            decode_response(wire).ok()
-        });
-        bodies.extend(responses);
+        let (index, output) = (4, Some(vec![8]));
+        let (id, membership) = (4, Membership::new([7; 16], [node.clone()]));
+        let responses = [
+            Response::Applied(Applied { index, output }),
+            Response::Joined { id, membership },
+            Response::LeaderTransferred,
+        ];
+        let (leader, cause) = (Some(Box::new(node.clone())), "8".into());
+        let errors = [
+            RequestError::NotLeader { leader },
+            RequestError::Dropped,
+            RequestError::OutcomeUnknown,
+            RequestError::Busy,
+            RequestError::ChangeInProgress,
+            RequestError::Rejected("8".to_owned()),
+            RequestError::StaleSequence,
+            RequestError::SessionExpired,
+            RequestError::TooLarge { bytes: 9, max: 8 },
+            RequestError::Removed,
+            RequestError::Stopped { cause },
+        ];
+        let invalid_changes = [
+            MembershipError::RetiredId(4),
+            MembershipError::StoreMismatch(4),
+            MembershipError::AddressInUse(4),
+            MembershipError::UnknownNode(4),
+            MembershipError::InvalidId(4),
+            MembershipError::UnexpectedNode(4),
+            MembershipError::TooLarge,
+            MembershipError::EarlierVersion,
+            MembershipError::ConfigurationChanged,
+            MembershipError::Raft("8".to_owned()),
+        ];
+        let errors = errors.into_iter().chain(invalid_changes.map(Into::into));
+        let results = responses.map(Ok).into_iter().chain(errors.map(Err));
+        bodies.extend(results.map(|result| Body::Response(key, result)));
         let (offset, crc, data) = (2, 3, vec![4]);
         let chunk = SnapshotFrame::Chunk(crate::protocol::transport::Chunk { offset, crc, data });
         let frames = [
@@ -458,6 +215,85 @@ mod tests {
         }
     }
 
+    /// A field or a variant in the middle would change the meaning of other builds' packets.
+    #[test]
+    fn encoding_changes_only_with_the_version() {
+        let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+        let mut text = format!("{}\n", hex(&packet(Body::Moved).encode().unwrap()));
+        for body in bodies() {
+            let name = match &body {
+                // The codecs of raft-rs print messages differently.
+                Body::Raft(_) => "Raft".to_owned(),
+                Body::Request(_, request) => format!("{request:?}"),
+                Body::Response(_, result) => format!("{result:?}"),
+                other => format!("{other:?}"),
+            };
+            let bytes = postcard::to_allocvec(&body).unwrap();
+            writeln!(text, "{name:40.40} {}", hex(&bytes)).unwrap();
+        }
+        expect_test::expect_file!["../../tests/packets.txt"].assert_eq(&text);
+    }
+
+    #[test]
+    fn packets_of_other_versions_are_refused() {
+        // Protobuf's fields 1 to 3, with which earlier packets began.
+        for first in [0x0a, 0x10, 0x1a] {
+            assert_eq!(
+                Packet::decode(&[first, 0]),
+                Err(PacketError::EarlierProtocol)
+            );
+        }
+        let mut later = packet(Body::Moved).encode().unwrap();
+        later[0] += 1;
+        assert!(matches!(
+            Packet::decode(&later),
+            Err(PacketError::Invalid(_))
+        ));
+    }
+
+    #[test]
+    fn only_raft_messages_of_other_clusters_are_skipped() {
+        for body in bodies() {
+            let is_raft = matches!(body, Body::Raft(_));
+            let bytes = packet(body.clone()).encode().unwrap();
+            let foreign =
+                Packet::decode_for(&bytes, |group, cluster| (group, cluster) != (3, &[7; 16]));
+            let body = if is_raft {
+                Body::Raft(Vec::new())
+            } else {
+                body
+            };
+            assert_eq!(foreign, Ok(packet(body)));
+        }
+    }
+
+    /// postcard accepts a number with leading zeros.
+    #[test]
+    fn raft_messages_of_other_clusters_are_skipped_in_every_encoding() {
+        let mut bytes = packet(Body::Moved).encode().unwrap();
+        bytes.pop();
+        bytes.extend([0x80, 0, 1, 0]);
+        assert_eq!(Packet::decode(&bytes).unwrap().raft_messages().len(), 1);
+        assert_eq!(
+            Packet::decode_for(&bytes, |_, _| false)
+                .unwrap()
+                .raft_messages(),
+            []
+        );
+    }
+
+    #[test]
+    fn packet_with_too_many_messages_is_refused() {
+        let decode = |count| {
+            Packet::decode(
+                &packet(Body::Raft(vec![Message::default(); count]))
+                    .encode()
+                    .unwrap(),
+            )
+        };
+        assert!(decode(4096).is_ok() && decode(4097).is_err());
+    }
+
     #[test]
     fn decode_never_panics() {
         for body in bodies() {
@@ -475,9 +311,9 @@ mod tests {
     #[test]
     fn messages_of_later_versions_are_refused() {
         let (message_type, entry_type) = ([0x08, 99], [0x3a, 2, 0x08, 99]);
-        assert!(message_from(&message_type).is_err());
-        assert!(message_from(&entry_type).is_err());
-        assert!(message_from(&[0x08, 3, 0x3a, 2, 0x08, 2]).is_ok());
+        assert!(Message::from_bytes(&message_type).is_err());
+        assert!(Message::from_bytes(&entry_type).is_err());
+        assert!(Message::from_bytes(&[0x08, 3, 0x3a, 2, 0x08, 2]).is_ok());
     }
 
     /// protobuf 2 keeps unknown fields, so raft-rs parsed those of a forwarded change again.
@@ -491,10 +327,10 @@ mod tests {
             (&[0x4a, 7, 0x12, 5, 0x0a, 3], &[0x4a, 4, 0x12, 2, 0x0a, 0]),
         ];
         for (outer, expected) in cases {
-            let message = message_from(&[outer, &unknown].concat()).unwrap();
-            assert_eq!(message_bytes(&message).unwrap(), expected);
+            let message = Message::from_bytes(&[outer, &unknown].concat()).unwrap();
+            assert_eq!(message.to_bytes().unwrap(), expected);
         }
-        let change = crate::model::membership::decode_conf_change(&unknown);
+        let change = ConfChangeV2::from_bytes(&unknown);
         assert_eq!(change.unwrap().size(), 0);
     }
 
@@ -502,7 +338,11 @@ mod tests {
     fn packet_over_the_limit_is_refused() {
         let frame = SnapshotFrame::Begin(vec![0; Packet::BYTES_MAX]);
         let body = Body::Snapshot(9, frame);
-        assert!(packet(body).encode().is_err());
-        assert!(Packet::decode(&vec![0; Packet::BYTES_MAX + 1]).is_err());
+        assert!(matches!(
+            packet(body).encode(),
+            Err(PacketError::TooLarge(_))
+        ));
+        let decoded = Packet::decode(&vec![PROTOCOL; Packet::BYTES_MAX + 1]);
+        assert!(matches!(decoded, Err(PacketError::TooLarge(_))));
     }
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::state::Host;
-use crate::protocol::transport::{self, Body, PROTOCOL, Packet};
+use crate::protocol::transport::{self, Body, Packet};
 
 /// Time for a host to respond.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -122,7 +122,6 @@ impl Exchange {
             from,
             from_store: Vec::new(),
             from_address: self.host.options().address.clone(),
-            protocol: PROTOCOL,
             level: 0,
             to: 0,
             to_store: Vec::new(),

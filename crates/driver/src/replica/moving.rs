@@ -15,7 +15,7 @@ use super::Replica;
 use super::requests::Caller;
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
-use crate::model::membership::{MemberChange, MembershipError, NodeInfo, encode_changes};
+use crate::model::membership::{MemberChange, MembershipError, NodeInfo, roles};
 use crate::model::request::{Request, RequestError};
 use crate::protocol::address_book::node_at;
 use crate::protocol::transport::Body;
@@ -86,14 +86,13 @@ impl<S: LogStore, R> Replica<S, R> {
             return Ok(None);
         }
         (stored.address, stored.context) = (node.address, node.context);
-        let seen = self.peer.conf_state().clone();
+        let seen = self.peer.conf_state();
         let change = if seen.get_voters().contains(&node.id) {
             MemberChange::Voter(stored)
         } else {
             MemberChange::Learner(stored)
         };
-        self.peer
-            .propose_change(encode_changes(vec![change]), Some(&seen))
-            .map(Some)
+        let seen = Some(roles(seen));
+        self.peer.propose_change(vec![change], seen).map(Some)
     }
 }

@@ -132,7 +132,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Handles the request of a node that supports `level`.
     fn on_forwarded(&mut self, from: NodeInfo, level: u32, key: RequestKey, request: Request) {
         // A packet that was delivered twice, or a command that was sent again. A repeated join does no harm.
-        let is_joining = request.joining().is_some();
+        let is_joining = matches!(request, Request::Join(_));
         if !is_joining && !self.received.insert(from.id, key) {
             return;
         }

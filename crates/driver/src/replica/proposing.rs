@@ -17,16 +17,12 @@ use super::messages::Output;
 use super::requests::{Caller, Forwarding, Wait, Waiting};
 use crate::apply::applier::{AppliedEntry, Progress};
 use crate::consensus::peer::Consistency;
-use crate::model::error::Error;
 use crate::model::ids::{NodeId, node_number};
 use crate::model::log_store::LogStore;
-use crate::model::membership::{
-    MemberChange, MembershipChange, MembershipError, NodeInfo, decode_conf_change,
-    decode_conf_state, encode_changes,
-};
+use crate::model::membership::{MemberChange, MembershipError, NodeInfo};
 use crate::model::request::{Applied, Proposal, Request, RequestError, RequestResult, Response};
 use crate::model::retention::ENTRY_OVERHEAD_BYTES;
-use crate::protocol::transport::Body;
+use crate::protocol::transport::{Body, encoded_len};
 
 /// The limit for the output of a preprocessor, which must fit a packet.
 const PROCESSED_BYTES_MAX: usize = 5 << 20;
@@ -53,7 +49,11 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Starts a request within the limits. The host limits the number of local ones.
     pub(super) fn admit(&mut self, request: Request, caller: Caller<R>) {
-        let (bytes, max) = (request.bytes(), self.options.command_bytes_max);
+        let max = self.options.command_bytes_max;
+        let bytes = match &request {
+            Request::Propose(proposal) => proposal.command.len(),
+            other => encoded_len(other),
+        };
         let is_remote = matches!(caller, Caller::Remote(..));
         let is_full = is_remote && self.requests.len() >= self.options.requests_max;
         let mut waiting = self.waiting(caller);
@@ -100,15 +100,10 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         let proposed = match request {
             Request::Propose(proposal) => self.propose(proposal).map(Some),
-            Request::ChangeMembership(change) => self.change_membership(change).map(Some),
-            Request::Join(node) => self.join(
-                NodeInfo {
-                    replaces: 0,
-                    ..node
-                },
-                &mut waiting.joined,
-            ),
-            Request::Replace(node) => self.join(node, &mut waiting.joined),
+            Request::ChangeMembership(changes, seen) => {
+                self.peer.propose_change(changes, seen).map(Some)
+            }
+            Request::Join(node) => self.join(node, &mut waiting.joined),
             Request::Publish(node) => self.store_address(node),
             Request::TransferLeader(to) => return self.transfer_leader(to, waiting),
         };
@@ -139,14 +134,6 @@ impl<S: LogStore, R> Replica<S, R> {
         self.peer.propose(proposal)
     }
 
-    fn change_membership(&mut self, request: MembershipChange) -> Result<EntryId, RequestError> {
-        let invalid = |e: Error| MembershipError::Raft(e.to_string());
-        let change = decode_conf_change(&request.change).map_err(invalid)?;
-        let seen = decode_conf_state(&request.seen).map_err(invalid)?;
-        self.peer
-            .propose_change((change, request.nodes), seen.as_ref())
-    }
-
     /// Adds a node as a learner, unless an earlier request of it or of a member has.
     fn join(
         &mut self,
@@ -168,7 +155,7 @@ impl<S: LogStore, R> Replica<S, R> {
             node.id = membership.next_id();
         }
         *joined = Some(node.id);
-        let change = encode_changes(vec![MemberChange::Learner(node)]);
+        let change = vec![MemberChange::Learner(node)];
         self.peer.propose_change(change, None).map(Some)
     }
 

@@ -121,7 +121,6 @@ fn error_texts_match_the_golden_file() {
         texts([SendError::Full, SendError::Unreachable]),
         texts([
             ReceiveError::UnknownGroup,
-            ReceiveError::EarlierProtocol,
             ReceiveError::UnknownRequest,
             ReceiveError::WrongNode,
             ReceiveError::WrongStore,

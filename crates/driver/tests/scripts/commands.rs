@@ -195,10 +195,7 @@ impl Cluster {
         (packet.cluster_id, packet.to_store) = Default::default();
         (packet.from_store, packet.from_address) = (node.store_id.clone(), node.address.clone());
         let store_id = node.store_id.clone();
-        let request = match node.replaces {
-            0 => Request::Join(node),
-            _ => Request::Replace(node),
-        };
+        let request = Request::Join(node);
         *packet.body_mut() = Body::Request(RequestKey::default(), request);
         let address = self.node(via).address.clone();
         self.send(n, Envelope { address, packet });
@@ -228,7 +225,7 @@ impl Cluster {
             _ => Err(format!("unknown change {kind}")),
         };
         let changes = parts.iter().map(change).collect::<Result<_, _>>()?;
-        let request = Request::change(changes, None)?;
+        let request = Request::ChangeMembership(changes, None);
         let name = describe::list(parts.iter().map(|(kind, id)| format!("{kind}={id}")));
         self.request(n, &name, |name| Input::Request(request, name));
         Ok(())

@@ -57,9 +57,9 @@ fn request(request: &Request) -> String {
             format!("propose {command}, traced in term {}", proposal.term)
         }
         Request::Propose(proposal) => format!("propose {}", text(&proposal.command)),
-        Request::ChangeMembership(_) => "change".to_owned(),
-        Request::Join(_) => "join".to_owned(),
-        Request::Replace(new) => format!("replace {}", new.replaces),
+        Request::ChangeMembership(..) => "change".to_owned(),
+        Request::Join(new) if new.replaces == 0 => "join".to_owned(),
+        Request::Join(new) => format!("replace {}", new.replaces),
         Request::TransferLeader(to) => format!("transfer to {to}"),
         Request::Publish(moved) => format!("publish {}", node(moved)),
     }

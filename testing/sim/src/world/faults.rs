@@ -320,8 +320,7 @@ impl<S: SimStore> World<S> {
         } else if let Some(leaving) = leaving.filter(|_| removes) {
             changes.push(MemberChange::Remove(leaving));
         }
-        let request = Request::change(changes, None);
-        let request = request.map_err(|e| ("a change can be encoded", e.to_string()))?;
+        let request = Request::ChangeMembership(changes, None);
         self.enqueue(leader, request, Caller::Fault);
         self.after(leader)?;
         if let Some(any) = self.any_running().filter(|_| self.rng.bool()) {

@@ -146,7 +146,7 @@ impl<S: SimStore> World<S> {
         let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) else {
             return Ok(());
         };
-        self.enqueue(leader, Request::Replace(node), Caller::Replacement(lost));
+        self.enqueue(leader, Request::Join(node), Caller::Replacement(lost));
         self.after(leader)
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use raft::ProgressState;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
+use raft::eraftpb::{ConfChangeType, ConfChangeV2};
 use raft_rocks::EntryId;
 
 use super::Peer;
@@ -12,8 +12,7 @@ use super::output::ChangeResult;
 use crate::model::ids::node_number;
 use crate::model::log_store::LogStore;
 use crate::model::membership::{
-    self, ChangeContext, MemberChange, MembershipError, NodeInfo, encode_changes,
-    is_same_configuration,
+    self, ChangeContext, MemberChange, MembershipError, NodeInfo, Roles, encode_changes, roles,
 };
 use crate::model::request::RequestError;
 
@@ -22,53 +21,40 @@ use crate::model::request::RequestError;
 const SILENT_ELECTIONS: u64 = 2;
 
 impl<S: LogStore> Peer<S> {
-    /// Adds the removals of nodes that are replacing removed members.
-    fn remove_replacements(&self, mut change: ConfChangeV2) -> ConfChangeV2 {
-        let mut singles = change.get_changes().to_vec();
-        let is_removed = |id| membership::changes(&change, id, ConfChangeType::RemoveNode);
-        for node in &self.membership.nodes {
-            let mut replaced = self.membership.replaced_by(node).into_iter();
-            if !is_removed(node.id) && replaced.any(is_removed) {
-                let mut single = ConfChangeSingle::default();
-                single.set_change_type(ConfChangeType::RemoveNode);
-                single.node_id = node.id;
-                singles.push(single);
-            }
-        }
-        change.set_changes(singles.into());
-        change
-    }
-
-    /// Proposes a change on the leader; `nodes` describes the nodes that it adds. An empty one leaves a
-    /// joint configuration. With `seen`, the configuration must still be that one.
+    /// Proposes a change on the leader. An empty one leaves a joint configuration. With `seen`, the members
+    /// must still have these roles.
     pub(crate) fn propose_change(
         &mut self,
-        (change, nodes): (ConfChangeV2, Vec<NodeInfo>),
-        seen: Option<&ConfState>,
+        mut changes: Vec<MemberChange>,
+        seen: Option<Roles>,
     ) -> Result<EntryId, RequestError> {
-        let change = &self.remove_replacements(change);
+        for node in &self.membership.nodes {
+            // A replacement leaves with the member that it replaces.
+            let is_removed = |id| changes.contains(&MemberChange::Remove(id));
+            let mut replaced = self.membership.replaced_by(node).into_iter();
+            if !is_removed(node.id) && replaced.any(is_removed) {
+                changes.push(MemberChange::Remove(node.id));
+            }
+        }
+        let ((change, nodes), may_move) = (encode_changes(changes), seen.is_some());
         if !self.raw.raft.apply_to_current_term() {
             // A new leader may not have applied an earlier change yet.
             return Err(RequestError::Dropped);
         }
-        if seen.is_some_and(|seen| !is_same_configuration(seen, &self.conf_state)) {
+        if seen.is_some_and(|seen| seen != roles(&self.conf_state)) {
             return Err(MembershipError::ConfigurationChanged.into());
         }
-        self.membership.check(change, &nodes)?;
+        self.membership.check(&change, &nodes)?;
         // raft-rs would silently replace the change by an empty entry.
         let is_joint = !self.conf_state.get_voters_outgoing().is_empty();
         let leaves_joint = change.get_changes().is_empty();
         if self.raw.raft.has_pending_conf() || is_joint != leaves_joint {
             return Err(RequestError::ChangeInProgress);
         }
-        self.membership.check_addresses(change, &nodes)?;
-        let may_move = seen.is_some();
-        let nodes = nodes
-            .into_iter()
-            .map(|node| self.merged(change, node, may_move))
-            .collect();
-        let context = ChangeContext { nodes, level: 0 };
-        let proposed = self.pass_change(&context, change.clone());
+        self.membership.check_addresses(&change, &nodes)?;
+        let merged = |node| self.merged(&change, node, may_move);
+        let nodes = nodes.into_iter().map(merged).collect();
+        let proposed = self.pass_change(&ChangeContext { nodes, level: 0 }, change);
         proposed.map_err(|_| RequestError::Dropped)?;
         Ok(self.last_entry())
     }
@@ -219,7 +205,7 @@ impl<S: LogStore> Peer<S> {
     pub(super) fn leave_joint(&mut self) {
         if self.is_leader() && !self.conf_state.get_voters_outgoing().is_empty() {
             // A refused proposal is repeated.
-            let _ = self.propose_change(Default::default(), None);
+            let _ = self.propose_change(Vec::new(), None);
         }
     }
 

@@ -4,7 +4,7 @@ use raft_rocks::RaftMachineStorage;
 
 use super::*;
 use crate::apply::applier::Applier;
-use crate::model::membership::{MemberChange, NodeInfo, encode_changes};
+use crate::model::membership::{MemberChange, NodeInfo};
 use crate::scratch::{Count, Scratch};
 
 /// Starts one of three nodes.
@@ -129,7 +129,7 @@ fn refused_change_does_not_block_the_next() {
             ..NodeInfo::default()
         };
         let change = vec![MemberChange::Learner(node)];
-        alone.peer.propose_change(encode_changes(change), None)
+        alone.peer.propose_change(change, None)
     };
     alone
         .peer
@@ -158,10 +158,7 @@ fn new_members_and_replacements_get_their_commit_zones() {
         })
     });
     for change in added {
-        alone
-            .peer
-            .propose_change(encode_changes(vec![change]), None)
-            .unwrap();
+        alone.peer.propose_change(vec![change], None).unwrap();
         alone.settle();
     }
     let progress = alone.peer.raw.raft.prs().iter();

@@ -135,10 +135,7 @@ impl Launch {
             incarnation: self.incarnation,
             counter: 0,
         };
-        let request = match node.replaces {
-            0 => Request::Join(node.clone()),
-            _ => Request::Replace(node.clone()),
-        };
+        let request = Request::Join(node.clone());
         let sent = host.send(book.envelope(&node_at(0, address), Body::Request(key, request)));
         let mut error = (!matches!(sent, Ok(Ok(())))).then_some(RequestError::Dropped);
         let (begun, tick) = (Instant::now(), host.options().tick);
