@@ -42,7 +42,7 @@ pub use node::lifecycle::{Builder, JoinOptions, StartError};
 pub use options::{HostOptions, NodeOptions, store_options};
 pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};
 pub use protocol::wire::PacketError;
-pub use replica::{Backlog, Leadership, NodeStatus};
+pub use replica::{Leadership, NodeStatus};
 
 /// The driver without threads, clock and sockets, for simulators.
 ///

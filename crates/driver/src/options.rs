@@ -45,9 +45,6 @@ pub struct HostOptions {
     /// [`StoreOptions::write_queue_bytes`](raft_rocks::StoreOptions::write_queue_bytes), so that
     /// no group's task waits for the disk. Default: 16 MiB.
     pub unpersisted_bytes_max: usize,
-    /// Bytes of committed entries that wait for state machines in memory; later ones are read
-    /// from the log again. Default: 32 MiB.
-    pub apply_bytes_max: usize,
 }
 
 impl HostOptions {
@@ -62,7 +59,6 @@ impl HostOptions {
             request_bytes_max: 256 << 20,
             received_bytes_max: 32 << 20,
             unpersisted_bytes_max: 16 << 20,
-            apply_bytes_max: 32 << 20,
         }
     }
 

@@ -26,7 +26,7 @@ use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 
 pub use self::messages::{
-    Action, Backlog, Input, Leadership, MemoryLimits, NodeStatus, Output, PersistedHook, Refusal,
+    Action, Input, Leadership, MemoryLimits, NodeStatus, Output, PersistedHook, Refusal,
     ReplicaConfig,
 };
 use self::requests::{Requests, Wait};
@@ -49,9 +49,6 @@ use crate::protocol::transport::{Body, ReceiveError};
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// How long a follower collects committed entries for which no request waits: each batch costs a write.
 const APPLY_DELAY: Duration = Duration::from_millis(5);
-/// The bytes of these entries beyond which they do not wait.
-const COLLECTED_BYTES_MAX: usize = 64 << 10;
-
 /// Election timeouts for which a learned address lasts at least. A node that has moved repeats it sooner.
 const ADDRESS_ELECTIONS: u64 = 3;
 
@@ -78,8 +75,8 @@ pub struct Replica<S: LogStore, R> {
     unpersisted: Reservation,
     /// Messages with entries that wait for the disk.
     held: VecDeque<(Message, Reservation)>,
-    /// Committed entries that are collected, their bytes, and when they are due.
-    collected: Option<(Committed, usize, Duration)>,
+    /// Committed entries that are collected, and when they are due.
+    collected: Option<(Committed, Duration)>,
     /// A commit that a follower lacks, and when to send it separately.
     unshared: Option<(u64, Duration)>,
     comparison: Comparison,
@@ -261,12 +258,9 @@ impl<S: LogStore, R> Replica<S, R> {
             self.out.actions.push(Action::Restore);
         }
         for part in output.committed {
-            let due = now + APPLY_DELAY;
-            let (all, bytes, _) = self.collected.get_or_insert((Committed::default(), 0, due));
-            *bytes += part.bytes();
-            all.append(part);
-            if *bytes > COLLECTED_BYTES_MAX {
-                self.apply_collected();
+            match &mut self.collected {
+                Some((earlier, _)) => earlier.append(part),
+                None => self.collected = Some((part, now + APPLY_DELAY)),
             }
         }
         let is_awaited = self.peer.is_leader()
@@ -450,9 +444,8 @@ impl<S: LogStore, R> Replica<S, R> {
         NodeStatus {
             removed: self.book.identity.removed || has_left,
             disk_stall: Duration::ZERO,
-            packets: Backlog::default(),
+            packets: 0,
             requests: self.requests.len(),
-            apply: Backlog::default(),
             messages_dropped: self.messages_dropped,
             packets_refused: self.packets_refused,
             differing_members: self

@@ -32,7 +32,6 @@ pub(crate) fn draw_host(rng: &mut Rng) -> HostOptions {
         address: default.address,
         runtime: default.runtime,
         snapshot_threads: default.snapshot_threads,
-        apply_bytes_max: default.apply_bytes_max,
     }
 }
 

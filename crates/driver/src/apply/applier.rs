@@ -10,10 +10,10 @@
 //!    membership and the sessions of that index.
 //! 4. An applied index is recorded only with data that survives a restart: for a machine in memory
 //!    only by a snapshot.
+//! 5. Results, sessions and digests do not depend on where a batch ends.
 
 pub(crate) mod snapshots;
 
-use std::collections::HashSet;
 use std::io;
 
 use prost::Message;
@@ -21,29 +21,24 @@ use raft::GetEntriesContext;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use crate::apply::digest::{Digest, Digester};
-use crate::consensus::peer::{ChangeResult, Committed};
+use crate::consensus::peer::Committed;
 use crate::model::error::{Error, Result};
 use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::Membership;
-use crate::model::request::{RequestKey, Session};
+use crate::model::request::RequestKey;
 use crate::model::retention::{Checkpoint, LogLimits, LogUsage};
-use crate::model::sessions::{
-    CommandContext, CommandResult, SESSIONS_MAX, SessionRecord, Sessions,
-};
+use crate::model::sessions::{CommandContext, CommandResult, SessionRecord, Sessions};
 use crate::model::state_machine::{Command, Durability, StateMachine};
 use crate::options::NodeOptions;
 
 pub(crate) const MEMBERSHIP_KEY: &[u8] = b"book";
 /// The applied index in 8 bytes, followed by the [`LogUsage`].
 const MACHINE_KEY: &[u8] = b"machine";
-/// Commands that the machine applies at once. Their changes are in memory, and can be much larger than they are.
-const COMMANDS_MAX: usize = 64;
-
 const SESSION_PREFIX: &[u8] = b"session/";
-/// A larger output is not kept for a repetition.
-const OUTPUT_BYTES_MAX: usize = 4 << 10;
-/// Bytes of entries read from the log at once.
-const READ_BYTES: u64 = 4 << 20;
+/// Entries that the machine applies at once. Their changes are in memory, and can be much larger than they are.
+const BATCH_ENTRIES: u64 = 64;
+/// Their bytes, but at least one entry.
+const BATCH_BYTES: u64 = 4 << 20;
 const COMMITTED: &str = "committed entries";
 
 /// An entry that the state machine has applied.
@@ -62,7 +57,7 @@ pub struct Progress {
     pub(crate) applied: u64,
     /// `None` after a restore.
     pub(crate) entries: Option<Vec<AppliedEntry>>,
-    pub(crate) digests: Vec<Digest>,
+    pub(crate) digest: Option<Digest>,
     pub(crate) checkpoint: Option<Checkpoint>,
 }
 
@@ -81,8 +76,6 @@ pub struct Applier<S, M> {
     /// The store has a newer snapshot; nothing is applied until the machine is restored from it.
     overtaken: bool,
     digester: Digester,
-    /// The digests of complete intervals.
-    digests: Vec<Digest>,
 }
 
 impl<S: LogStore, M: StateMachine> Applier<S, M> {
@@ -99,7 +92,6 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             usage: LogUsage::default(),
             overtaken: false,
             digester: Digester::default(),
-            digests: Vec::new(),
             store,
         };
         match applier.machine.durability() {
@@ -112,7 +104,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
         // A machine behind the snapshot was interrupted before its restore; one ahead of it only
         // needs the driver's part.
-        applier.restore()?;
+        applier.load_snapshot()?;
         let (applied, first) = (applier.applied, applier.store.first_index()?);
         if applied + 1 < first {
             return Err(Error::MissingState { applied, first });
@@ -183,9 +175,9 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         self.checkpoint()
     }
 
-    /// Returns the report about the `entries` of [`apply`](Self::apply), or about a restore. The applied
-    /// index becomes a checkpoint if enough entries or bytes follow the last one.
-    pub fn progress(&mut self, entries: Option<Vec<AppliedEntry>>) -> Result<Progress> {
+    /// Returns the report about a batch or a restore. The applied index becomes a checkpoint if enough entries
+    /// or bytes follow the last one.
+    fn progress(&mut self, entries: Option<Vec<AppliedEntry>>) -> Result<Progress> {
         let is_due = !self.overtaken && self.usage.is_due(self.applied, &self.limits);
         if is_due {
             self.usage.advance(self.applied, self.store.first_index()?);
@@ -193,22 +185,29 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         Ok(Progress {
             applied: self.applied,
             entries,
-            digests: std::mem::take(&mut self.digests),
+            digest: None,
             checkpoint: is_due.then(|| self.checkpoint()),
         })
     }
 
     fn checkpoint(&self) -> Checkpoint {
-        let needs_snapshot = self.machine.durability() != Durability::Shared;
-        self.usage.checkpoint(self.limits, needs_snapshot)
+        self.usage.checkpoint(self.limits, !self.is_shared())
     }
 
-    /// Reads the first of the entries `[low, high)` from the log. Returns none if a newer snapshot has
-    /// replaced them: nothing is applied until the machine is restored from it.
-    pub(crate) fn read_log(&mut self, low: u64, high: u64) -> Result<Vec<Entry>> {
-        let context = GetEntriesContext::empty(false);
-        let entries = self.store.entries(low, high, READ_BYTES, context);
-        self.overtaken |= self.store.first_index()? > low;
+    /// Returns whether another batch is due to reach the end of these entries.
+    pub fn is_behind(&self, committed: &Committed) -> bool {
+        self.applied + 1 < committed.indexes.end && !self.overtaken
+    }
+
+    /// Reads the next batch from the log. It is empty if a newer snapshot has replaced the entries.
+    pub fn read(&mut self, committed: &Committed) -> Result<Vec<Entry>> {
+        if !self.is_behind(committed) {
+            return Ok(Vec::new());
+        }
+        let (low, context) = (self.applied + 1, GetEntriesContext::empty(false));
+        let high = committed.indexes.end.min(low + BATCH_ENTRIES);
+        let entries = self.store.entries(low, high, BATCH_BYTES, context);
+        self.overtaken = self.store.first_index()? > low;
         match entries {
             _ if self.overtaken => Ok(Vec::new()),
             Ok(none) if none.is_empty() => Err(Error::format("log", format!("no entry {low}"))),
@@ -216,198 +215,124 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
     }
 
-    /// Applies committed entries and returns their results. Entries that a snapshot contains are
-    /// skipped without a result.
-    pub fn apply(&mut self, committed: &Committed) -> Result<Vec<AppliedEntry>> {
-        let mut step = Step::default();
-        for entry in &committed.entries {
-            if self.overtaken {
-                return Ok(Vec::new());
-            }
-            if entry.index <= self.applied {
-                continue;
-            }
-            let expected = step.last.unwrap_or(self.applied) + 1;
-            if entry.index != expected {
-                let found = format!("entry {} instead of {expected}", entry.index);
-                return Err(Error::format(COMMITTED, found));
-            }
-            step.last = Some(entry.index);
-            let bytes = (entry.data.len() + entry.context.len()) as u64;
-            self.usage.add(entry.index, bytes, &self.limits);
-            self.digester.add_entry(entry);
-            if entry.get_entry_type() != EntryType::EntryNormal {
-                self.apply_change(entry, committed.changes.get(&entry.index), &mut step)?;
-            } else if entry.data.is_empty() && entry.context.is_empty() {
-                // The first entry of a new leader.
-                step.finish(entry, None, Ok(None));
-            } else {
-                self.stage_command(entry, &mut step)?;
-            }
-            if self.digester.is_end(entry.index) {
-                self.finish_interval(entry.index, &mut step)?;
+    /// Applies the entries of [`read`](Self::read), or the first of them, with one write.
+    pub fn apply(&mut self, entries: &[Entry], committed: &Committed) -> Result<Progress> {
+        let mut batch = Batch::default();
+        for entry in entries {
+            if !self.stage(entry, committed, &mut batch)? || self.digester.is_end(entry.index) {
+                break;
             }
         }
-        self.run_commands(&mut step)?;
-        let Some(last) = step.last else {
-            return Ok(Vec::new());
-        };
-        self.record(last, &mut step)?;
-        if self.overtaken {
-            return Ok(Vec::new());
+        self.run_commands(&mut batch)?;
+        let last = self.applied + batch.results.len() as u64;
+        if last > self.applied && self.is_shared() {
+            self.overtaken = !self.write_applied(last, batch.changed, batch.writes)?;
         }
-        step.results.sort_unstable_by_key(|result| result.index);
-        Ok(step.results)
+        if last == self.applied || self.overtaken {
+            return self.progress(Some(Vec::new()));
+        }
+        self.applied = last;
+        if let Some(changed) = batch.changed {
+            (self.conf_state, self.membership) = changed.clone();
+        }
+        let mut progress = self.progress(Some(batch.results))?;
+        if self.digester.is_end(last) {
+            let reads = self.machine.take_read_checksum();
+            progress.digest = self.digester.finish(last, reads, &self.conf_state);
+        }
+        Ok(progress)
     }
 
-    /// Ends an interval of digests. Its commands are applied without later ones, so that all nodes have the
-    /// same state and configuration at its end.
-    fn finish_interval(&mut self, last: u64, step: &mut Step<'_>) -> Result<()> {
-        self.run_commands(step)?;
-        self.record(last, step)?;
-        let reads = self.machine.take_read_checksum();
-        if !self.overtaken {
-            let digest = self.digester.finish(last, reads, &self.conf_state);
-            self.digests.extend(digest);
-        }
-        Ok(())
-    }
-
-    fn apply_change(
+    /// Adds the next entry to a batch. Returns `false` if it has to begin the next one.
+    fn stage<'a>(
         &mut self,
-        entry: &Entry,
-        change: Option<&ChangeResult>,
-        step: &mut Step<'_>,
-    ) -> Result<()> {
-        let result = match change {
-            Some(Ok(changed)) => {
-                step.changed = Some(changed.clone());
-                Ok(None)
+        entry: &'a Entry,
+        committed: &'a Committed,
+        batch: &mut Batch<'a>,
+    ) -> Result<bool> {
+        let (index, term, data) = (entry.index, entry.term, &entry.data[..]);
+        let expected = self.applied + 1 + batch.results.len() as u64;
+        if index != expected {
+            let found = format!("entry {index} instead of {expected}");
+            return Err(Error::format(COMMITTED, found));
+        }
+        let (mut key, mut result) = (None, Ok(None));
+        if entry.get_entry_type() != EntryType::EntryNormal {
+            let missing = || Error::format(COMMITTED, format!("no result of the change {index}"));
+            match committed.changes.get(&index).ok_or_else(missing)? {
+                Ok(changed) => batch.changed = Some(changed),
+                Err(error) => result = Err(error.clone().into()),
             }
-            Some(Err(error)) => Err(error.clone().into()),
-            None => {
-                let found = format!("no result of the membership change at {}", entry.index);
-                return Err(Error::format(COMMITTED, found));
-            }
-        };
-        step.finish(entry, None, result);
-        Ok(())
-    }
-
-    fn stage_command<'a>(&mut self, entry: &'a Entry, step: &mut Step<'a>) -> Result<()> {
-        let context = CommandContext::decode(&entry.context[..]);
-        let CommandContext { session, key, .. } =
-            context.map_err(|e| Error::format("context of a command", e))?;
-        if let Some(session) = &session {
-            // The session's last command may be staged, and so may one for which the session is
-            // forgotten. The end of a batch must make no difference to either.
-            let staged = step.clients.len();
-            let may_forget = self.sessions.len() + staged >= SESSIONS_MAX
-                && self.sessions.is_among_oldest(session.client, staged);
-            let may_expire = self.sessions.may_expire(session, staged);
-            if step.clients.contains(&session.client) || may_forget || may_expire {
-                self.run_commands(step)?;
-                // The machine must read its own writes.
-                self.record(entry.index - 1, step)?;
-            }
-            if let Some(result) = self.sessions.earlier_result(session) {
-                step.finish(entry, key, result);
-                return Ok(());
+        } else if !data.is_empty() || !entry.context.is_empty() {
+            // Not the first entry of a new leader.
+            let context = CommandContext::decode(&entry.context[..]);
+            let context = context.map_err(|e| Error::format("context of a command", e))?;
+            let session = context.session.as_ref();
+            key = context.key;
+            match session.and_then(|session| self.sessions.earlier_result(session)) {
+                // The output that it repeats may belong to this batch.
+                Some(Ok(None)) if !batch.commands.is_empty() => return Ok(false),
+                Some(earlier) => result = earlier,
+                None => {
+                    let record = session.map(|session| SessionRecord {
+                        client: session.client,
+                        sequence: session.sequence,
+                        index,
+                        output: None,
+                    });
+                    let forgotten = record.and_then(|record| self.sessions.record(record));
+                    if let Some(client) = forgotten.filter(|_| self.is_shared()) {
+                        batch.writes.delete(METADATA, session_key(client));
+                    }
+                    if index > self.skip_to {
+                        batch.commands.push(Command { index, data });
+                    }
+                }
             }
         }
-        if entry.index <= self.skip_to {
+        let bytes = (data.len() + entry.context.len()) as u64;
+        self.usage.add(index, bytes, &self.limits);
+        self.digester.add_entry(entry);
+        if index <= self.skip_to {
             self.digester.skip_interval();
-            if let Some(session) = session {
-                self.record_session(session, entry.index, None, step);
-            }
-            step.finish(entry, key, Ok(None));
-            return Ok(());
         }
-        step.clients.extend(session.map(|session| session.client));
-        step.commands.push(StagedCommand {
-            entry,
-            session,
+        batch.results.push(AppliedEntry {
+            index,
+            term,
             key,
+            result,
         });
-        if step.commands.len() >= COMMANDS_MAX {
-            self.run_commands(step)?;
-            // The machine must read its own writes.
-            self.record(entry.index, step)?;
-        }
-        Ok(())
+        Ok(true)
     }
 
-    /// Passes the staged commands to the machine.
-    fn run_commands<'a>(&mut self, step: &mut Step<'a>) -> Result<()> {
-        let staged = std::mem::take(&mut step.commands);
-        step.clients.clear();
-        if staged.is_empty() {
+    /// Passes the commands of a batch to the machine, and completes their results.
+    fn run_commands(&mut self, batch: &mut Batch<'_>) -> Result<()> {
+        if batch.commands.is_empty() {
             return Ok(());
         }
-        let command = |staged: &StagedCommand<'a>| Command {
-            index: staged.entry.index,
-            data: &staged.entry.data,
-        };
-        let commands: Vec<_> = staged.iter().map(command).collect();
-        let outputs = self.machine.apply_batch(&commands, &mut step.writes);
+        let outputs = self.machine.apply_batch(&batch.commands, &mut batch.writes);
         let outputs = outputs.map_err(Error::machine("apply commands"))?;
-        if outputs.len() != commands.len() {
-            let found = format!("{} outputs for {} commands", outputs.len(), commands.len());
+        let (count, is_shared) = (batch.commands.len(), self.is_shared());
+        if outputs.len() != count {
+            let found = format!("{} outputs for {count} commands", outputs.len());
             return Err(Error::machine("apply commands")(io::Error::other(found)));
         }
-        for (staged, output) in staged.into_iter().zip(outputs) {
-            let (entry, key) = (staged.entry, staged.key);
+        let mut results = batch.results.iter_mut();
+        for (Command { index, .. }, output) in batch.commands.iter().zip(outputs) {
             self.digester.add_output(&output);
-            if let Some(session) = staged.session {
-                let kept = (output.len() <= OUTPUT_BYTES_MAX).then(|| output.clone());
-                self.record_session(session, entry.index, kept, step);
+            let record = self.sessions.complete(*index, &output);
+            if let Some(record) = record.filter(|_| is_shared) {
+                put_session(record, &mut batch.writes);
             }
-            step.finish(entry, key, Ok(Some(output)));
+            if let Some(entry) = results.find(|entry| entry.index == *index) {
+                entry.result = Ok(Some(output));
+            }
         }
         Ok(())
     }
 
-    fn record_session(
-        &mut self,
-        session: Session,
-        index: u64,
-        output: Option<Vec<u8>>,
-        step: &mut Step<'_>,
-    ) {
-        let record = SessionRecord {
-            client: session.client,
-            sequence: session.sequence,
-            index,
-            output,
-        };
-        let is_shared = self.machine.durability() == Durability::Shared;
-        if is_shared {
-            put_session(&record, &mut step.writes);
-        }
-        if let Some(forgotten) = self.sessions.record(record)
-            && is_shared
-        {
-            step.writes.delete(METADATA, session_key(forgotten));
-        }
-    }
-
-    /// Records that everything up to `last` is applied.
-    fn record(&mut self, last: u64, step: &mut Step<'_>) -> Result<()> {
-        if last <= self.applied {
-            return Ok(());
-        }
-        let changed = step.changed.take();
-        if self.machine.durability() == Durability::Shared {
-            let writes = std::mem::take(&mut step.writes);
-            self.overtaken = !self.write_applied(last, changed.as_ref(), writes)?;
-        }
-        if !self.overtaken {
-            self.applied = last;
-            if let Some(changed) = changed {
-                (self.conf_state, self.membership) = changed;
-            }
-        }
-        Ok(())
+    fn is_shared(&self) -> bool {
+        self.machine.durability() == Durability::Shared
     }
 
     /// Adds the records of a shared machine at `applied`, and the membership if it has changed.
@@ -439,33 +364,13 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
 
 /// The work of one call of [`Applier::apply`].
 #[derive(Default)]
-struct Step<'a> {
-    last: Option<u64>,
-    /// Staged for the machine.
-    commands: Vec<StagedCommand<'a>>,
-    /// The clients of these commands.
-    clients: HashSet<u64>,
+struct Batch<'a> {
+    /// One for each entry. Those of commands lack their outputs until the machine has run.
     results: Vec<AppliedEntry>,
+    commands: Vec<Command<'a>>,
     writes: Writes,
     /// The latest configuration and membership, if they have changed.
-    changed: Option<(ConfState, Membership)>,
-}
-
-struct StagedCommand<'a> {
-    entry: &'a Entry,
-    session: Option<Session>,
-    key: Option<RequestKey>,
-}
-
-impl Step<'_> {
-    fn finish(&mut self, entry: &Entry, key: Option<RequestKey>, result: CommandResult) {
-        self.results.push(AppliedEntry {
-            index: entry.index,
-            term: entry.term,
-            key,
-            result,
-        });
-    }
+    changed: Option<&'a (ConfState, Membership)>,
 }
 
 fn session_key(client: u64) -> Vec<u8> {
@@ -479,12 +384,11 @@ fn put_session(record: &SessionRecord, writes: &mut Writes) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use raft_rocks::RaftMachineStorage;
 
     use super::*;
-    use crate::model::request::Proposal;
+    use crate::model::request::{Proposal, Session};
+    use crate::model::sessions::SESSIONS_MAX;
     use crate::scratch::{Count, MACHINE_FAMILY, Scratch};
 
     fn command(index: u64, client: u64, sequence: u64) -> Entry {
@@ -502,9 +406,18 @@ mod tests {
         entry
     }
 
-    fn committed(entries: Vec<Entry>) -> Committed {
-        let changes = BTreeMap::new();
-        Committed { entries, changes }
+    /// Applies the next entries, in as many batches as they need.
+    fn apply_all<M: StateMachine>(
+        applier: &mut Applier<RaftMachineStorage, M>,
+        mut entries: &[Entry],
+    ) -> Vec<Progress> {
+        let mut reports = Vec::new();
+        while !entries.is_empty() {
+            let progress = applier.apply(entries, &Committed::default()).unwrap();
+            entries = &entries[progress.entries.as_ref().unwrap().len()..];
+            reports.push(progress);
+        }
+        reports
     }
 
     /// Counts the commands in the store that holds the log.
@@ -525,7 +438,10 @@ mod tests {
         ) -> io::Result<Vec<Vec<u8>>> {
             let count = self.read() + commands.len() as u64;
             writes.put(MACHINE_FAMILY, *b"count", count.to_be_bytes());
-            Ok(vec![Vec::new(); commands.len()])
+            Ok(commands
+                .iter()
+                .map(|command| vec![command.index as u8])
+                .collect())
         }
 
         fn snapshot_source(&self) -> io::Result<crate::SnapshotSource> {
@@ -541,17 +457,24 @@ mod tests {
         }
     }
 
-    /// A client's second command in a batch reached the machine before the first was written: a
-    /// machine that reads its own writes lost the first.
+    /// A repetition reached the machine before the first command was written: a machine that reads its own
+    /// writes lost the first.
     #[test]
-    fn shared_machine_reads_its_applied_writes() {
+    fn repetition_within_a_batch_gets_the_first_output() {
         let scratch = Scratch::new();
         let log = scratch.store.clone();
-        let entries = vec![command(1, 7, 1), command(2, 8, 1), command(3, 7, 2)];
+        let entries = [(1, 7, 1), (2, 8, 1), (3, 7, 2), (4, 7, 2), (5, 8, 2)]
+            .map(|(index, client, sequence)| command(index, client, sequence));
         log.batch().entries(&entries).write().unwrap();
-        let mut applier = Applier::open(log.clone(), SharedCount(log)).unwrap();
-        applier.apply(&committed(entries)).unwrap();
-        assert_eq!((applier.machine().read(), applier.applied()), (3, 3));
+        let mut applier = Applier::open(log.clone(), SharedCount(log.clone())).unwrap();
+        let results = apply_all(&mut applier, &entries)
+            .into_iter()
+            .flat_map(|progress| progress.entries.unwrap());
+        let outputs = Vec::from_iter(results.map(|entry| entry.result.unwrap().unwrap()[0]));
+        assert_eq!(outputs, [1, 2, 3, 3, 5]);
+        assert_eq!((applier.machine().read(), applier.applied()), (4, 5));
+        let reopened = Applier::open(log.clone(), SharedCount(log)).unwrap();
+        assert_eq!(reopened.sessions, applier.sessions);
     }
 
     /// The log refused their writes, but the commands got results, and reads were served.
@@ -562,22 +485,29 @@ mod tests {
         let entries = |range: std::ops::Range<u64>| -> Vec<Entry> {
             range.map(|index| command(index, index, 1)).collect()
         };
-        log.batch().entries(&entries(1..3)).write().unwrap();
+        let mut change = Entry::default();
+        (change.index, change.term) = (4, 1);
+        change.set_entry_type(EntryType::EntryConfChangeV2);
+        log.batch()
+            .entries(&entries(1..4))
+            .entries(&[change])
+            .write()
+            .unwrap();
         let mut applier = Applier::open(log.clone(), SharedCount(log.clone())).unwrap();
-        let applied = applier.apply(&committed(entries(1..3))).unwrap();
-        assert_eq!(applied.len(), 2);
+        apply_all(&mut applier, &entries(1..3));
+        let changed = (ConfState::from((vec![7], vec![])), Membership::default());
+        let (indexes, changes) = (3..5, [(4, Ok(changed))].into());
+        let late = Committed { indexes, changes };
+        let read = applier.read(&late).unwrap();
         let snapshot = LogStore::stage_snapshot(&log, 10, 1, &ConfState::default()).unwrap();
         log.begin_with(snapshot.finish().unwrap()).unwrap();
-        let mut change = Entry::default();
-        change.index = 3;
-        change.set_entry_type(EntryType::EntryConfChangeV2);
-        let mut late = committed(vec![change]);
-        let changed = (ConfState::from((vec![7], vec![])), Membership::default());
-        late.changes.insert(3, Ok(changed));
-        for late in [late, committed(entries(4..11))] {
-            assert_eq!(applier.apply(&late).unwrap(), []);
-            assert!(applier.overtaken);
-        }
+        assert_eq!(
+            applier.apply(&read, &late).unwrap().entries,
+            Some(Vec::new())
+        );
+        assert!(!applier.is_behind(&late));
+        applier.overtaken = false;
+        assert!(applier.read(&late).unwrap().is_empty() && !applier.is_behind(&late));
         assert_eq!((applier.applied(), applier.machine().read()), (2, 2));
         assert_eq!(*applier.conf_state(), ConfState::default());
     }
@@ -591,16 +521,16 @@ mod tests {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
             applier.digester = Digester::new(10);
-            let mut rest = &entries[..];
+            let (mut rest, mut reports) = (&entries[..], Vec::new());
             for batch in batches.iter().cycle() {
                 let (next, later) = rest.split_at(rest.len().min(*batch));
-                applier.apply(&committed(next.to_vec())).unwrap();
+                reports.extend(apply_all(&mut applier, next));
                 rest = later;
                 if rest.is_empty() {
                     break;
                 }
             }
-            applier.progress(None).unwrap().digests
+            Vec::from_iter(reports.into_iter().filter_map(|progress| progress.digest))
         };
         let together = digests(&[35]);
         let intervals = together.iter().map(|digest| (digest.first, digest.last));
@@ -618,8 +548,11 @@ mod tests {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(count)).unwrap();
             applier.digester = Digester::new(10);
-            applier.apply(&committed(entries)).unwrap();
-            applier.progress(None).unwrap().digests.remove(0).checksum
+            apply_all(&mut applier, &entries)
+                .remove(0)
+                .digest
+                .unwrap()
+                .checksum
         };
         let right = digest(&|_| {}, 0);
         assert_eq!(digest(&|_| {}, 0), right);
@@ -645,7 +578,7 @@ mod tests {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
             for entries in batches {
-                applier.apply(&committed(entries.to_vec())).unwrap();
+                apply_all(&mut applier, entries);
             }
             applier.machine().0
         };

@@ -31,7 +31,7 @@ use raft_rocks::EntryId;
 pub use self::options::PeerOptions;
 use self::output::FaultHook;
 pub use self::output::{
-    CanWait, ChangeResult, Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome,
+    CanWait, Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome,
 };
 pub(crate) use self::output::{OnDurable, Output};
 use self::state::{Compaction, Priorities};

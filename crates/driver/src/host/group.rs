@@ -19,7 +19,6 @@ use super::worker::{Queue, Threads, catch};
 use crate::apply::applier::Applier;
 use crate::apply::applier::snapshots::SnapshotJob;
 use crate::consensus::peer::Committed;
-use crate::model::budget::Reservation;
 use crate::model::error::{Error, Result};
 use crate::model::identity::Identity;
 use crate::model::ids::NodeId;
@@ -37,9 +36,7 @@ pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
 /// Work for the machine.
 pub(super) enum ApplyTask<M> {
-    Entries(Committed, Reservation),
-    /// The entries `[low, high)`, which stay in the log until then, with their changes.
-    Range(u64, u64, Committed),
+    Entries(Committed),
     Restore,
     Query(Query<M>, Permit),
     Snapshot,

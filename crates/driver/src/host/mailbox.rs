@@ -21,7 +21,7 @@ use crate::model::error::Error;
 use crate::model::membership::Membership;
 use crate::model::request::RequestResult;
 use crate::protocol::transport::{Body, Packet, has_entries};
-use crate::replica::{Backlog, Input, Leadership, NodeStatus};
+use crate::replica::{Input, Leadership, NodeStatus};
 
 /// Packets that wait at most: more than the requests that two other members forward by default.
 const PACKETS_MAX: usize = 16 << 10;
@@ -202,17 +202,9 @@ impl Mailbox {
         self.permits.is_closed()
     }
 
-    pub(crate) fn backlog(&self) -> Backlog {
-        let packets = &self.state.lock().mail.packets;
-        let bytes = packets
-            .iter()
-            .flat_map(|(_, held)| held)
-            .map(Reservation::bytes)
-            .sum();
-        Backlog {
-            count: packets.len(),
-            bytes,
-        }
+    /// Returns the number of waiting packets.
+    pub(crate) fn backlog(&self) -> usize {
+        self.state.lock().mail.packets.len()
     }
 }
 
@@ -267,7 +259,7 @@ mod tests {
         node.context = vec![0; SMALL_BYTES];
         large.body = Body::Members(vec![node]);
         mailbox.deliver(large, &budget);
-        assert_eq!(mailbox.backlog().count, 0);
+        assert_eq!(mailbox.backlog(), 0);
     }
 
     #[test]
@@ -282,7 +274,7 @@ mod tests {
             (mail.packets.len(), mail.events.len()),
             (PACKETS_AT_ONCE, PACKETS_MAX + 1)
         );
-        assert_eq!(mailbox.backlog().count, PACKETS_MAX - PACKETS_AT_ONCE);
+        assert_eq!(mailbox.backlog(), PACKETS_MAX - PACKETS_AT_ONCE);
         assert_eq!(mailbox.messages_dropped.into_inner(), 1);
     }
 
@@ -331,7 +323,7 @@ mod tests {
         }
         assert!(!mailbox.input(Input::Campaign));
         mailbox.deliver(packet(None), &Budget::new(0));
-        assert_eq!(mailbox.backlog().count, 0);
+        assert_eq!(mailbox.backlog(), 0);
         assert!(mailbox.take().is_none());
         assert!(mailbox.stopped.borrow().as_ref().unwrap().is_damage());
     }

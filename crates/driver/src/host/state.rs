@@ -57,8 +57,6 @@ pub(crate) struct HostState {
     pub memory: MemoryLimits,
     /// Packets in mailboxes.
     pub received: Arc<Budget>,
-    /// Entries that wait for machines.
-    pub unapplied: Arc<Budget>,
     pub packets_dropped: AtomicU64,
     started: Instant,
 }
@@ -96,7 +94,6 @@ impl Host {
             streams: Mutex::default(),
             memory: MemoryLimits::new(&options),
             received: Budget::new(options.received_bytes_max),
-            unapplied: Budget::new(options.apply_bytes_max),
             packets_dropped: AtomicU64::new(0),
             started: Instant::now(),
             options,

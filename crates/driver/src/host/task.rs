@@ -42,12 +42,10 @@ impl<S: LogStore, M: StateMachine> Machine<M> for Group<S, M> {
 pub(crate) fn start<S: LogStore, M: StateMachine>(
     mut applier: Applier<S, M>,
     (identity, incarnation): (Identity, u64),
-    mut options: NodeOptions,
+    options: NodeOptions,
     place: Registration,
 ) -> Result<Weak<dyn Machine<M>>> {
     let (host, mailbox) = (place.host.clone(), Arc::clone(&place.mailbox));
-    let committed_bytes_max = &mut options.peer.committed_bytes_max;
-    *committed_bytes_max = (host.options().apply_bytes_max as u64).min(*committed_bytes_max);
     mailbox
         .cluster_id
         .get_or_init(|| identity.cluster_id.clone());
@@ -257,14 +255,6 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         status.disk_stall = self.place.host.options().tick.saturating_mul(ticks);
         status.packets = mailbox.backlog();
         status.messages_dropped += mailbox.messages_dropped.load(Ordering::Relaxed);
-        self.apply_tasks.inspect(|tasks| {
-            status.apply.count = tasks.len();
-            for task in tasks {
-                if let ApplyTask::Entries(_, reservation) = task {
-                    status.apply.bytes += reservation.bytes();
-                }
-            }
-        });
         status
     }
 }

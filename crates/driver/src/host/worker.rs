@@ -95,10 +95,6 @@ impl<T> Queue<T> {
         *is_running = !tasks.is_empty();
         tasks.pop_front()
     }
-
-    pub(crate) fn inspect<U>(&self, read: impl FnOnce(&VecDeque<T>) -> U) -> U {
-        read(&self.state.lock().0)
-    }
 }
 
 /// Turns a panic of `what` into an error.

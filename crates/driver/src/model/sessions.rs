@@ -19,6 +19,8 @@ use crate::model::request::{Proposal, RequestError, RequestKey, Session};
 
 /// The least recently used session beyond this number is forgotten.
 pub(crate) const SESSIONS_MAX: usize = 10_000;
+/// A larger output is not kept for a repetition.
+const OUTPUT_BYTES_MAX: usize = 4 << 10;
 
 /// The context of a command's entry, empty for most. An entry with neither data nor context is a
 /// new leader's and does not reach the machine.
@@ -83,10 +85,6 @@ impl Sessions {
         sessions
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.by_client.len()
-    }
-
     /// Returns the sessions by age, so that equal states have equal bytes.
     pub(crate) fn records(&self) -> Vec<SessionRecord> {
         let by_age = self.by_age.values();
@@ -97,10 +95,13 @@ impl Sessions {
 
     /// Returns the result of a command that may have been applied, or `None` for a new one.
     pub(crate) fn earlier_result(&self, session: &Session) -> Option<CommandResult> {
-        if self.may_expire(session, 0) {
-            return Some(Err(RequestError::SessionExpired));
-        }
-        let last = self.by_client.get(&session.client)?;
+        let Some(last) = self.by_client.get(&session.client) else {
+            let may_precede = |oldest: &u64| session.since.saturating_add(1) < *oldest;
+            let may_be_forgotten = session.since != 0
+                && self.by_client.len() >= SESSIONS_MAX
+                && self.by_age.keys().next().is_some_and(may_precede);
+            return may_be_forgotten.then_some(Err(RequestError::SessionExpired));
+        };
         match last.sequence.cmp(&session.sequence) {
             Ordering::Less => None,
             Ordering::Equal => Some(Ok(last.output.clone())),
@@ -108,19 +109,11 @@ impl Sessions {
         }
     }
 
-    /// Returns whether an unknown session may count as expired after `n` more commands of others.
-    pub(crate) fn may_expire(&self, session: &Session, n: usize) -> bool {
-        let may_precede = |oldest: &u64| session.since.saturating_add(1) < *oldest;
-        session.since != 0
-            && self.len() + n >= SESSIONS_MAX
-            && !self.by_client.contains_key(&session.client)
-            && self.by_age.keys().nth(n).is_none_or(may_precede)
-    }
-
-    /// Returns whether this client's session is among the `n` to be forgotten first.
-    pub(crate) fn is_among_oldest(&self, client: u64, n: usize) -> bool {
-        self.by_client.contains_key(&client)
-            && self.by_age.values().take(n).any(|oldest| *oldest == client)
+    /// Keeps the output of the command at `index`. Returns its record, unless a later one has replaced it.
+    pub(crate) fn complete(&mut self, index: u64, output: &[u8]) -> Option<&SessionRecord> {
+        let record = self.by_client.get_mut(self.by_age.get(&index)?)?;
+        record.output = (output.len() <= OUTPUT_BYTES_MAX).then(|| output.to_vec());
+        Some(record)
     }
 
     /// Records a command and returns the client that is forgotten for it.

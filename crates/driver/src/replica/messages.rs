@@ -134,7 +134,7 @@ impl Refusal {
 pub enum Action {
     /// Send a packet.
     Send(Envelope),
-    /// Apply entries, and report the applier's progress.
+    /// Apply entries in as many batches as they need, and report the progress of each.
     Apply(Committed),
     /// Restore the machine from the stored snapshot after the earlier entries, and report as above.
     Restore,
@@ -187,15 +187,6 @@ pub struct Leadership {
     pub leader: Option<NodeId>,
 }
 
-/// The content of a queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
-    /// The number of items.
-    pub count: usize,
-    /// The bytes of their entries and commands in memory.
-    pub bytes: usize,
-}
-
 /// The state of a node and the load of its queues.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -207,11 +198,9 @@ pub struct NodeStatus {
     /// How long the oldest write that is not durable has been waiting for the disk, in whole ticks.
     pub disk_stall: Duration,
     /// Packets of other nodes that wait.
-    pub packets: Backlog,
+    pub packets: usize,
     /// Requests in progress.
     pub requests: usize,
-    /// Tasks that wait for the state machine.
-    pub apply: Backlog,
     /// Messages of other nodes that were dropped at a memory limit.
     pub messages_dropped: u64,
     /// Refused packets: of another cluster, store or node.

@@ -231,10 +231,9 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         self.serve_reads();
         self.peer.share_commits_at_once(self.requests.has_remote());
-        progress
-            .digests
-            .into_iter()
-            .for_each(|digest| self.report_digest(digest));
+        if let Some(digest) = progress.digest {
+            self.report_digest(digest);
+        }
         if let Some(checkpoint) = progress.checkpoint {
             self.peer.on_checkpoint(checkpoint);
         }

@@ -19,7 +19,6 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         options.command_bytes_max = 1 << rng.u32(4..=22);
         options.requests_max = 1 << rng.u32(0..=12);
         options.host.unpersisted_bytes_max = rng.choice([0, 100, 16 << 20]).unwrap();
-        options.host.apply_bytes_max = rng.choice([0, 500, 32 << 20]).unwrap();
         options.host.runtime = rng.bool().then(tokio::runtime::Handle::current);
         options.log.snapshot_entries = 40;
         options.log.keep_entries = 10;

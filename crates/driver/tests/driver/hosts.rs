@@ -272,7 +272,7 @@ async fn groups_share_the_threads_but_not_their_commands() {
 #[tokio::test]
 async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
     let mut hosts = Hosts::new(1, |options, _| {
-        (options.request_bytes_max, options.apply_bytes_max) = (400_000, 10_000);
+        options.request_bytes_max = 400_000;
     });
     hosts.options.peer.request_ticks = 100_000;
     (0..5).for_each(|group| hosts.found(group, &[1]));

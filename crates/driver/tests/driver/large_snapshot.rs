@@ -184,9 +184,6 @@ async fn restart_with_250_mib_of_unapplied_entries_stays_near_the_apply_limit() 
     .await;
     let taken = memory("VmHWM:").saturating_sub(before);
     eprintln!("{} MiB more resident memory at the most", taken >> 20);
-    assert!(
-        taken < 2 * options.host.apply_bytes_max as u64,
-        "{taken} bytes"
-    );
+    assert!(taken < 64 << 20, "{taken} bytes");
     node.shutdown().await;
 }

@@ -142,10 +142,9 @@ async fn request_over_the_limit_waits_or_fails() {
 }
 
 #[tokio::test]
-async fn entries_for_slow_machine_are_read_again() {
+async fn slow_machine_delays_no_commit() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        options.host.apply_bytes_max = 10 << 10;
         options.peer.committed_bytes_max = 2 << 10;
     });
     let cluster = cluster.start(&[1]).await;
@@ -164,7 +163,6 @@ async fn entries_for_slow_machine_are_read_again() {
     })
     .await;
     assert!(status.raft.applied < status.raft.commit, "{status:?}");
-    assert!(status.apply.bytes <= 10 << 10, "{:?}", status.apply);
     let answers = proposals.join_all().await;
     let mut places: Vec<_> = answers.into_iter().map(|of| of.unwrap().output).collect();
     places.sort();

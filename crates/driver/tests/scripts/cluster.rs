@@ -381,22 +381,23 @@ impl Cluster {
         let Some(Process { tasks, applier, .. }) = &mut self.node(n).process else {
             return false;
         };
-        let (entries, event) = match tasks.pop_front() {
+        let (progress, event) = match tasks.pop_front() {
             None => return false,
             Some(Action::Apply(committed)) => {
-                let event = format!("applies {}", describe::entries(&committed.entries));
-                (
-                    Some(applier.apply(&committed).unwrap()),
-                    shows.then_some(event),
-                )
+                let (before, mut entries) = (applier.applied(), applier.read(&committed).unwrap());
+                let progress = applier.apply(&entries, &committed).unwrap();
+                entries.truncate((applier.applied() - before) as usize);
+                if applier.is_behind(&committed) {
+                    tasks.push_front(Action::Apply(committed));
+                }
+                let event = format!("applies {}", describe::entries(&entries));
+                (progress, shows.then_some(event))
             }
             Some(Action::Restore) => {
-                applier.restore().unwrap();
+                let progress = applier.restore().unwrap();
                 let commands = describe::list(&applier.machine().0);
-                (
-                    None,
-                    Some(format!("restores {commands} at {}", applier.applied())),
-                )
+                let event = format!("restores {commands} at {}", applier.applied());
+                (progress, Some(event))
             }
             Some(_) => {
                 let mut outcome = SnapshotOutcome::Skipped;
@@ -409,7 +410,6 @@ impl Cluster {
                 return true;
             }
         };
-        let progress = applier.progress(entries).unwrap();
         event.into_iter().for_each(|event| self.print(n, event));
         self.check_history(n);
         let output = self.process(n).replica.on_applied(progress);

@@ -4,7 +4,7 @@
 //! was found and restarted.
 
 use raft::eraftpb::{Entry, EntryType};
-use raft_rocks_driver::core::{Applier, Committed};
+use raft_rocks_driver::core::Applier;
 
 use super::event::Event;
 use super::{REST, Step, World};
@@ -15,7 +15,7 @@ use crate::store::SimStore;
 /// Alters what a machine is about to apply, or to read.
 pub(super) fn alter<S: SimStore>(
     applier: &mut Applier<S, Registers>,
-    committed: &mut Committed,
+    entries: &mut [Entry],
     alteration: Option<Alteration>,
 ) {
     match alteration {
@@ -23,7 +23,7 @@ pub(super) fn alter<S: SimStore>(
             let is_command = |entry: &&mut Entry| {
                 entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty()
             };
-            if let Some(entry) = committed.entries.iter_mut().rfind(is_command) {
+            if let Some(entry) = entries.iter_mut().rfind(is_command) {
                 // An unknown protobuf field has no effect on the machine and the responses.
                 entry.context = [&entry.context[..], &[0x78, 1]].concat().into();
             }

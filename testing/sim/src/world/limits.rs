@@ -108,11 +108,13 @@ impl<S: SimStore> World<S> {
 
     /// Checks that each turn adds at most two parts of committed entries of the allowed size.
     pub(super) fn check_output_size(&mut self, id: u64, output: &Output<u64>) -> Step {
-        let entries = output.actions.iter().flat_map(|action| match action {
-            Action::Apply(committed) => committed.entries.as_slice(),
-            _ => &[],
-        });
-        let sizes = entries.map(RaftMessage::size);
+        let mut entries = Vec::new();
+        for action in &output.actions {
+            if let Action::Apply(committed) = action {
+                entries.extend(self.read_committed(id, committed)?);
+            }
+        }
+        let sizes = entries.iter().map(RaftMessage::size);
         let part_max = sizes
             .clone()
             .fold(self.group.node_options.peer.committed_bytes_max, u64::max);
@@ -126,7 +128,7 @@ impl<S: SimStore> World<S> {
             return Ok(());
         }
         let found = format!("{id} outputs {bytes} bytes of {turns} turns, in parts of {part_max}");
-        Err(("committed entries in memory stay within their limit", found))
+        Err(("a turn reads few committed entries", found))
     }
 
     /// Checks the number of applied entries in a log, unless its compaction waits for a snapshot.

@@ -1,5 +1,10 @@
 //! The turns of a node: its inputs, and its outputs after every event.
 
+use std::ops::Range;
+
+use raft::eraftpb::Entry;
+use raft::{GetEntriesContext, StorageError};
+
 use super::event::{Event, Then};
 use super::{DAY, Step, World};
 use crate::checks::Broken;
@@ -225,11 +230,13 @@ impl<S: SimStore> World<S> {
     fn check_committed(&mut self, id: u64, committed: &Committed) -> Step {
         let running = self.running(id, self.start_of(id));
         let term = running.map_or(0, |running| running.replica.peer().term());
-        let first = committed.entries.first().map_or(1, |entry| entry.index);
-        let before = self.group.checks.configuration_before(first);
-        for entry in &committed.entries {
+        let before = self
+            .group
+            .checks
+            .configuration_before(committed.indexes.start);
+        for entry in self.read_committed(id, committed)? {
             let index = entry.index;
-            if self.group.checks.commits(id, entry, term)? {
+            if self.group.checks.commits(id, &entry, term)? {
                 self.check_quorum(id, &before, index, entry.term)?;
                 self.check_promotion(id, index, committed)?;
             }
@@ -239,6 +246,24 @@ impl<S: SimStore> World<S> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the entries, or none if a snapshot has replaced them; its sender has output them before.
+    pub(super) fn read_committed(
+        &self,
+        id: u64,
+        committed: &Committed,
+    ) -> Result<Vec<Entry>, Broken> {
+        let Some(log) = self.group.nodes.get(&id).and_then(Node::log) else {
+            return Ok(Vec::new());
+        };
+        let Range { start, end } = committed.indexes;
+        match log.entries(start, end, None, GetEntriesContext::empty(false)) {
+            Err(raft::Error::Store(StorageError::Compacted)) => Ok(Vec::new()),
+            entries => {
+                entries.map_err(|e| ("committed entries are in the log", format!("{id}: {e}")))
+            }
+        }
     }
 
     /// Checks and adopts what a node has learned about itself.

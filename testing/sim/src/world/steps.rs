@@ -90,15 +90,21 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         let restores = matches!(next, ToApply::Restore);
-        let entries = match next {
+        let progress = match next {
             ToApply::Snapshot => return self.make_snapshot(id),
-            ToApply::Restore => running.applier.restore().map(|()| None),
-            ToApply::Committed(mut committed) => {
-                alter(&mut running.applier, &mut committed, alteration);
-                running.applier.apply(&committed).map(Some)
+            ToApply::Restore => running.applier.restore(),
+            ToApply::Committed(committed) => {
+                running.applier.read(&committed).and_then(|mut entries| {
+                    alter(&mut running.applier, &mut entries, alteration);
+                    let progress = running.applier.apply(&entries, &committed);
+                    if running.applier.is_behind(&committed) {
+                        running.to_apply.push_front(ToApply::Committed(committed));
+                    }
+                    progress
+                })
             }
         };
-        let output = match entries.and_then(|entries| running.applier.progress(entries)) {
+        let output = match progress {
             Ok(progress) => running.replica.on_applied(progress),
             Err(e) => return self.stopped(id, e),
         };

@@ -5,14 +5,14 @@ use std::io::{self, Write};
 use raft::StorageError;
 use raft::eraftpb::ConfState;
 
-use super::{Applier, put_session, session_key};
+use super::{Applier, Progress, put_session, session_key};
 use crate::model::destruction;
 use crate::model::error::{Error, Result};
 use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::Membership;
 use crate::model::sessions::Sessions;
 use crate::model::snapshot_data;
-use crate::model::state_machine::{Durability, SnapshotSource, StateMachine};
+use crate::model::state_machine::{SnapshotSource, StateMachine};
 
 /// A snapshot that is to be written on another thread.
 pub struct SnapshotJob {
@@ -51,7 +51,12 @@ impl SnapshotJob {
 
 impl<S: LogStore, M: StateMachine> Applier<S, M> {
     /// Restores the machine from the stored snapshot if that is newer than the machine.
-    pub fn restore(&mut self) -> Result<()> {
+    pub fn restore(&mut self) -> Result<Progress> {
+        self.load_snapshot()?;
+        self.progress(None)
+    }
+
+    pub(super) fn load_snapshot(&mut self) -> Result<()> {
         let Some((index, mut reader)) = self.store.open_snapshot()? else {
             return Ok(());
         };
@@ -66,7 +71,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             return Err(Error::format("snapshot header", found));
         }
         let sessions = snapshot_data::read_sessions(&mut reader)?;
-        if self.applied == 0 && self.machine.durability() == Durability::Shared {
+        if self.applied == 0 && self.is_shared() {
             destruction::mark_machine_data(&self.store)?;
         }
         if index > self.skip_to {
@@ -82,7 +87,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         let restored = (header.conf_state()?, header.into_membership());
         let sessions = Sessions::from_records(sessions);
         let old = std::mem::replace(&mut self.sessions, sessions);
-        if self.machine.durability() == Durability::Shared {
+        if self.is_shared() {
             let mut writes = Writes::default();
             for record in old.records() {
                 writes.delete(METADATA, session_key(record.client));
@@ -133,7 +138,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         (self.conf_state, self.membership) = (conf_state.clone(), membership);
         let staged = self.freeze(1, 1)?.stage(&self.store)?;
         self.store.begin_with(staged)?;
-        self.restore()
+        self.load_snapshot()
     }
 
     /// Makes the current state the beginning of another cluster, with a snapshot that has its
@@ -150,7 +155,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         };
         job.run(&self.store)?;
         let mut writes = Writes::default();
-        if self.machine.durability() == Durability::Shared {
+        if self.is_shared() {
             self.put_records(self.applied, Some(&self.membership), &mut writes);
         }
         let conf_state = Some(&self.conf_state);

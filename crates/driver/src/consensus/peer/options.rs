@@ -21,7 +21,7 @@ pub struct PeerOptions {
     pub inflight_max: usize,
     /// Bytes of uncommitted proposals; more are refused. Default: 64 MiB.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of committed entries applied at once. Default: 4 MiB.
+    /// Bytes of committed entries that raft reads at once, for instance after a restart. Default: 4 MiB.
     pub committed_bytes_max: u64,
     /// A leader hands over to a voter with a higher priority once that has kept up for five election
     /// timeouts, also after a requested transfer. Give nodes that should lead a higher one, for instance

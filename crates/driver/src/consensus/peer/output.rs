@@ -1,14 +1,14 @@
 //! The inputs and outputs of a peer.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use raft::StateRole;
-use raft::eraftpb::{ConfState, Entry, Message, MessageType};
+use raft::eraftpb::{ConfState, Message, MessageType};
 
 use crate::model::error::Result;
 use crate::model::ids::NodeId;
 use crate::model::membership::{Membership, MembershipError};
-use crate::model::retention::bytes_of_entries;
 
 /// A point between two steps of a Ready, for injected faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -51,23 +51,19 @@ pub enum Consistency {
 /// The configuration and membership after a change, or the reason why nothing has changed.
 pub type ChangeResult = Result<(ConfState, Membership), MembershipError>;
 
-/// Committed entries for the state machine.
+/// Committed entries for the state machine. They stay in the log until the applier reads them.
 #[derive(Clone, Debug, Default)]
 pub struct Committed {
-    /// The entries, contiguous.
-    pub entries: Vec<Entry>,
+    /// Their indexes.
+    pub indexes: Range<u64>,
     /// The results of the configuration changes among them, by index.
     pub changes: BTreeMap<u64, ChangeResult>,
 }
 
 impl Committed {
-    pub(crate) fn bytes(&self) -> usize {
-        bytes_of_entries(&self.entries)
-    }
-
-    /// Adds the entries that directly follow.
+    /// Adds the entries that follow.
     pub(crate) fn append(&mut self, next: Committed) {
-        self.entries.extend(next.entries);
+        self.indexes.end = next.indexes.end;
         self.changes.extend(next.changes);
     }
 }
@@ -114,6 +110,8 @@ pub(crate) struct Output {
     pub restore: bool,
     /// Entries to apply, in order.
     pub committed: Vec<Committed>,
+    /// Their bytes, which raft has read to find the configuration changes.
+    pub committed_bytes: usize,
     /// Rounds of reads that a quorum has confirmed, with the index that the machine must reach.
     pub confirmed: Vec<(u64, u64)>,
     /// The index before which to remove the entries of the log.

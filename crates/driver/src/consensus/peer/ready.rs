@@ -61,7 +61,7 @@ impl<S: LogStore> Peer<S> {
             if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
                 self.campaign();
             }
-            let bytes: usize = self.out.committed.iter().map(Committed::bytes).sum();
+            let bytes = self.out.committed_bytes;
             self.has_more = self.raw.has_ready();
             let is_full = bytes as u64 > self.options.committed_bytes_max && self.is_replaying();
             if !self.has_more || is_full {
@@ -237,7 +237,9 @@ impl<S: LogStore> Peer<S> {
         }
         // For raft an entry is applied once its configuration change is; the machine may lag.
         self.raw.advance_apply_to(last);
-        self.out.committed.push(Committed { entries, changes });
+        self.out.committed_bytes += bytes_of_entries(&entries);
+        let indexes = last + 1 - entries.len() as u64..last + 1;
+        self.out.committed.push(Committed { indexes, changes });
         Ok(())
     }
 

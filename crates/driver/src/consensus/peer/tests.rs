@@ -194,7 +194,7 @@ fn unapplied_entries_are_output_in_bounded_parts() {
     while entries < 250 {
         let was_leader = peer.is_leader();
         let committed = peer.drain(&never_durable).unwrap().committed;
-        let part: usize = committed.iter().map(|part| part.entries.len()).sum();
+        let part: usize = committed.into_iter().map(|part| part.indexes.count()).sum();
         assert!((1..=8).contains(&part), "{part} entries");
         assert!(!was_leader);
         entries += part;

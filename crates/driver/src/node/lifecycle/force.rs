@@ -1,7 +1,5 @@
 //! A new cluster from the last survivor of an old one.
 
-use std::collections::BTreeMap;
-
 use raft::eraftpb::ConfState;
 
 use super::{Builder, StartError, load, random};
@@ -58,26 +56,22 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 
 /// Applies all entries in the log. Returns the ids of the nodes that they add.
 fn apply_all<S: LogStore, M: StateMachine>(applier: &mut Applier<S, M>) -> Result<Vec<u64>, Error> {
-    let last = applier.store().last_index()?;
-    let mut added = Vec::new();
-    while applier.applied() < last {
-        let entries = applier.read_log(applier.applied() + 1, last + 1)?;
-        if entries.is_empty() {
-            return Err(Error::format(
-                "log",
-                "compacted entries that are not applied",
-            ));
-        }
-        let mut changes = BTreeMap::new();
+    let (mut all, mut added) = (Committed::default(), Vec::new());
+    all.indexes.end = applier.store().last_index()? + 1;
+    while applier.is_behind(&all) {
+        let entries = applier.read(&all)?;
         for entry in &entries {
             if let Some((_, context)) = decode_change(entry)? {
                 added.extend(context.nodes.iter().map(|node| node.id));
                 // The change has no effect: this node becomes the only member.
                 let unchanged = (applier.conf_state().clone(), applier.membership().clone());
-                changes.insert(entry.index, Ok(unchanged));
+                all.changes.insert(entry.index, Ok(unchanged));
             }
         }
-        applier.apply(&Committed { entries, changes })?;
+        applier.apply(&entries, &all)?;
+    }
+    if applier.applied() + 1 < all.indexes.end {
+        return Err(Error::format("log", "entries that cannot be applied"));
     }
     Ok(added)
 }
