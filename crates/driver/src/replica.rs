@@ -158,12 +158,6 @@ impl<S: LogStore, R> Replica<S, R> {
         &self.peer
     }
 
-    /// Returns the raft core, to inject faults.
-    #[cfg(feature = "core")]
-    pub fn peer_mut(&mut self) -> &mut Peer<S> {
-        &mut self.peer
-    }
-
     /// Handles an input. `now` never decreases and counts pauses of the process, as CLOCK_BOOTTIME does.
     pub fn handle(&mut self, input: Input<R>, now: Duration) -> Result<()> {
         match input {

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use raft::GetEntriesContext;
@@ -108,6 +107,8 @@ pub(crate) struct Running<S: SimStore> {
     pub ticked: Time,
     /// Whether a snapshot has arrived since its last turn.
     pub has_received_snapshot: bool,
+    /// The turns after which it crashes with the output of one more.
+    pub turns_left: Option<u32>,
 }
 
 /// A node.
@@ -147,8 +148,6 @@ pub(crate) struct Node<S: SimStore> {
     pub is_away: bool,
     /// Whether a committed configuration has had it as a voter, and a later one as a learner.
     pub is_demoted: bool,
-    /// Set by the fault hook when it stops the node.
-    pub fault_injected: Arc<AtomicBool>,
     /// It knows that it was removed.
     pub removed: bool,
     /// The index and term of every entry ever written.
@@ -180,7 +179,6 @@ impl<S: SimStore> Node<S> {
             destroyed_terms: Vec::new(),
             is_away: false,
             is_demoted: false,
-            fault_injected: Arc::default(),
             removed: false,
             written: HashSet::new(),
         }
@@ -266,6 +264,7 @@ impl<S: SimStore> Node<S> {
             applied_max: 0,
             ticked: now,
             has_received_snapshot: false,
+            turns_left: None,
         });
         Ok(())
     }

@@ -29,7 +29,6 @@ use raft::{GetEntriesContext, RawNode, StateRole};
 use raft_rocks::EntryId;
 
 pub use self::options::PeerOptions;
-use self::output::FaultHook;
 pub use self::output::{
     CanWait, Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome,
 };
@@ -84,7 +83,6 @@ pub struct Peer<S: LogStore> {
     lost: Option<(u64, u64)>,
     /// The error at an entry that the group cannot do without.
     unreadable: Option<raft::Error>,
-    fault_hook: Option<FaultHook>,
 }
 
 /// An attempt to hand over leadership because of a stalled disk.
@@ -164,7 +162,6 @@ impl<S: LogStore> Peer<S> {
             failed: false,
             lost: None,
             unreadable: None,
-            fault_hook: None,
         };
         peer.assign_commit_zones();
         Ok(peer)
@@ -178,12 +175,6 @@ impl<S: LogStore> Peer<S> {
     /// Returns the number of ticks since the start.
     pub(crate) fn ticks(&self) -> u64 {
         self.ticks
-    }
-
-    /// Injects faults.
-    #[cfg(feature = "core")]
-    pub fn set_fault_hook(&mut self, hook: Option<FaultHook>) {
-        self.fault_hook = hook;
     }
 
     /// Returns the log store.

@@ -1,7 +1,5 @@
 //! Crashes and restarts.
 
-use std::sync::atomic::Ordering;
-
 use super::event::Event;
 use super::{SECOND, Step, World, io, unexplained};
 use crate::network::MILLISECOND;
@@ -20,8 +18,7 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         let has_diverged = running.has_diverged && matches!(error, Error::StateDiverged { .. });
-        if !(node.fault_injected.swap(false, Ordering::Relaxed) || node.disk_failed || has_diverged)
-        {
+        if !(node.disk_failed || has_diverged) {
             return Err(unexplained(id)(error));
         }
         // A host answers these itself.

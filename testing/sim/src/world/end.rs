@@ -25,7 +25,7 @@ impl<S: SimStore> World<S> {
                 node.long_apply = false;
                 node.tick = TICK;
                 if let Some(running) = node.running.as_mut() {
-                    running.replica.peer_mut().set_fault_hook(None);
+                    running.turns_left = None;
                 }
                 node.disk_failed || node.was_altered || node.level < LEVEL
             });

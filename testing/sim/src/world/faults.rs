@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use raft::StateRole;
 use raft_rocks_driver::core::{Proposal, Request};
@@ -128,26 +126,11 @@ impl<S: SimStore> World<S> {
         Ok(true)
     }
 
-    /// Stops the node at a random fault point.
+    /// Crashes the node within one of its next turns.
     fn plant(&mut self, id: u64) {
-        let mut steps = self.rng.u32(0..40);
-        let Some(node) = self.group.nodes.get_mut(&id) else {
-            return;
-        };
-        let injected = Arc::clone(&node.fault_injected);
-        if let Some(running) = node.running.as_mut() {
-            running
-                .replica
-                .peer_mut()
-                .set_fault_hook(Some(Box::new(move |point| {
-                    steps = steps.saturating_sub(1);
-                    if steps > 0 {
-                        return Ok(());
-                    }
-                    injected.store(true, Ordering::Relaxed);
-                    let cause = format!("fault injected at {point:?}").into();
-                    Err(raft_rocks::Error::Poisoned { cause }.into())
-                })));
+        let turns = self.rng.u32(0..20);
+        if let Some(running) = self.running(id, self.start_of(id)) {
+            running.turns_left = Some(turns);
         }
     }
 

@@ -88,7 +88,15 @@ impl<S: SimStore> World<S> {
         }
         let (is_holding, peer) = (replica.is_holding(), replica.peer());
         let retired = peer.membership().retired.clone();
+        let crashes = running.turns_left == Some(0);
+        running.turns_left = running.turns_left.map(|turns| turns.saturating_sub(1));
         self.group.checks.retire(retired);
+        if crashes {
+            // Its writes are submitted, and the crash keeps any number of them.
+            self.count("output lost in a crash");
+            self.check_log(id)?;
+            return self.crash(id, false);
+        }
         if is_holding {
             self.count("turn at the memory limit");
         }

@@ -6,26 +6,8 @@ use std::ops::Range;
 use raft::StateRole;
 use raft::eraftpb::{ConfState, Message, MessageType};
 
-use crate::model::error::Result;
 use crate::model::ids::NodeId;
 use crate::model::membership::{Membership, MembershipError};
-
-/// A point between two steps of a Ready, for injected faults.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum FaultPoint {
-    /// A Ready is taken but not submitted.
-    BeforePersist,
-    /// It is submitted but not known to be durable.
-    AfterSubmit,
-    /// It is durable, but of its messages only acknowledgements may have been sent.
-    BeforePersistedMessages,
-    /// The committed entries are output.
-    AfterCommitted,
-}
-
-/// Called at every fault point; an error stops the node there.
-pub type FaultHook = Box<dyn FnMut(FaultPoint) -> Result<()> + Send>;
 
 /// Called when a Ready is durable or has failed, on the thread that syncs the log store.
 pub(crate) type OnDurable = Box<dyn FnOnce(raft_rocks::Result<()>) + Send>;

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use raft::Ready;
 use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
 
-use super::output::{Acknowledge, Committed, FaultPoint, Output};
+use super::output::{Acknowledge, Committed, Output};
 use super::{Peer, Unpersisted};
 use crate::model::error::{Error, Result};
 use crate::model::log_store::LogStore;
@@ -92,7 +92,6 @@ impl<S: LogStore> Peer<S> {
             self.raw.raft.set_max_apply_unpersisted_log_limit(limit);
         }
         let mut ready = self.raw.ready();
-        self.fault(FaultPoint::BeforePersist)?;
         let mut messages = ready.take_messages();
         let mut held = ready.take_persisted_messages();
         if self.raw.raft.term > self.durable_term {
@@ -101,15 +100,13 @@ impl<S: LogStore> Peer<S> {
         let read_states = ready.take_read_states();
         let committed = ready.take_committed_entries();
         self.submit(&ready, held, acknowledge)?;
-        self.fault(FaultPoint::AfterSubmit)?;
         self.raw.advance_append_async(ready);
         // raft must not change before this point.
         self.send(messages);
         for state in read_states {
             self.confirm_reads(state.index, &state.request_ctx);
         }
-        self.output_committed(committed)?;
-        self.fault(FaultPoint::AfterCommitted)
+        self.output_committed(committed)
     }
 
     fn submit(
@@ -188,7 +185,6 @@ impl<S: LogStore> Peer<S> {
             .is_some_and(|ready| ready.is_durable)
             && let Some(ready) = self.unpersisted.pop_front()
         {
-            self.fault(FaultPoint::BeforePersistedMessages)?;
             self.durable_term = self.durable_term.max(ready.term);
             self.raw.on_persist_ready(ready.number);
             self.send(ready.messages);
@@ -241,9 +237,5 @@ impl<S: LogStore> Peer<S> {
         let indexes = last + 1 - entries.len() as u64..last + 1;
         self.out.committed.push(Committed { indexes, changes });
         Ok(())
-    }
-
-    fn fault(&mut self, point: FaultPoint) -> Result<()> {
-        self.fault_hook.as_mut().map_or(Ok(()), |hook| hook(point))
     }
 }
