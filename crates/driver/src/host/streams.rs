@@ -1,14 +1,15 @@
 //! Snapshot streams: a task for each outgoing one, and the received frames. Their reads and writes run in the
 //! snapshot pool, which no stream occupies while it waits for the network.
+//!
+//! A stream fails after a time without progress, never because of its total duration.
 
 use std::collections::hash_map::Entry;
-use std::io::{self, Read};
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
-use raft_rocks::{RaftMessage, SnapshotReference};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -17,8 +18,8 @@ use super::mailbox::Event;
 use crate::model::error::{Error, Result};
 use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
-use crate::protocol::snapshot_stream::{Action, Outgoing};
-use crate::protocol::transport::{Body, Chunk, Envelope, Packet, SendError, SnapshotFrame};
+use crate::protocol::snapshot_stream::Outgoing;
+use crate::protocol::transport::{Body, Envelope, Packet, SendError, SnapshotFrame};
 use crate::replica::Input;
 
 /// The pause after the transport's queue was full.
@@ -112,88 +113,43 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             place = host.streams_to(&envelope.address).acquire_owned() => place,
             _ = frames.recv() => return Err(stopped()),
         };
-        let reference = SnapshotReference::from_bytes(&message.get_snapshot().data)
-            .map_err(io::Error::other)?;
-        let offer = message.to_bytes()?;
-        let (started, mut source) = (Instant::now(), None);
-        let mut outgoing =
-            Outgoing::new(reference.data_bytes, self.snapshot_timeout, Duration::ZERO);
-        // The transport may have refused the last chunk.
-        let mut chunk = Chunk::default();
-        loop {
-            let action = outgoing.next_action(started.elapsed());
-            let frame = match action {
-                Action::GiveUp => return Err(io::Error::other("no progress")),
-                Action::Wait(pause) => Err(pause),
-                Action::Offer => Ok(SnapshotFrame::Begin(offer.clone())),
-                Action::Send { offset, len } => {
-                    if (chunk.offset, chunk.data.len() as u64) != (offset, len) {
-                        chunk = self
-                            .read_chunk(&mut source, reference.clone(), offset, len)
-                            .await?;
-                    }
-                    Ok(SnapshotFrame::Chunk(chunk.clone()))
+        let mut outgoing = Outgoing::new(self.store.clone(), message)?;
+        let silence = (self.snapshot_timeout / 10).min(Duration::from_secs(1));
+        let (mut frame, mut deadline) = (
+            Some(outgoing.offer()),
+            Instant::now() + self.snapshot_timeout,
+        );
+        while Instant::now() < deadline {
+            if frame.is_none() {
+                let begun = Instant::now();
+                let read = move || outgoing.next_chunk().map(|chunk| (outgoing, chunk));
+                let read = host.0.snapshot_pool.run(read).await;
+                let read = read.and_then(|read| read.map_err(Error::machine("read a snapshot")));
+                let read = read.inspect_err(|e| self.snapshot_failed("send a snapshot", e));
+                (outgoing, frame) = read.map_err(io::Error::other)?;
+                deadline += begun.elapsed();
+            }
+            let send = |frame| host.send(envelope.with_body(Body::Snapshot(stream, frame)));
+            let pause = match frame.clone().map(send) {
+                None => silence,
+                Some(Ok(Err(SendError::Full))) => FULL_PAUSE,
+                Some(Ok(Ok(()))) => {
+                    frame = None;
+                    continue;
                 }
+                Some(_) => return Err(io::ErrorKind::HostUnreachable.into()),
             };
-            let pause = match frame
-                .map(|frame| host.send(envelope.with_body(Body::Snapshot(stream, frame))))
-            {
-                Ok(Ok(Ok(()))) => {
-                    outgoing.sent(action, started.elapsed());
-                    None
+            match timeout(pause, frames.recv()).await {
+                Err(_) => frame = frame.or_else(|| Some(outgoing.offer())),
+                Ok(None) => return Err(stopped()),
+                Ok(Some(SnapshotFrame::Done(true))) => return Ok(()),
+                Ok(Some(SnapshotFrame::Done(false))) => return Err(io::Error::other("refused")),
+                Ok(Some(response)) if outgoing.on_frame(&response) => {
+                    deadline = Instant::now() + self.snapshot_timeout;
                 }
-                Ok(Ok(Err(SendError::Full))) => Some(FULL_PAUSE),
-                Ok(_) => return Err(io::ErrorKind::HostUnreachable.into()),
-                Err(pause) => Some(pause),
-            };
-            let frame = match pause {
-                None if frames.is_empty() && !frames.is_closed() => continue,
-                pause => timeout(pause.unwrap_or_default(), frames.recv()).await,
-            };
-            let Ok(frame) = frame else { continue };
-            match outgoing.on_frame(&frame.ok_or_else(stopped)?, started.elapsed()) {
-                None => {}
-                Some(true) => return Ok(()),
-                Some(false) => return Err(io::Error::other("refused by the receiver")),
+                Ok(Some(_)) => {}
             }
         }
-    }
-
-    /// Reads a chunk. `source` keeps the reader and its position for the next one.
-    async fn read_chunk(
-        &self,
-        source: &mut Option<(S::Reader, u64)>,
-        reference: SnapshotReference,
-        offset: u64,
-        len: u64,
-    ) -> io::Result<Chunk> {
-        let (store, open) = (
-            self.store.clone(),
-            source.take().filter(|(_, position)| *position <= offset),
-        );
-        let read = move || -> io::Result<_> {
-            let (mut reader, position) = match open {
-                Some(open) => open,
-                None => match store.open_snapshot().map_err(io::Error::other)? {
-                    Some((index, reader)) if index == reference.index => (reader, 0),
-                    _ => return Err(io::Error::other("a newer snapshot has replaced it")),
-                },
-            };
-            io::copy(&mut (&mut reader).take(offset - position), &mut io::sink())?;
-            let mut data = vec![0; len as usize];
-            reader.read_exact(&mut data)?;
-            if offset + len == reference.data_bytes {
-                // The reader verifies the checksum at the end of the data.
-                io::copy(&mut reader, &mut io::sink())?;
-            }
-            let crc = crc32c::crc32c(&data);
-            Ok((reader, Chunk { offset, crc, data }))
-        };
-        let read = self.place.host.0.snapshot_pool.run(read).await;
-        let read = read.and_then(|read| read.map_err(Error::machine("read a snapshot")));
-        let read = read.inspect_err(|e| self.snapshot_failed("send a snapshot", e));
-        let (reader, chunk) = read.map_err(io::Error::other)?;
-        *source = Some((reader, offset + len));
-        Ok(chunk)
+        Err(io::Error::other("no progress"))
     }
 }

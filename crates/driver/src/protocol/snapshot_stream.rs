@@ -10,11 +10,13 @@
 //!    in raft's message.
 //! 2. The received data survives a broken stream: the next offer of the same snapshot, by any
 //!    sender, continues from there.
-//! 3. A stream fails after a time without progress, never because of its total duration.
-//! 4. Neither side holds more than the window in memory.
+//! 3. Neither side holds more than the window in memory.
+//! 4. The receiver ignores every chunk but the next one. After a silence the sender repeats its offer, and
+//!    continues where the response says.
 
-use std::io::Write;
-use std::time::Duration;
+use std::error::Error;
+use std::io::{self, Read, Write};
+use std::ops::Range;
 
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::{RaftMessage, SnapshotReference};
@@ -23,98 +25,83 @@ use crate::model::log_store::LogStore;
 use crate::protocol::transport::{Chunk, SnapshotFrame};
 
 /// Bytes of data in one frame.
-pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
 /// Bytes of data sent but not acknowledged.
 const WINDOW_BYTES: u64 = 8 * CHUNK_BYTES;
 /// Larger snapshots are refused.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 
 /// The sender's side.
-#[derive(Debug)]
-pub(crate) struct Outgoing {
-    total: u64,
-    /// The next byte to send; `None` until the receiver requests the data.
-    next: Option<u64>,
-    acked: u64,
-    timeout: Duration,
-    progress_at: Duration,
-    offered_at: Option<Duration>,
+pub(crate) struct Outgoing<S: LogStore> {
+    store: S,
+    message: Vec<u8>,
+    reference: SnapshotReference,
+    /// The reader of the data, and its offset.
+    source: Option<(S::Reader, u64)>,
+    /// The data in transit; `None` until the receiver has responded.
+    window: Option<Range<u64>>,
+    /// Whether the last frame was an offer. The response to an earlier one is outdated.
+    has_offered: bool,
 }
 
-/// The sender's next action.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
-    Offer,
-    Send { offset: u64, len: u64 },
-    Wait(Duration),
-    GiveUp,
-}
-
-impl Outgoing {
-    /// Starts a stream of `total` bytes that fails after `timeout` without progress.
-    pub(crate) fn new(total: u64, timeout: Duration, now: Duration) -> Self {
-        Outgoing {
-            total,
-            next: None,
-            acked: 0,
-            timeout,
-            progress_at: now,
-            offered_at: None,
-        }
+impl<S: LogStore> Outgoing<S> {
+    pub(crate) fn new(store: S, message: &Message) -> io::Result<Self> {
+        let reference = SnapshotReference::from_bytes(&message.get_snapshot().data);
+        Ok(Outgoing {
+            store,
+            message: message.to_bytes()?,
+            reference: reference.map_err(io::Error::other)?,
+            source: None,
+            window: None,
+            has_offered: false,
+        })
     }
 
-    pub(crate) fn next_action(&self, now: Duration) -> Action {
-        if now >= self.progress_at + self.timeout {
-            return Action::GiveUp;
-        }
-        let Some(offered_at) = self.offered_at else {
-            return Action::Offer;
+    pub(crate) fn offer(&mut self) -> SnapshotFrame {
+        self.has_offered = true;
+        SnapshotFrame::Begin(self.message.clone())
+    }
+
+    /// Reads the next chunk, if the window has room for one.
+    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<SnapshotFrame>> {
+        let total = self.reference.data_bytes;
+        let has_room = |sent: &&mut Range<u64>| sent.end < total.min(sent.start + WINDOW_BYTES);
+        let Some(sent) = self.window.as_mut().filter(has_room) else {
+            return Ok(None);
         };
-        if let Some(offset) = self.next
-            && offset < self.total
-            && offset < self.acked + WINDOW_BYTES
-        {
-            let len = CHUNK_BYTES.min(self.total - offset);
-            return Action::Send { offset, len };
+        let (offset, end) = (sent.end, total.min(sent.end + CHUNK_BYTES));
+        let (mut reader, at) = match self.source.take().filter(|(_, at)| *at <= offset) {
+            Some(source) => source,
+            None => match self.store.open_snapshot().map_err(io::Error::other)? {
+                Some((index, reader)) if index == self.reference.index => (reader, 0),
+                _ => return Err(io::Error::other("a newer snapshot has replaced it")),
+            },
+        };
+        io::copy(&mut (&mut reader).take(offset - at), &mut io::sink())?;
+        let mut data = vec![0; (end - offset) as usize];
+        reader.read_exact(&mut data)?;
+        if end == total {
+            // The reader verifies the checksum at the end of the data.
+            io::copy(&mut reader, &mut io::sink())?;
         }
-        let retry = (self.timeout / 10).min(Duration::from_secs(1));
-        let retry_at = offered_at.max(self.progress_at) + retry;
-        if now >= retry_at {
-            Action::Offer
-        } else {
-            Action::Wait(retry_at - now)
-        }
+        (sent.end, self.source, self.has_offered) = (end, Some((reader, end)), false);
+        let crc = crc32c::crc32c(&data);
+        Ok(Some(SnapshotFrame::Chunk(Chunk { offset, crc, data })))
     }
 
-    /// Notes that the frame of an action was sent.
-    pub(crate) fn sent(&mut self, action: Action, now: Duration) {
-        if let Action::Send { offset, len } = action {
-            self.next = Some(offset + len);
-        } else {
-            self.offered_at = Some(now);
+    /// Handles a response of the receiver. Returns whether it shows progress.
+    pub(crate) fn on_frame(&mut self, frame: &SnapshotFrame) -> bool {
+        let (SnapshotFrame::Resume(offset) | SnapshotFrame::Ack(offset)) = *frame else {
+            return false;
+        };
+        let offset = offset.min(self.reference.data_bytes);
+        let is_new = self.window.as_ref().is_none_or(|sent| sent.start < offset);
+        if self.has_offered && matches!(frame, SnapshotFrame::Resume(_)) {
+            self.window = Some(offset..offset);
+        } else if let Some(sent) = self.window.as_mut().filter(|_| is_new) {
+            *sent = offset..sent.end.max(offset);
         }
-    }
-
-    /// Handles a frame of the receiver. Returns whether the stream succeeded, once it has ended.
-    pub(crate) fn on_frame(&mut self, frame: &SnapshotFrame, now: Duration) -> Option<bool> {
-        match *frame {
-            SnapshotFrame::Resume(offset) if offset <= self.total => {
-                // A receiver that repeats itself makes no progress.
-                if self.next.is_none() || offset > self.acked {
-                    self.progress_at = now;
-                }
-                self.next = Some(offset);
-                self.acked = offset;
-            }
-            SnapshotFrame::Ack(offset) if offset > self.acked && offset <= self.total => {
-                self.acked = offset;
-                self.next = self.next.map(|next| next.max(offset));
-                self.progress_at = now;
-            }
-            SnapshotFrame::Done(ok) => return Some(ok),
-            _ => {}
-        }
-        None
+        is_new
     }
 }
 
@@ -136,8 +123,6 @@ struct Partial<W> {
     writer: W,
     offset: u64,
     crc: u32,
-    /// The offset that the receiver requested last after a gap.
-    gap_at: Option<u64>,
 }
 
 impl<S: LogStore> Incoming<S> {
@@ -150,131 +135,102 @@ impl<S: LogStore> Incoming<S> {
         }
     }
 
-    /// Handles a frame of a sender, and returns the reply.
+    /// Handles a frame of a sender, and returns the response.
     pub(crate) fn on_frame(
         &mut self,
         from: u64,
         stream: u64,
         frame: SnapshotFrame,
     ) -> Option<SnapshotFrame> {
-        match frame {
-            SnapshotFrame::Begin(message) => self.begin(from, stream, &message),
-            SnapshotFrame::Chunk(Chunk { offset, crc, data }) => {
-                self.chunk(stream, offset, crc, &data)
+        let response = match (frame, self.last) {
+            (_, Some((last, ok))) if last == stream => return Some(SnapshotFrame::Done(ok)),
+            (SnapshotFrame::Begin(message), _) => self
+                .begin(from, stream, &message)
+                .map(SnapshotFrame::Resume),
+            (SnapshotFrame::Chunk(chunk), _) => {
+                let partial = self.partial.as_mut().filter(|own| own.stream == stream)?;
+                partial.write(&chunk).map(SnapshotFrame::Ack)
             }
             // These are for a sender.
-            _ => None,
+            _ => return None,
+        };
+        let response = response.and_then(|response| self.finish_or(response));
+        let response = response.unwrap_or_else(|e| {
+            log::warn!("snapshot of node {from} refused: {e}");
+            self.partial.take_if(|failed| failed.stream == stream);
+            SnapshotFrame::Done(false)
+        });
+        if let SnapshotFrame::Done(ok) = response {
+            self.last = Some((stream, ok));
         }
+        Some(response)
     }
 
-    fn begin(&mut self, from: u64, stream: u64, message: &[u8]) -> Option<SnapshotFrame> {
-        if let Some((last, ok)) = self.last
-            && last == stream
-        {
-            return Some(SnapshotFrame::Done(ok));
-        }
-        if let Err(reason) = self.accept(from, stream, message) {
-            log::warn!("snapshot of node {from} refused: {reason}");
-            return Some(SnapshotFrame::Done(false));
-        }
-        self.finish_or(SnapshotFrame::Resume)
-    }
-
-    fn accept(&mut self, from: u64, stream: u64, message: &[u8]) -> Result<(), String> {
-        let message = Message::from_bytes(message).map_err(|e| e.to_string())?;
-        let snapshot = message.get_snapshot();
-        let metadata = snapshot.get_metadata().clone();
-        let reference = SnapshotReference::from_bytes(&snapshot.data).map_err(|e| e.to_string())?;
+    /// Accepts an offer, and returns the bytes of its snapshot that have arrived.
+    fn begin(&mut self, from: u64, stream: u64, message: &[u8]) -> Result<u64, Box<dyn Error>> {
+        let message = Message::from_bytes(message)?;
+        let metadata = message.get_snapshot().get_metadata();
+        let (index, term) = (metadata.index, metadata.term);
+        let reference = SnapshotReference::from_bytes(&message.get_snapshot().data)?;
         if message.get_msg_type() != MessageType::MsgSnapshot
             || message.from != from
-            || (reference.index, reference.term) != (metadata.index, metadata.term)
+            || (reference.index, reference.term) != (index, term)
         {
-            return Err("inconsistent message".to_owned());
+            return Err("inconsistent message".into());
         }
         if reference.data_bytes > SNAPSHOT_BYTES_MAX {
             let bytes = reference.data_bytes;
-            return Err(format!("{bytes} bytes exceed {SNAPSHOT_BYTES_MAX}"));
+            return Err(format!("{bytes} bytes exceed {SNAPSHOT_BYTES_MAX}").into());
         }
         if let Some(partial) = &mut self.partial {
             if message.term < partial.message.term {
-                return Err("a snapshot of a later term is being received".to_owned());
+                return Err("a snapshot of a later term is being received".into());
             }
             if partial.reference == reference {
                 (partial.stream, partial.message) = (stream, message);
-                partial.gap_at = None;
-                return Ok(());
+                return Ok(partial.offset);
             }
         }
         // Frees its disk space before the next one takes any.
         self.partial = None;
         let conf_state = metadata.get_conf_state();
-        let writer = self
-            .store
-            .stage_snapshot(metadata.index, metadata.term, conf_state)
-            .map_err(|e| e.to_string())?;
         self.partial = Some(Partial {
+            writer: self.store.stage_snapshot(index, term, conf_state)?,
             stream,
             message,
             reference,
-            writer,
             offset: 0,
             crc: 0,
-            gap_at: None,
         });
-        Ok(())
+        Ok(0)
     }
 
-    fn chunk(&mut self, stream: u64, offset: u64, crc: u32, data: &[u8]) -> Option<SnapshotFrame> {
-        let partial = self.partial.as_mut();
-        let partial = partial.filter(|partial| partial.stream == stream)?;
-        let expected = partial.offset;
-        if offset < expected {
-            // A repetition: the acknowledgement may be lost.
-            return Some(SnapshotFrame::Ack(expected));
-        }
-        let end = offset.saturating_add(data.len() as u64);
-        let is_valid = crc32c::crc32c(data) == crc && end <= partial.reference.data_bytes;
-        if offset > expected || !is_valid {
-            let is_repeated = partial.gap_at.replace(expected) == Some(expected);
-            let resume = SnapshotFrame::Resume(expected);
-            return (!is_repeated).then_some(resume);
-        }
-        if let Err(e) = partial.writer.write_all(data) {
-            log::warn!("cannot write a received snapshot: {e}");
-            return self.end(stream, false);
-        }
-        partial.offset = end;
-        partial.crc = crc32c::crc32c_append(partial.crc, data);
-        self.finish_or(SnapshotFrame::Ack)
-    }
-
-    /// Finishes a complete snapshot, or replies with the received bytes.
-    fn finish_or(&mut self, reply: impl FnOnce(u64) -> SnapshotFrame) -> Option<SnapshotFrame> {
+    /// Finishes a complete snapshot, or returns `response`.
+    fn finish_or(&mut self, response: SnapshotFrame) -> Result<SnapshotFrame, Box<dyn Error>> {
         let is_complete = |part: &mut Partial<_>| part.offset == part.reference.data_bytes;
-        let Some(partial) = self.partial.take_if(is_complete) else {
-            return self.partial.as_ref().map(|partial| reply(partial.offset));
+        let Some(whole) = self.partial.take_if(is_complete) else {
+            return Ok(response);
         };
-        let stream = partial.stream;
-        if partial.crc != partial.reference.data_crc {
-            log::warn!("checksum mismatch in a received snapshot");
-            return self.end(stream, false);
+        if whole.crc != whole.reference.data_crc {
+            return Err("checksum mismatch".into());
         }
-        match self.store.finish_snapshot(partial.writer) {
-            Ok(staged) => {
-                self.finished = Some((partial.message, staged));
-                self.end(stream, true)
-            }
-            Err(e) => {
-                log::warn!("cannot store a received snapshot: {e}");
-                self.end(stream, false)
-            }
-        }
+        self.finished = Some((whole.message, self.store.finish_snapshot(whole.writer)?));
+        Ok(SnapshotFrame::Done(true))
     }
+}
 
-    fn end(&mut self, stream: u64, ok: bool) -> Option<SnapshotFrame> {
-        self.partial = None;
-        self.last = Some((stream, ok));
-        Some(SnapshotFrame::Done(ok))
+impl<W: Write> Partial<W> {
+    /// Writes a chunk if it is the next one and intact. Returns the bytes that have arrived.
+    fn write(&mut self, Chunk { offset, crc, data }: &Chunk) -> Result<u64, Box<dyn Error>> {
+        let end = self.offset + data.len() as u64;
+        if *offset == self.offset
+            && end <= self.reference.data_bytes
+            && crc32c::crc32c(data) == *crc
+        {
+            self.writer.write_all(data)?;
+            (self.offset, self.crc) = (end, crc32c::crc32c_append(self.crc, data));
+        }
+        Ok(self.offset)
     }
 }
 
@@ -284,12 +240,6 @@ mod tests {
 
     use super::*;
     use crate::scratch::Scratch;
-
-    const TIMEOUT: Duration = Duration::from_secs(30);
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
 
     fn data(len: u64) -> Vec<u8> {
         (0..len).map(|at| (at % 251) as u8).collect()
@@ -326,49 +276,52 @@ mod tests {
 
     type Receiver = Incoming<RaftMachineStorage>;
 
-    /// Runs a stream that loses some frames; returns its result and its seconds.
+    /// Returns the sender of a stored snapshot with this data.
+    fn sender(scratch: &Scratch, data: &[u8]) -> Outgoing<RaftMachineStorage> {
+        let mut writer =
+            LogStore::stage_snapshot(&scratch.store, 10, 3, &(vec![1], vec![]).into()).unwrap();
+        writer.write_all(data).unwrap();
+        scratch.store.begin_with(writer.finish().unwrap()).unwrap();
+        Outgoing::new(scratch.store.clone(), &offer(data, 5)).unwrap()
+    }
+
+    /// Runs a stream through a network that may change or lose frames, until 30 offers in a row have no effect.
     fn stream(
         incoming: &mut Receiver,
         stream: u64,
         data: &[u8],
-        mut is_lost: impl FnMut(&SnapshotFrame) -> bool,
-    ) -> (bool, u64) {
-        let message = offer(data, 5);
-        let mut outgoing = Outgoing::new(data.len() as u64, TIMEOUT, at(0));
-        let mut seconds = 0;
-        loop {
-            let action = outgoing.next_action(at(seconds));
-            let frame = match action {
-                Action::Offer => begin(&message),
-                Action::Send { offset, len } => chunk_of(data, offset, len),
-                Action::Wait(_) => {
-                    seconds += 1;
-                    continue;
-                }
-                Action::GiveUp => return (false, seconds),
-            };
-            outgoing.sent(action, at(seconds));
-            if is_lost(&frame) {
-                continue;
-            }
-            let reply = incoming.on_frame(1, stream, frame);
-            if let Some(reply) = reply.filter(|reply| !is_lost(reply))
-                && let Some(ok) = outgoing.on_frame(&reply, at(seconds))
-            {
-                return (ok, seconds);
+        mut network: impl FnMut(SnapshotFrame) -> Option<SnapshotFrame>,
+    ) -> bool {
+        let scratch = Scratch::new();
+        let (mut outgoing, mut offers) = (sender(&scratch, data), 0);
+        while offers < 30 {
+            let frame = outgoing.next_chunk().unwrap().unwrap_or_else(|| {
+                offers += 1;
+                outgoing.offer()
+            });
+            match network(frame).and_then(|frame| network(incoming.on_frame(1, stream, frame)?)) {
+                Some(SnapshotFrame::Done(ok)) => return ok,
+                Some(response) if outgoing.on_frame(&response) => offers = 0,
+                _ => {}
             }
         }
+        false
     }
 
     #[test]
-    fn snapshot_arrives_over_lossy_network() {
+    fn snapshot_arrives_over_network_that_loses_and_changes_chunks() {
         let scratch = Scratch::new();
         let data = data(5 * CHUNK_BYTES + 17);
-        for seed in 0..20 {
+        for seed in 0..10 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut incoming = Incoming::new(scratch.store.clone());
-            let (ok, _) = stream(&mut incoming, 1, &data, |_| rng.u8(..) < 50);
-            assert!(ok, "seed {seed}");
+            let ok = stream(&mut incoming, 1, &data, |mut frame| {
+                if let SnapshotFrame::Chunk(chunk) = &mut frame {
+                    chunk.data[0] ^= u8::from(rng.u8(..) < 30);
+                }
+                (rng.u8(..) >= 50).then_some(frame)
+            });
+            assert!(ok && incoming.finished.is_some(), "seed {seed}");
         }
     }
 
@@ -376,7 +329,8 @@ mod tests {
     fn empty_snapshot_needs_no_chunk() {
         let scratch = Scratch::new();
         let mut incoming = Incoming::new(scratch.store.clone());
-        assert_eq!(stream(&mut incoming, 1, &[], |_| false), (true, 0));
+        let response = incoming.on_frame(1, 1, begin(&offer(&[], 5)));
+        assert_eq!(response, Some(SnapshotFrame::Done(true)));
     }
 
     #[test]
@@ -385,51 +339,57 @@ mod tests {
         let data = data(8 * CHUNK_BYTES);
         let mut incoming = Incoming::new(scratch.store.clone());
         let mut chunks = 0;
-        let broken = stream(&mut incoming, 1, &data, |frame| {
-            chunks += usize::from(matches!(frame, SnapshotFrame::Chunk(Chunk { .. })));
-            chunks > 5
-        });
-        assert_eq!(broken, (false, TIMEOUT.as_secs()));
+        assert!(!stream(&mut incoming, 1, &data, |frame| {
+            chunks += usize::from(matches!(frame, SnapshotFrame::Chunk(_)));
+            (chunks <= 5).then_some(frame)
+        }));
         let mut offsets = Vec::new();
-        let (ok, _) = stream(&mut incoming, 2, &data, |frame| {
+        assert!(stream(&mut incoming, 2, &data, |frame| {
             if let SnapshotFrame::Chunk(Chunk { offset, .. }) = frame {
-                offsets.push(*offset);
+                offsets.push(offset);
             }
-            false
-        });
-        assert!(ok);
+            Some(frame)
+        }));
         assert_eq!(offsets, [5, 6, 7].map(|chunk| chunk * CHUNK_BYTES));
     }
 
-    /// Pitfall 7: a timeout for the whole stream.
-    #[test]
-    fn stream_fails_without_progress_but_not_when_slow() {
-        let mut outgoing = Outgoing::new(1000 * CHUNK_BYTES, TIMEOUT, at(0));
-        outgoing.sent(Action::Offer, at(0));
-        outgoing.on_frame(&SnapshotFrame::Resume(0), at(0));
-        let mut now = 0;
-        for chunk in 1..=1000 {
-            outgoing.sent(outgoing.next_action(at(now)), at(now));
-            now += 29;
-            assert_ne!(outgoing.next_action(at(now)), Action::GiveUp);
-            let offset = chunk * CHUNK_BYTES;
-            outgoing.on_frame(&SnapshotFrame::Ack(offset), at(now));
-        }
-        assert_ne!(outgoing.next_action(at(now + 29)), Action::GiveUp);
-        assert_eq!(outgoing.next_action(at(now + 30)), Action::GiveUp);
+    /// Returns the numbers of the chunks that a sender sends next.
+    fn next_chunks(outgoing: &mut Outgoing<RaftMachineStorage>) -> Vec<u64> {
+        let number = |frame| match frame {
+            SnapshotFrame::Chunk(chunk) => chunk.offset / CHUNK_BYTES,
+            other => panic!("{other:?}"),
+        };
+        std::iter::from_fn(|| outgoing.next_chunk().unwrap())
+            .map(number)
+            .collect()
     }
 
     #[test]
     fn unacknowledged_data_is_bounded_by_the_window() {
-        let mut outgoing = Outgoing::new(1 << 30, TIMEOUT, at(0));
-        outgoing.sent(Action::Offer, at(0));
-        outgoing.on_frame(&SnapshotFrame::Resume(0), at(0));
-        let mut sent = 0;
-        while let action @ Action::Send { len, .. } = outgoing.next_action(at(0)) {
-            outgoing.sent(action, at(0));
-            sent += len;
-        }
-        assert_eq!(sent, WINDOW_BYTES);
+        let scratch = Scratch::new();
+        let mut outgoing = sender(&scratch, &data(12 * CHUNK_BYTES));
+        outgoing.offer();
+        assert_eq!(next_chunks(&mut outgoing), []);
+        assert!(outgoing.on_frame(&SnapshotFrame::Resume(0)));
+        assert_eq!(next_chunks(&mut outgoing), Vec::from_iter(0..8));
+        assert!(outgoing.on_frame(&SnapshotFrame::Ack(2 * CHUNK_BYTES)));
+        assert!(!outgoing.on_frame(&SnapshotFrame::Ack(2 * CHUNK_BYTES)));
+        assert_eq!(next_chunks(&mut outgoing), [8, 9]);
+    }
+
+    /// On a slow network, each repeated offer made the sender repeat the chunks that had followed it.
+    #[test]
+    fn late_response_to_an_offer_repeats_no_chunk() {
+        let scratch = Scratch::new();
+        let mut outgoing = sender(&scratch, &data(20 * CHUNK_BYTES));
+        outgoing.offer();
+        outgoing.on_frame(&SnapshotFrame::Resume(0));
+        next_chunks(&mut outgoing);
+        outgoing.offer();
+        outgoing.on_frame(&SnapshotFrame::Ack(WINDOW_BYTES));
+        assert_eq!(next_chunks(&mut outgoing), Vec::from_iter(8..16));
+        assert!(!outgoing.on_frame(&SnapshotFrame::Resume(WINDOW_BYTES)));
+        assert_eq!(next_chunks(&mut outgoing), []);
     }
 
     #[test]

@@ -295,7 +295,7 @@ async fn pitfall_6_broken_snapshot_stream_blocks_no_peer() {
 }
 
 /// 7. A timeout for a whole snapshot: large ones never finish. This one takes many times the
-///    timeout of the sender. (`transfer.rs` has the exact test.)
+///    timeout of the sender.
 #[tokio::test]
 async fn pitfall_7_slow_snapshot_does_not_time_out() {
     let mut cluster = Cluster::empty();
