@@ -8,7 +8,6 @@
 //!                                                 |-> a task per outgoing snapshot
 //! ```
 
-mod applying;
 pub(crate) mod group;
 pub(crate) mod mailbox;
 pub(crate) mod state;

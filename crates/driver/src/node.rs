@@ -3,13 +3,10 @@
 pub(crate) mod lifecycle;
 mod members;
 
-use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{TryAcquireError, oneshot, watch};
 
@@ -39,8 +36,6 @@ struct Running<M> {
     host: Host,
     mailbox: Arc<Mailbox>,
     machine: Weak<dyn Machine<M>>,
-    /// Disconnected once the node has released the store.
-    ended: Mutex<Receiver<Infallible>>,
 }
 
 impl<M> Drop for Running<M> {
@@ -49,14 +44,16 @@ impl<M> Drop for Running<M> {
         let is_on_runtime =
             Handle::try_current().is_ok_and(|current| current.id() == self.host.0.runtime.id());
         // There it could wait for itself.
-        if !IS_HOST_THREAD.get()
-            && !is_on_runtime
-            && self.ended.get_mut().recv_timeout(DROP_TIMEOUT) == Err(RecvTimeoutError::Timeout)
+        if IS_HOST_THREAD.get() || is_on_runtime {
+            return;
+        }
+        let (lock, finishing) = &self.mailbox.finishing;
+        let is_working = |_: &mut ()| !*self.mailbox.finished.borrow();
+        if finishing
+            .wait_while_for(&mut lock.lock(), is_working, DROP_TIMEOUT)
+            .timed_out()
         {
-            log::warn!(
-                "node {} still works {DROP_TIMEOUT:?} after its drop",
-                self.id
-            );
+            log::warn!("group {} still works after its drop", self.group);
         }
     }
 }
@@ -249,6 +246,7 @@ impl<M: StateMachine> Node<M> {
         self.read_with(consistency, permit.clone()).await?;
         let (sender, result) = oneshot::channel();
         let query = Box::new(move |machine: &M| {
+            let _place = permit;
             if sender.is_closed() {
                 // The caller has given up.
                 return;
@@ -262,7 +260,7 @@ impl<M: StateMachine> Node<M> {
             .machine
             .upgrade()
             .ok_or_else(|| self.stopped_error())?;
-        machine.query(query, permit);
+        machine.query(query);
         match result.await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(panic)) => resume_unwind(panic),

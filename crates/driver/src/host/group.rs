@@ -4,101 +4,210 @@
 //! 1. The task, each pool thread that works for the group, and each stream hold the [`Group`]. The last one
 //!    syncs and releases the store, on a thread that may block, and then reports the end.
 //! 2. The replica is locked only while it computes. Its outputs are carried out afterwards.
-//! 3. After a stop the machine gets no further work, but the identity and finished snapshots are stored.
+//! 3. The jobs of a queue run one at a time and in order. So a query sees every entry that was output before it.
+//! 4. Waiting entries are applied together: each batch costs a write, and a slow node would fall behind with
+//!    one write per entry.
+//! 5. After a stop the machine gets no further work, but the identity and finished snapshots are stored.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-use super::mailbox::{Permit, Responder};
+use super::mailbox::{Event, Responder};
 use super::state::Registration;
-use super::worker::{Queue, Threads, catch};
-use crate::apply::applier::Applier;
-use crate::apply::applier::snapshots::SnapshotJob;
-use crate::consensus::peer::Committed;
+use super::worker::{Threads, catch};
+use crate::apply::applier::{Applier, Progress};
+use crate::consensus::peer::{Committed, SnapshotOutcome};
 use crate::model::error::{Error, Result};
-use crate::model::identity::Identity;
+use crate::model::identity;
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
 use crate::protocol::snapshot_stream::Incoming;
-use crate::protocol::transport::{Envelope, SnapshotFrame};
-use crate::replica::Replica;
+use crate::protocol::transport::SnapshotFrame;
+use crate::replica::{Action, Input, Output, Replica};
 
 /// The time after which a group lets others have its pool thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
 
-/// Reads the machine.
-pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
-
-/// Work for the machine.
-pub(super) enum ApplyTask<M> {
-    Entries(Committed),
-    Restore,
-    Query(Query<M>, Permit),
-    Snapshot,
+/// The queues in which the work of a group waits for the host's pools.
+#[derive(Clone, Copy)]
+pub(super) enum Queue {
+    Machine,
+    /// The frames of a received snapshot.
+    Frames,
+    /// Snapshots of the machine, and compactions.
+    Store,
+    Identity,
 }
 
-/// Work for the store.
-pub(super) enum StoreTask {
-    Snapshot(Box<SnapshotJob>),
-    Compact(u64),
+pub(super) enum Job<G> {
+    Apply(Committed),
+    Call(Box<dyn FnOnce(&Arc<G>) -> Result<()> + Send>),
 }
 
-/// A frame of a received snapshot with its stream, and the packet for the reply.
-pub(super) type ReceivedFrame = (u64, SnapshotFrame, Envelope);
+/// The jobs of a queue; `None` unless a thread has been asked to run them.
+pub(super) type Jobs<G> = Mutex<Option<VecDeque<Job<G>>>>;
 
 pub(super) struct Group<S: LogStore, M: StateMachine> {
     pub replica: Mutex<Replica<S, Responder>>,
     pub applier: Mutex<Applier<S, M>>,
     pub incoming: Mutex<Incoming<S>>,
-    pub apply_tasks: Queue<ApplyTask<M>>,
-    pub store_tasks: Queue<StoreTask>,
-    pub identities: Queue<Identity>,
-    pub frames: Queue<ReceivedFrame>,
+    pub queues: [Jobs<Self>; 4],
     /// The outgoing streams by receiver, with their ids.
     pub outgoing: Mutex<HashMap<NodeId, (u64, mpsc::Sender<SnapshotFrame>)>>,
-    pub snapshot_timeout: Duration,
     pub store: S,
     /// The last field: it is dropped after all handles of the store.
     pub place: Registration,
 }
 
-/// A queue of a group, its pool, and the function that runs its tasks.
-pub(super) struct Worker<G, T> {
-    pub name: &'static str,
-    pub parts: fn(&G) -> (&Queue<T>, &Threads),
-    pub run: fn(&Arc<G>, T) -> Result<()>,
-}
-
 impl<S: LogStore, M: StateMachine> Group<S, M> {
-    /// Changes the tasks of a worker, and starts it if it is idle.
-    pub(super) fn push<T: 'static>(
-        self: &Arc<Self>,
-        worker: Worker<Self, T>,
-        add: impl FnOnce(&mut VecDeque<T>),
-    ) {
-        if (worker.parts)(self).0.push(add) {
-            self.spawn(worker);
+    pub(super) fn carry_out(self: &Arc<Self>, output: Output<Responder>) {
+        let (host, mailbox) = (&self.place.host, &self.place.mailbox);
+        for action in output.actions {
+            match action {
+                Action::Send(envelope) => host.send_for(mailbox, envelope),
+                Action::Apply(committed) => {
+                    self.enqueue(Queue::Machine, |jobs| match jobs.back_mut() {
+                        Some(Job::Apply(earlier)) => earlier.append(committed),
+                        _ => jobs.push_back(Job::Apply(committed)),
+                    })
+                }
+                Action::Restore => self.call(Queue::Machine, Self::restore),
+                Action::MakeSnapshot => self.call(Queue::Machine, Self::make_snapshot),
+                Action::Compact(to) => self.call(Queue::Store, move |group| group.compact(to)),
+                Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
+                Action::SnapshotFrame(stream, frame, reply) => self.on_frame(stream, frame, reply),
+                Action::SaveIdentity(new) => {
+                    mailbox.is_removed.store(new.removed, Ordering::Release);
+                    self.call(Queue::Identity, move |group| {
+                        identity::save(&group.store, &new)
+                    });
+                }
+                Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
+                Action::Membership(membership) => *mailbox.membership.lock() = membership,
+            }
+        }
+        for ((sender, permit), result) in output.responses {
+            // First the place: the caller may need it at once. It may also have given up.
+            drop(permit);
+            drop(sender.send(result));
         }
     }
 
-    fn spawn<T: 'static>(self: &Arc<Self>, worker: Worker<Self, T>) {
+    /// Returns the jobs of a queue, their pool, and their name for a panic.
+    pub(super) fn queue(&self, queue: Queue) -> (&Jobs<Self>, &Threads, &'static str) {
+        let ([machine, frames, store, identity], host) = (&self.queues, &self.place.host.0);
+        match queue {
+            Queue::Machine => (machine, &host.apply_pool, "the state machine"),
+            Queue::Frames => (frames, &host.snapshot_pool, "the receiver of a snapshot"),
+            Queue::Store => (store, &host.snapshot_pool, "a snapshot or compaction"),
+            Queue::Identity => (identity, &host.control_pool, "the write of the identity"),
+        }
+    }
+
+    pub(super) fn call(
+        self: &Arc<Self>,
+        queue: Queue,
+        job: impl FnOnce(&Arc<Self>) -> Result<()> + Send + 'static,
+    ) {
+        self.enqueue(queue, |jobs| jobs.push_back(Job::Call(Box::new(job))));
+    }
+
+    /// Changes the jobs of a queue, and finds a thread for them.
+    fn enqueue(self: &Arc<Self>, queue: Queue, add: impl FnOnce(&mut VecDeque<Job<Self>>)) {
+        let mut jobs = self.queue(queue).0.lock();
+        let is_idle = jobs.is_none();
+        add(jobs.get_or_insert_default());
+        drop(jobs);
+        if is_idle {
+            self.spawn(queue);
+        }
+    }
+
+    fn spawn(self: &Arc<Self>, queue: Queue) {
         let group = Arc::clone(self);
-        (worker.parts)(self).1.handle.spawn_blocking(move || {
-            let begun = Instant::now();
-            while let Some(task) = (worker.parts)(&group).0.next() {
-                if let Err(cause) = catch(worker.name, || (worker.run)(&group, task)) {
-                    group.place.mailbox.close(cause);
-                }
+        self.queue(queue).1.handle.spawn_blocking(move || {
+            let ((jobs, _, name), begun) = (group.queue(queue), Instant::now());
+            let next = || {
+                let mut jobs = jobs.lock();
+                jobs.take_if(|jobs| jobs.is_empty());
+                jobs.as_mut()?.pop_front()
+            };
+            while let Some(job) = next() {
+                let is_closed = group.place.mailbox.is_closed();
+                let ended = catch(name, || match job {
+                    _ if is_closed && matches!(queue, Queue::Machine | Queue::Frames) => Ok(()),
+                    Job::Apply(committed) => group.apply(committed),
+                    Job::Call(job) => job(&group),
+                });
+                ended.unwrap_or_else(|cause| group.place.mailbox.close(cause));
                 if begun.elapsed() > TIME_SLICE {
-                    return group.spawn(worker);
+                    return group.spawn(queue);
                 }
             }
         });
+    }
+
+    /// Applies one batch. Other groups may have the thread before the next one.
+    fn apply(self: &Arc<Self>, committed: Committed) -> Result<()> {
+        let mut applier = self.applier.lock();
+        let entries = applier.read(&committed)?;
+        let progress = applier.apply(&entries, &committed)?;
+        if applier.is_behind(&committed) {
+            self.enqueue(Queue::Machine, |jobs| {
+                jobs.push_front(Job::Apply(committed))
+            });
+        }
+        self.report(progress)
+    }
+
+    fn restore(self: &Arc<Self>) -> Result<()> {
+        self.report(self.applier.lock().restore()?)
+    }
+
+    /// Reports the progress to the replica, and responds from this thread.
+    fn report(self: &Arc<Self>, progress: Progress) -> Result<()> {
+        let (output, has_more) = catch("the raft core", || {
+            let mut replica = self.replica.lock();
+            // A failed turn may have left outputs that must not leave.
+            let output = (!self.place.mailbox.is_closed()).then(|| replica.on_applied(progress));
+            Ok((output.unwrap_or_default(), replica.has_more()))
+        })?;
+        self.carry_out(output);
+        if has_more {
+            self.place.mailbox.send(Event::Wake);
+        }
+        Ok(())
+    }
+
+    /// Freezes the machine, which continues while the snapshot is written.
+    fn make_snapshot(self: &Arc<Self>) -> Result<()> {
+        let frozen = self.applier.lock().snapshot();
+        self.call(Queue::Store, |group| {
+            let outcome = frozen.and_then(|job| match job {
+                Some(job) => job.run(&group.store).map(|()| SnapshotOutcome::Stored),
+                None => Ok(SnapshotOutcome::Skipped),
+            });
+            let outcome = outcome.inspect_err(|e| group.snapshot_failed("make a snapshot", e));
+            let outcome = outcome.unwrap_or(SnapshotOutcome::Failed);
+            group.place.mailbox.input(Input::SnapshotMade(outcome));
+            Ok(())
+        });
+        Ok(())
+    }
+
+    fn compact(&self, to: u64) -> Result<()> {
+        match self.store.compact(to) {
+            Err(e) if e.is_fatal() => return Err(e.into()),
+            Err(e) => log::warn!("log of group {} not compacted: {e}", self.place.group),
+            Ok(()) => {}
+        }
+        Ok(())
     }
 
     /// Drops the handle of a task, which must not block.

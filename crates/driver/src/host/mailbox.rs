@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 use crate::consensus::peer::CanWait;
@@ -81,6 +81,8 @@ pub(crate) struct Mailbox {
     pub stopped: watch::Sender<Option<Arc<Error>>>,
     /// Whether all its work has ended and released the store.
     pub finished: watch::Sender<bool>,
+    /// For threads that wait for that.
+    pub finishing: (Mutex<()>, Condvar),
 }
 
 impl Mailbox {
@@ -96,6 +98,7 @@ impl Mailbox {
             leadership: watch::Sender::default(),
             stopped: watch::Sender::default(),
             finished: watch::Sender::default(),
+            finishing: Default::default(),
         }
     }
 

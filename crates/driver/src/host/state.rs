@@ -2,9 +2,8 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
@@ -16,7 +15,7 @@ use super::worker::{Threads, catch};
 use crate::model::budget::Budget;
 use crate::model::error::Result;
 use crate::model::ids::GroupId;
-use crate::options::HostOptions;
+use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::transport::{Envelope, Packet, SendError, Transport};
 use crate::replica::{Input, MemoryLimits, Refusal};
 
@@ -153,26 +152,25 @@ impl Host {
         now + (tick - Duration::from_nanos(passed as u64))
     }
 
-    /// Reserves a group and gives it a mailbox, unless it has one. The receiver is disconnected at the end.
+    /// Reserves a group and gives it a mailbox, unless it has one.
     pub(crate) fn register(
         &self,
         group: GroupId,
-        requests_max: usize,
-    ) -> Option<(Registration, mpsc::Receiver<Infallible>)> {
-        let mailbox = match self.0.groups.write().entry(group) {
+        incarnation: u64,
+        options: NodeOptions,
+    ) -> Option<Registration> {
+        let mailbox = Arc::new(Mailbox::new(options.requests_max));
+        match self.0.groups.write().entry(group) {
             Entry::Occupied(_) => return None,
-            Entry::Vacant(place) => Arc::clone(place.insert(Arc::new(Mailbox::new(requests_max)))),
+            Entry::Vacant(place) => place.insert(Arc::clone(&mailbox)),
         };
-        let (host, (_alive, ended)) = (self.clone(), mpsc::channel());
-        Some((
-            Registration {
-                host,
-                group,
-                mailbox,
-                _alive,
-            },
-            ended,
-        ))
+        Some(Registration {
+            host: self.clone(),
+            group,
+            incarnation,
+            options,
+            mailbox,
+        })
     }
 }
 
@@ -180,14 +178,18 @@ impl Host {
 pub(crate) struct Registration {
     pub host: Host,
     pub group: GroupId,
+    /// A random number per start.
+    pub incarnation: u64,
+    pub options: NodeOptions,
     pub mailbox: Arc<Mailbox>,
-    _alive: mpsc::Sender<Infallible>,
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
         self.host.0.groups.write().remove(&self.group);
+        let _waiters = self.mailbox.finishing.0.lock();
         self.mailbox.finished.send_replace(true);
+        self.mailbox.finishing.1.notify_all();
     }
 }
 

@@ -13,13 +13,13 @@ use raft::eraftpb::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::group::{Group, ReceivedFrame, Worker};
+use super::group::{Group, Queue};
 use super::mailbox::Event;
-use crate::model::error::{Error, Result};
+use crate::model::error::Error;
 use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
 use crate::protocol::snapshot_stream::Outgoing;
-use crate::protocol::transport::{Body, Envelope, Packet, SendError, SnapshotFrame};
+use crate::protocol::transport::{Body, Envelope, SendError, SnapshotFrame};
 use crate::replica::Input;
 
 /// The pause after the transport's queue was full.
@@ -28,47 +28,32 @@ const FULL_PAUSE: Duration = Duration::from_millis(10);
 const FRAMES_MAX: usize = 32;
 
 impl<S: LogStore, M: StateMachine> Group<S, M> {
-    const RECEIVER: Worker<Self, ReceivedFrame> = Worker {
-        name: "the receiver of a snapshot",
-        parts: |group| (&group.frames, &group.place.host.0.snapshot_pool),
-        run: Self::receive_frame,
-    };
-
     /// Passes a frame to its side of a stream.
-    pub(super) fn on_frame(self: &Arc<Self>, packet: Packet, reply: Envelope) {
-        let Body::Snapshot(stream, frame) = packet.body else {
-            return;
-        };
-        if let SnapshotFrame::Begin(_) | SnapshotFrame::Chunk(_) = frame {
-            self.push(Self::RECEIVER, |frames| {
-                frames.extend((frames.len() < FRAMES_MAX).then_some((stream, frame, reply)));
-            });
-        } else if let Some((_, sender)) = self
-            .outgoing
+    pub(super) fn on_frame(self: &Arc<Self>, stream: u64, frame: SnapshotFrame, reply: Envelope) {
+        let (from, jobs) = (reply.packet.to, self.queue(Queue::Frames).0);
+        if !matches!(frame, SnapshotFrame::Begin(_) | SnapshotFrame::Chunk(_)) {
+            let outgoing = self.outgoing.lock();
+            if let Some((_, sender)) = outgoing.get(&from).filter(|(id, _)| *id == stream) {
+                let _ = sender.try_send(frame);
+            }
+        } else if jobs
             .lock()
-            .get(&packet.from)
-            .filter(|(id, _)| *id == stream)
+            .as_ref()
+            .is_none_or(|jobs| jobs.len() < FRAMES_MAX)
         {
-            let _ = sender.try_send(frame);
+            self.call(Queue::Frames, move |group| {
+                let (place, mut incoming) = (&group.place, group.incoming.lock());
+                let response = incoming.on_frame(from, stream, frame);
+                if let Some((message, staged)) = incoming.finished.take() {
+                    group.replica.lock().on_snapshot_received(message, staged);
+                    place.mailbox.send(Event::Wake);
+                }
+                if let Some(body) = response.map(|frame| Body::Snapshot(stream, frame)) {
+                    place.host.send_for(&place.mailbox, reply.with_body(body));
+                }
+                Ok(())
+            });
         }
-    }
-
-    fn receive_frame(self: &Arc<Self>, (stream, frame, reply): ReceivedFrame) -> Result<()> {
-        let (mailbox, mut incoming) = (&self.place.mailbox, self.incoming.lock());
-        if mailbox.is_closed() {
-            return Ok(());
-        }
-        let frame = incoming.on_frame(reply.packet.to, stream, frame);
-        if let Some((message, staged)) = incoming.finished.take() {
-            self.replica.lock().on_snapshot_received(message, staged);
-            mailbox.send(Event::Wake);
-        }
-        if let Some(frame) = frame {
-            self.place
-                .host
-                .send_for(mailbox, reply.with_body(Body::Snapshot(stream, frame)));
-        }
-        Ok(())
     }
 
     /// Streams the snapshot of a message, unless its receiver has a stream, and reports the end.
@@ -114,11 +99,9 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             _ = frames.recv() => return Err(stopped()),
         };
         let mut outgoing = Outgoing::new(self.store.clone(), message)?;
-        let silence = (self.snapshot_timeout / 10).min(Duration::from_secs(1));
-        let (mut frame, mut deadline) = (
-            Some(outgoing.offer()),
-            Instant::now() + self.snapshot_timeout,
-        );
+        let patience = self.place.options.snapshot_timeout;
+        let silence = (patience / 10).min(Duration::from_secs(1));
+        let (mut frame, mut deadline) = (Some(outgoing.offer()), Instant::now() + patience);
         while Instant::now() < deadline {
             if frame.is_none() {
                 let begun = Instant::now();
@@ -145,7 +128,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 Ok(Some(SnapshotFrame::Done(true))) => return Ok(()),
                 Ok(Some(SnapshotFrame::Done(false))) => return Err(io::Error::other("refused")),
                 Ok(Some(response)) if outgoing.on_frame(&response) => {
-                    deadline = Instant::now() + self.snapshot_timeout;
+                    deadline = Instant::now() + patience
                 }
                 Ok(Some(_)) => {}
             }

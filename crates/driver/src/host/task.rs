@@ -11,29 +11,34 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::sleep_until;
 
-use super::group::{ApplyTask, Group, Query, StoreTask};
-use super::mailbox::{Event, Mail, Permit, Responder};
+use super::group::{Group, Queue};
+use super::mailbox::{Event, Mail, Responder};
 use super::state::{Registration, clock};
-use super::worker::{Queue, catch};
+use super::worker::catch;
 use crate::apply::applier::Applier;
 use crate::consensus::peer::CanWait;
 use crate::model::error::{Error, Result};
 use crate::model::identity::Identity;
 use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
-use crate::options::NodeOptions;
 use crate::protocol::snapshot_stream::Incoming;
 use crate::protocol::transport::Envelope;
-use crate::replica::{Action, Input, NodeStatus, Output, Replica, ReplicaConfig};
+use crate::replica::{Input, NodeStatus, Replica, ReplicaConfig};
+
+/// Reads the machine.
+pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
 /// A group as its handles know it, without the type of its store.
 pub(crate) trait Machine<M>: Send + Sync {
-    fn query(self: Arc<Self>, query: Query<M>, permit: Permit);
+    fn query(self: Arc<Self>, query: Query<M>);
 }
 
 impl<S: LogStore, M: StateMachine> Machine<M> for Group<S, M> {
-    fn query(self: Arc<Self>, query: Query<M>, permit: Permit) {
-        self.push_apply_task(ApplyTask::Query(query, permit));
+    fn query(self: Arc<Self>, query: Query<M>) {
+        self.call(Queue::Machine, |group| {
+            query(group.applier.lock().machine());
+            Ok(())
+        });
         self.release();
     }
 }
@@ -41,8 +46,7 @@ impl<S: LogStore, M: StateMachine> Machine<M> for Group<S, M> {
 /// Starts the task of a node whose machine has the state in the store.
 pub(crate) fn start<S: LogStore, M: StateMachine>(
     mut applier: Applier<S, M>,
-    (identity, incarnation): (Identity, u64),
-    options: NodeOptions,
+    identity: Identity,
     place: Registration,
 ) -> Result<Weak<dyn Machine<M>>> {
     let (host, mailbox) = (place.host.clone(), Arc::clone(&place.mailbox));
@@ -60,13 +64,12 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
             .upgrade()
             .map(|mailbox| mailbox.input(Input::Fetched(context)));
     }))?;
-    let snapshot_timeout = options.snapshot_timeout;
     let config = ReplicaConfig {
         group: place.group,
         identity,
-        incarnation,
+        incarnation: place.incarnation,
         address: host.options().address.clone(),
-        options,
+        options: place.options.clone(),
         memory: host.0.memory.clone(),
         on_persisted: Arc::new(move |number, result: raft_rocks::Result<Vec<Envelope>>| {
             let mut envelopes = Vec::new();
@@ -83,12 +86,8 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         replica: Mutex::new(Replica::new(config, &mut applier)?),
         applier: Mutex::new(applier),
         incoming: Mutex::new(Incoming::new(store.clone())),
-        apply_tasks: Queue::new(),
-        store_tasks: Queue::new(),
-        identities: Queue::new(),
-        frames: Queue::new(),
+        queues: Default::default(),
         outgoing: Mutex::default(),
-        snapshot_timeout,
         store,
         place,
     });
@@ -219,34 +218,6 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             .into_iter()
             .for_each(|(sender, status)| drop(sender.send(status)));
         Some(pause)
-    }
-
-    pub(super) fn carry_out(self: &Arc<Self>, output: Output<Responder>) {
-        let (host, mailbox) = (&self.place.host, &self.place.mailbox);
-        for action in output.actions {
-            match action {
-                Action::Send(envelope) => host.send_for(mailbox, envelope),
-                Action::Apply(committed) => self.push_entries(committed),
-                Action::Restore => self.push_apply_task(ApplyTask::Restore),
-                Action::MakeSnapshot => self.push_apply_task(ApplyTask::Snapshot),
-                Action::Compact(to) => self.push_store_task(StoreTask::Compact(to)),
-                Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
-                Action::SnapshotFrame(packet, reply) => self.on_frame(*packet, reply),
-                Action::SaveIdentity(identity) => {
-                    mailbox
-                        .is_removed
-                        .store(identity.removed, Ordering::Release);
-                    self.save_identity(identity);
-                }
-                Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
-                Action::Membership(membership) => *mailbox.membership.lock() = membership,
-            }
-        }
-        for ((sender, permit), result) in output.responses {
-            // First the place: the caller may need it at once. It may also have given up.
-            drop(permit);
-            drop(sender.send(result));
-        }
     }
 
     fn status(&self, replica: &Replica<S, Responder>) -> NodeStatus {

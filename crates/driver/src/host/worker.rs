@@ -1,10 +1,8 @@
-//! Fixed pools of threads, and the queues in which a group's work waits for them.
+//! Fixed pools of threads.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use parking_lot::Mutex;
 use tokio::runtime::{self, Handle, Runtime};
 
 use crate::model::error::{Error, Result};
@@ -65,35 +63,6 @@ impl Drop for Threads {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
-    }
-}
-
-/// Tasks that run one at a time and in order, on any thread of a pool.
-pub(crate) struct Queue<T> {
-    /// The tasks, and whether a thread has been asked to run them.
-    state: Mutex<(VecDeque<T>, bool)>,
-}
-
-impl<T> Queue<T> {
-    pub(crate) fn new() -> Self {
-        Queue {
-            state: Mutex::default(),
-        }
-    }
-
-    /// Changes the waiting tasks. Returns whether the caller must find a thread for them.
-    #[must_use]
-    pub(crate) fn push(&self, add: impl FnOnce(&mut VecDeque<T>)) -> bool {
-        let (tasks, is_running) = &mut *self.state.lock();
-        add(tasks);
-        !std::mem::replace(is_running, true)
-    }
-
-    /// Returns the next task to that thread. After `None` it must leave.
-    pub(crate) fn next(&self) -> Option<T> {
-        let (tasks, is_running) = &mut *self.state.lock();
-        *is_running = !tasks.is_empty();
-        tasks.pop_front()
     }
 }
 

@@ -9,11 +9,8 @@
 mod force;
 mod join;
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 
-use parking_lot::Mutex;
 use raft::eraftpb::ConfState;
 
 use super::{Node, Running};
@@ -167,21 +164,14 @@ impl Host {
                 "must be at most half of the store's write_queue_bytes",
             ));
         }
-        let group = store.group_id();
-        let (place, ended) = self
-            .register(group, options.requests_max)
-            .ok_or(StartError::GroupInUse(group))?;
+        let (group, incarnation) = (store.group_id(), u64::from_be_bytes(random()?));
+        let place = self.register(group, incarnation, options);
+        let place = place.ok_or(StartError::GroupInUse(group))?;
         destruction::adopt_records(&store)?;
-        let incarnation = u64::from_be_bytes(random()?);
         Ok(Builder {
             store,
             machine,
-            launch: Launch {
-                options,
-                incarnation,
-                place,
-                ended,
-            },
+            place,
         })
     }
 }
@@ -191,45 +181,28 @@ impl Host {
 pub struct Builder<S: LogStore, M: StateMachine> {
     store: S,
     machine: M,
-    launch: Launch,
-}
-
-/// The parts of a node other than its applier and its identity.
-struct Launch {
-    options: NodeOptions,
-    incarnation: u64,
     place: Registration,
-    ended: Receiver<Infallible>,
 }
 
-impl Launch {
-    fn start<M: StateMachine>(
-        self,
-        applier: Applier<impl LogStore, M>,
-        identity: Identity,
-    ) -> Result<Node<M>, StartError> {
-        let Launch {
-            options,
-            incarnation,
-            place,
-            ended,
-        } = self;
-        Ok(Node(Arc::new(Running {
-            id: identity.node_id,
-            group: place.group,
-            incarnation,
-            host: place.host.clone(),
-            mailbox: Arc::clone(&place.mailbox),
-            ended: Mutex::new(ended),
-            machine: task::start(applier, (identity, incarnation), options, place)?,
-        })))
-    }
+fn launch<M: StateMachine>(
+    applier: Applier<impl LogStore, M>,
+    identity: Identity,
+    place: Registration,
+) -> Result<Node<M>, StartError> {
+    Ok(Node(Arc::new(Running {
+        id: identity.node_id,
+        group: place.group,
+        incarnation: place.incarnation,
+        host: place.host.clone(),
+        mailbox: Arc::clone(&place.mailbox),
+        machine: task::start(applier, identity, place)?,
+    })))
 }
 
 impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Returns the host.
     pub fn host(&self) -> &Host {
-        &self.launch.place.host
+        &self.place.host
     }
 
     /// Returns this node's description for the others, under this id. An empty group is stored first,
@@ -242,7 +215,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             id,
             address: self.host().options().address.clone(),
             store_id: self.store.store_id()?.to_vec(),
-            context: self.launch.options.context.clone(),
+            context: self.place.options.context.clone(),
             promote: false,
             replaces: 0,
         })
@@ -335,9 +308,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             return Err(Error::StoreReplaced { by: successor.id }.into());
         }
         // An older copy of a replaced store would serve old data next to its cluster.
-        if identity.removed
-            && identity.successor.is_none()
-            && self.launch.options.alone_when_removed
+        if identity.removed && identity.successor.is_none() && self.place.options.alone_when_removed
         {
             return self.force_new_cluster();
         }
@@ -373,9 +344,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             self.store,
             self.machine,
             &identity,
-            self.launch.options.level,
+            self.place.options.level,
         )?;
-        self.launch.start(applier, identity)
+        launch(applier, identity, self.place)
     }
 
     /// Checks the store of an initial member, whose machine's state becomes the first snapshot.

@@ -14,7 +14,7 @@ use crate::model::ids::{GroupId, NodeId};
 use crate::model::membership::Membership;
 use crate::model::request::{Request, RequestResult};
 use crate::options::{HostOptions, NodeOptions};
-use crate::protocol::transport::{Body, Envelope, Packet};
+use crate::protocol::transport::{Body, Envelope, Packet, SnapshotFrame};
 
 /// Called with the number of a Ready when it is durable or has failed. It has to cause an
 /// [`Input::Persisted`], and then to send the packets, which acknowledge the entries. It must not block: it
@@ -144,8 +144,8 @@ pub enum Action {
     Compact(u64),
     /// Stream the snapshot of this message, in packets like this one.
     SendSnapshot(Box<Message>, Envelope),
-    /// Pass a checked packet of a snapshot stream to its side on this node, which replies like this.
-    SnapshotFrame(Box<Packet>, Envelope),
+    /// Pass a frame of the snapshot stream with this id to its side on this node, which replies like this.
+    SnapshotFrame(u64, SnapshotFrame, Envelope),
     /// Write the identity, synced.
     SaveIdentity(Identity),
     /// Publish the leader.

@@ -52,12 +52,12 @@ impl<S: LogStore, R> Replica<S, R> {
                 self.send(&node_at(from, packet.from_address), busy);
             }
             Body::Response(key, result) => self.on_response(from, key.counter, result),
-            Body::Snapshot(..) => {
+            Body::Snapshot(stream, frame) => {
                 if let Some(to) = self.book.node(from) {
                     let reply = self.book.envelope(to, Body::Raft(Vec::new()));
                     self.out
                         .actions
-                        .push(Action::SnapshotFrame(Box::new(packet), reply));
+                        .push(Action::SnapshotFrame(stream, frame, reply));
                 }
             }
             Body::Members(_) | Body::Digest(_) | Body::Removed(_)

@@ -2,7 +2,7 @@
 
 use raft::eraftpb::ConfState;
 
-use super::{Builder, StartError, load, random};
+use super::{Builder, StartError, launch, load, random};
 use crate::apply::applier::Applier;
 use crate::consensus::peer::Committed;
 use crate::model::error::Error;
@@ -34,7 +34,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         );
         old.forcing = true;
         identity::save(&self.store, &old)?;
-        let mut applier = load(self.store, self.machine, &old, self.launch.options.level)?;
+        let mut applier = load(self.store, self.machine, &old, self.place.options.level)?;
         let added = apply_all(&mut applier)?;
         if applier.applied() == 0 {
             return Err(StartError::NoState);
@@ -50,7 +50,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         let conf_state = ConfState::from((vec![id], vec![]));
         applier.begin_anew(&conf_state, membership)?;
         identity::save(applier.store(), &identity)?;
-        self.launch.start(applier, identity)
+        launch(applier, identity, self.place)
     }
 }
 

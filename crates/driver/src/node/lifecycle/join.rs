@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use tokio::time::timeout_at;
 
-use super::{Builder, JoinOptions, Launch, StartError, invalid};
+use super::{Builder, JoinOptions, StartError, invalid};
 use crate::consensus::peer::CanWait;
+use crate::host::state::Registration;
 use crate::model::error::Error;
 use crate::model::identity::Identity;
 use crate::model::log_store::LogStore;
@@ -33,13 +34,13 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         // The caller's runtime may have no timers.
         let joined = host.0.runtime.clone().spawn(async move {
             let pool = &host.0.snapshot_pool;
-            let (mut builder, node) = pool
+            let (builder, node) = pool
                 .run(move || self.describe_newcomer().map(|node| (self, node)))
                 .await??;
             let Some(node) = node else {
                 return pool.run(move || builder.open()).await?;
             };
-            let identity = builder.launch.request_to_join(&seeds, node, &join).await;
+            let identity = builder.place.request_to_join(&seeds, node, &join).await;
             // A failure may close the store, which blocks too.
             pool.run(move || builder.start_as(identity?)).await?
         });
@@ -56,9 +57,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 }
 
-impl Launch {
+impl Registration {
     async fn request_to_join(
-        &mut self,
+        &self,
         seeds: &[String],
         mut node: NodeInfo,
         join: &JoinOptions,
@@ -119,14 +120,14 @@ impl Launch {
 
     /// Sends one request, and returns a success or the latest error. A slow response may belong to an earlier
     /// request: it counts, or a cluster farther away than the timeout could never be joined.
-    async fn ask(&mut self, address: String, node: &NodeInfo) -> RequestResult {
-        let (host, mailbox) = (&self.place.host, &self.place.mailbox);
+    async fn ask(&self, address: String, node: &NodeInfo) -> RequestResult {
+        let (host, mailbox) = (&self.host, &self.mailbox);
         let identity = Identity {
             store_id: node.store_id.clone(),
             ..Identity::default()
         };
         let book = AddressBook::new(
-            self.place.group,
+            self.group,
             node.address.clone(),
             self.options.level,
             identity,
