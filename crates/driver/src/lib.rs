@@ -51,7 +51,7 @@ pub use replica::{Leadership, NodeStatus};
 pub mod core {
     pub use crate::apply::applier::snapshots::SnapshotJob;
     pub use crate::apply::applier::{AppliedEntry, Applier, Progress};
-    pub use crate::consensus::peer::{CanWait, Committed, Peer, SnapshotOutcome};
+    pub use crate::consensus::peer::{Committed, Peer, SnapshotOutcome};
     pub use crate::model::budget::Budget;
     pub use crate::model::identity::{load as load_identity, save as save_identity};
     pub use crate::model::request::{Proposal, Request, RequestKey, RequestResult, Response};

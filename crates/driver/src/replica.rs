@@ -32,7 +32,7 @@ pub use self::messages::{
 use self::requests::{Requests, Wait};
 use crate::apply::applier::Applier;
 use crate::apply::comparison::Comparison;
-use crate::consensus::peer::{self, CanWait, Committed, OnDurable, Peer};
+use crate::consensus::peer::{self, Committed, OnDurable, Peer};
 use crate::model::budget::{Budget, Reservation};
 use crate::model::destruction::has_machine_data;
 use crate::model::error::{Error, Result};
@@ -300,16 +300,6 @@ impl<S: LogStore, R> Replica<S, R> {
             .into_iter()
             .chain(collected)
             .min()
-    }
-
-    /// Returns the inputs that the caller may delay until the next one.
-    pub fn can_wait(&self) -> CanWait {
-        // Other groups may wait for the room, and a packet may cause the repetition of a request.
-        let is_tight = self.is_holding() || self.memory.unpersisted.is_half_full();
-        if is_tight || self.requests.has(Wait::RESPONSES) {
-            return CanWait::default();
-        }
-        self.peer.can_wait()
     }
 
     fn tick(&mut self, now: Duration) {

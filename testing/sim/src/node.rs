@@ -105,8 +105,6 @@ pub(crate) struct Running<S: SimStore> {
     pub applied_max: u64,
     /// The time of its last tick or its start.
     pub ticked: Time,
-    /// Whether a snapshot has arrived since its last turn.
-    pub has_received_snapshot: bool,
     /// The turns after which it crashes with the output of one more.
     pub turns_left: Option<u32>,
 }
@@ -263,7 +261,6 @@ impl<S: SimStore> Node<S> {
             led_term: 0,
             applied_max: 0,
             ticked: now,
-            has_received_snapshot: false,
             turns_left: None,
         });
         Ok(())

@@ -6,7 +6,6 @@
 //!    because no read depends on its confirmation.
 //! 2. A node does not campaign in a state in which raft-rs would panic or read its whole log.
 
-mod can_wait;
 mod changes;
 mod commits;
 mod compaction;
@@ -29,9 +28,7 @@ use raft::{GetEntriesContext, RawNode, StateRole};
 use raft_rocks::EntryId;
 
 pub use self::options::PeerOptions;
-pub use self::output::{
-    CanWait, Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome,
-};
+pub use self::output::{Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome};
 pub(crate) use self::output::{OnDurable, Output};
 use self::state::{Compaction, Priorities};
 use super::logger::logger;

@@ -15,7 +15,6 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
-use crate::consensus::peer::CanWait;
 use crate::model::budget::{Budget, Reservation};
 use crate::model::error::Error;
 use crate::model::membership::Membership;
@@ -44,12 +43,6 @@ pub(crate) enum Event {
     Wake,
 }
 
-impl Event {
-    fn can_wait(&self, can_wait: CanWait) -> bool {
-        matches!(self, Event::Input(input) if input.can_wait(can_wait))
-    }
-}
-
 /// The inputs of one turn.
 #[derive(Default)]
 pub(crate) struct Mail {
@@ -57,17 +50,10 @@ pub(crate) struct Mail {
     pub packets: VecDeque<(Packet, Option<Reservation>)>,
 }
 
-#[derive(Default)]
-struct State {
-    mail: Mail,
-    is_closed: bool,
-    /// Set while the task waits: the inputs that do not wake it.
-    waiting: Option<CanWait>,
-}
-
 /// The part of a group that its host and its handles know.
 pub(crate) struct Mailbox {
-    state: Mutex<State>,
+    /// `None` once the node has stopped.
+    mail: Mutex<Option<Mail>>,
     arrived: Notify,
     pub messages_dropped: AtomicU64,
     /// The places of this node's requests.
@@ -88,7 +74,7 @@ pub(crate) struct Mailbox {
 impl Mailbox {
     pub(crate) fn new(requests_max: usize) -> Self {
         Mailbox {
-            state: Mutex::default(),
+            mail: Mutex::new(Some(Mail::default())),
             arrived: Notify::new(),
             messages_dropped: AtomicU64::new(0),
             permits: Arc::new(Semaphore::new(requests_max.min(Semaphore::MAX_PERMITS))),
@@ -104,14 +90,11 @@ impl Mailbox {
 
     /// Passes an event to the task. Returns `false` if the node has stopped.
     pub(crate) fn send(&self, event: Event) -> bool {
-        let mut state = self.state.lock();
-        if state.is_closed {
-            return false;
+        match &mut *self.mail.lock() {
+            Some(mail) => mail.events.push(event),
+            None => return false,
         }
-        let waiting = state.waiting.take_if(|can_wait| !event.can_wait(*can_wait));
-        state.mail.events.push(event);
-        drop(state);
-        self.wake(waiting);
+        self.arrived.notify_one();
         true
     }
 
@@ -134,51 +117,31 @@ impl Mailbox {
             _ => {}
         }
         let fits = reservation.is_some() || packet.bytes() <= SMALL_BYTES;
-        let mut state = self.state.lock();
-        if !fits || state.is_closed || state.mail.packets.len() >= PACKETS_MAX {
-            self.messages_dropped.fetch_add(1, Ordering::Relaxed);
-            return;
-        }
-        let waiting = state
-            .waiting
-            .take_if(|can_wait| !packet.can_wait(*can_wait));
-        state.mail.packets.push_back((packet, reservation));
-        drop(state);
-        self.wake(waiting);
-    }
-
-    fn wake(&self, waiting: Option<CanWait>) {
-        if waiting.is_some() {
-            self.arrived.notify_waiters();
-        }
-    }
-
-    /// Waits for an input that cannot wait, or for the end of the node.
-    pub(crate) async fn wait(&self, can_wait: CanWait) {
-        let arrived = self.arrived.notified();
-        {
-            let mut state = self.state.lock();
-            let Mail { events, packets } = &state.mail;
-            if state.is_closed
-                || !events.iter().all(|event| event.can_wait(can_wait))
-                || !packets.iter().all(|(packet, _)| packet.can_wait(can_wait))
-            {
-                return;
+        match &mut *self.mail.lock() {
+            Some(Mail { packets, .. }) if fits && packets.len() < PACKETS_MAX => {
+                packets.push_back((packet, reservation));
             }
-            state.waiting = Some(can_wait);
+            _ => drop(self.messages_dropped.fetch_add(1, Ordering::Relaxed)),
         }
-        arrived.await;
+        self.arrived.notify_one();
+    }
+
+    /// Waits for an input, or for the end of the node.
+    pub(crate) async fn wait(&self) {
+        let is_empty = |mail: &Mail| mail.events.is_empty() && mail.packets.is_empty();
+        while self.mail.lock().as_ref().is_some_and(is_empty) {
+            self.arrived.notified().await;
+        }
     }
 
     /// Returns the inputs of the next turn, or `None` if the node has stopped.
     pub(crate) fn take(&self) -> Option<Mail> {
-        let mut state = self.state.lock();
-        state.waiting = None;
-        let mut mail = std::mem::take(&mut state.mail);
+        let mut waiting = self.mail.lock();
+        let mut mail = std::mem::take(waiting.as_mut()?);
         if mail.packets.len() > PACKETS_AT_ONCE {
-            state.mail.packets = mail.packets.split_off(PACKETS_AT_ONCE);
+            waiting.as_mut()?.packets = mail.packets.split_off(PACKETS_AT_ONCE);
         }
-        (!state.is_closed).then_some(mail)
+        Some(mail)
     }
 
     /// Stops the node: drops all inputs, and refuses later ones. The first cause stays, unless a later one
@@ -194,11 +157,8 @@ impl Mailbox {
             is_new
         });
         self.permits.close();
-        let mut state = self.state.lock();
-        state.is_closed = true;
-        let (_dropped, waiting) = (std::mem::take(&mut state.mail), state.waiting.take());
-        drop(state);
-        self.wake(waiting);
+        let _dropped = self.mail.lock().take();
+        self.arrived.notify_one();
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -207,13 +167,15 @@ impl Mailbox {
 
     /// Returns the number of waiting packets.
     pub(crate) fn backlog(&self) -> usize {
-        self.state.lock().mail.packets.len()
+        self.mail
+            .lock()
+            .as_ref()
+            .map_or(0, |mail| mail.packets.len())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
     use std::task::{Context, Waker};
 
     use raft::eraftpb::{Entry, Message, MessageType};
@@ -283,31 +245,25 @@ mod tests {
 
     /// Each operation holds the lock once, so that the orders of operations are all thread schedules.
     #[test]
-    fn wait_ends_exactly_with_an_input_that_cannot_wait() {
+    fn wait_ends_exactly_while_inputs_wait() {
         const LEN: u32 = 7;
-        let can_wait = CanWait {
-            persisted: true,
-            acknowledged: 0,
-        };
         for order in 0..4_u64.pow(LEN) {
             let (mailbox, budget) = (Mailbox::new(1), Budget::new(0));
-            let mut wait = pin!(mailbox.wait(can_wait));
-            let (mut has_ended, mut is_urgent) = (false, false);
+            let (mut wait, mut has_mail) = (Box::pin(mailbox.wait()), false);
             for step in 0..=LEN {
                 match order / 4_u64.pow(step) % 4 {
                     0 => {
-                        has_ended = has_ended
-                            || wait
-                                .as_mut()
-                                .poll(&mut Context::from_waker(Waker::noop()))
-                                .is_ready();
-                        assert_eq!(has_ended, is_urgent, "order {order}");
+                        let polled = wait.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                        assert_eq!(polled.is_ready(), has_mail, "order {order}");
+                        if has_mail {
+                            wait = Box::pin(mailbox.wait());
+                        }
                     }
-                    1 => assert!(mailbox.input(Input::Persisted(1, Ok(())))),
-                    2 => is_urgent = mailbox.input(Input::Campaign),
+                    1 => has_mail = mailbox.take().is_none(),
+                    2 => has_mail = mailbox.input(Input::Campaign),
                     _ => {
                         mailbox.deliver(packet(None), &budget);
-                        is_urgent = true;
+                        has_mail = true;
                     }
                 }
             }

@@ -16,7 +16,6 @@ use super::mailbox::{Event, Mail, Responder};
 use super::state::{Registration, clock};
 use super::worker::catch;
 use crate::apply::applier::Applier;
-use crate::consensus::peer::CanWait;
 use crate::model::error::{Error, Result};
 use crate::model::identity::Identity;
 use crate::model::log_store::LogStore;
@@ -126,7 +125,7 @@ impl<S: LogStore, M: StateMachine> Task<S, M> {
             if pause.timeout != Some(Duration::ZERO) {
                 tokio::select! {
                     biased;
-                    () = mailbox.wait(pause.can_wait) => {}
+                    () = mailbox.wait() => {}
                     () = &mut timer => {}
                     () = host.0.memory.unpersisted.room(), if pause.is_holding => {}
                 }
@@ -172,7 +171,6 @@ async fn yield_once() {
 /// The events that end the pause after a turn, other than a tick.
 struct Pause {
     timeout: Option<Duration>,
-    can_wait: CanWait,
     is_holding: bool,
 }
 
@@ -208,7 +206,6 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         };
         let pause = Pause {
             timeout: due.map(|due| due.saturating_sub(now)),
-            can_wait: replica.can_wait(),
             is_holding: replica.is_holding(),
         };
         drop(replica);

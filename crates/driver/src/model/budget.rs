@@ -37,10 +37,6 @@ impl Budget {
         self.used() <= self.max
     }
 
-    pub(crate) fn is_half_full(&self) -> bool {
-        self.used() > self.max / 2
-    }
-
     /// Waits until [`has_room`](Self::has_room), or until it was so for a moment.
     pub(crate) async fn room(&self) {
         let freed = self.freed.notified();

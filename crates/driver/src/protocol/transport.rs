@@ -11,7 +11,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_bytes::{ByteBuf, Bytes};
 
 use crate::apply::comparison::DigestReport;
-use crate::consensus::peer::CanWait;
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::membership::NodeInfo;
 use crate::model::request::{Request, RequestKey, RequestResult};
@@ -171,11 +170,6 @@ impl Packet {
                         | MsgRequestPreVoteResponse
                 )
             })
-    }
-
-    pub(crate) fn can_wait(&self, can_wait: CanWait) -> bool {
-        let messages = self.raft_messages();
-        !messages.is_empty() && messages.iter().all(|message| can_wait.includes(message))
     }
 
     /// Returns whether the packet may come from the node with this [number](crate::node_number), as

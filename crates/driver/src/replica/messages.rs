@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft::eraftpb::Message;
 use raft::{GetEntriesContext, SnapshotStatus};
 
-use crate::consensus::peer::{CanWait, Committed, Consistency, RaftStatus, SnapshotOutcome};
+use crate::consensus::peer::{Committed, Consistency, RaftStatus, SnapshotOutcome};
 use crate::model::budget::Budget;
 use crate::model::identity::Identity;
 use crate::model::ids::{GroupId, NodeId};
@@ -98,17 +98,6 @@ pub enum Input<R> {
     Shutdown,
 }
 
-impl<R> Input<R> {
-    /// Returns whether this input has no effect before the next one.
-    pub fn can_wait(&self, can_wait: CanWait) -> bool {
-        match self {
-            Input::Persisted(_, Ok(())) => can_wait.persisted,
-            Input::Packet(packet) => packet.can_wait(can_wait),
-            _ => false,
-        }
-    }
-}
-
 /// The description of a packet that has not left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -167,14 +156,6 @@ impl<R> Default for Output<R> {
     fn default() -> Self {
         let (actions, responses) = Default::default();
         Output { actions, responses }
-    }
-}
-
-#[cfg(feature = "core")]
-impl<R> Output<R> {
-    /// Returns whether there is nothing to do.
-    pub fn is_empty(&self) -> bool {
-        self.actions.is_empty() && self.responses.is_empty()
     }
 }
 

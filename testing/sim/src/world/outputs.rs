@@ -65,15 +65,7 @@ impl<S: SimStore> World<S> {
         let reports = reports.map(|(number, result)| Input::Persisted(number, result.map(drop)));
         let inputs: Vec<_> = reports.chain(running.mailbox.drain(..)).collect();
         let replica = &mut running.replica;
-        let (can_wait, deadline) = (replica.can_wait(), replica.deadline());
-        // The notice to a removed node is an effect, but may come a tick later.
-        let membership = replica.peer().membership();
-        let is_refused = |input: &Input<u64>| matches!(input, Input::Packet(packet) if membership.is_retired(packet.from));
-        // A host would not have run this turn.
-        let could_wait = !std::mem::take(&mut running.has_received_snapshot)
-            && !replica.has_more()
-            && deadline.is_none_or(|due| due > now)
-            && (inputs.iter()).all(|input| input.can_wait(can_wait) && !is_refused(input));
+        let deadline = replica.deadline();
         running.collected_turns = deadline.map_or(0, |_| running.collected_turns) + 1;
         let mut inputs = inputs.into_iter();
         let handled = inputs.try_for_each(|input| replica.handle(input, now));
@@ -82,10 +74,6 @@ impl<S: SimStore> World<S> {
             Ok(output) => output,
             Err(e) => return self.stopped(id, e),
         };
-        if could_wait && !output.is_empty() {
-            let found = format!("{id}: {output:?}");
-            return Err(("inputs that can wait have no effect", found));
-        }
         let (is_holding, peer) = (replica.is_holding(), replica.peer());
         let retired = peer.membership().retired.clone();
         let crashes = running.turns_left == Some(0);
@@ -138,7 +126,8 @@ impl<S: SimStore> World<S> {
         let syncs = !running.is_syncing && running.replica.peer().store().unsynced() > 0;
         let applies = !running.is_applying && !running.to_apply.is_empty();
         let fetches = !running.is_fetching && running.replica.peer().store().deferred() > 0;
-        let due = if running.replica.has_more() || !running.mailbox.is_empty() {
+        let has_inputs = !running.mailbox.is_empty() || !running.persisted.lock().is_empty();
+        let due = if running.replica.has_more() || has_inputs {
             Some(self.now + self.rng.u64(10..MILLISECOND / 2))
         } else {
             let deadline = running.replica.deadline();

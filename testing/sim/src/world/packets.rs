@@ -205,7 +205,6 @@ impl<S: SimStore> World<S> {
         );
         let staged = staged.map_err(unexplained(id))?;
         running.replica.on_snapshot_received(stream.message, staged);
-        running.has_received_snapshot = true;
         self.after(id)?;
         Ok(true)
     }

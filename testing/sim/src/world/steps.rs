@@ -48,10 +48,10 @@ impl<S: SimStore> World<S> {
             running.replica.peer().store().sync_one();
         }
         let succeeded = running.persisted.lock().iter().all(|(_, of)| of.is_ok());
-        let waits = may_wait && succeeded && running.replica.can_wait().persisted;
+        let waits = may_wait && succeeded;
         self.note(|| format!("node {id} syncs {covered} of {unsynced} writes"));
         if waits {
-            // The report reaches the replica with its next event.
+            // The report reaches the replica with its next turn.
             self.count("late report of a sync");
             self.acknowledge(id)?;
             self.go_on(id);

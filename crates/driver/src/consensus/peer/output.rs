@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use raft::StateRole;
-use raft::eraftpb::{ConfState, Message, MessageType};
+use raft::eraftpb::{ConfState, Message};
 
 use crate::model::ids::NodeId;
 use crate::model::membership::{Membership, MembershipError};
@@ -47,26 +47,6 @@ impl Committed {
     pub(crate) fn append(&mut self, next: Committed) {
         self.indexes.end = next.indexes.end;
         self.changes.extend(next.changes);
-    }
-}
-
-/// Inputs that have no effect now, but only on the effects of later ones. A caller may delay them,
-/// because a turn costs more than handling them. Valid until the next input.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CanWait {
-    /// The report that a Ready is durable.
-    pub persisted: bool,
-    /// The index up to which acknowledgements of other nodes can wait.
-    pub acknowledged: u64,
-}
-
-impl CanWait {
-    /// Returns whether this message can wait.
-    pub fn includes(&self, message: &Message) -> bool {
-        message.get_msg_type() == MessageType::MsgAppendResponse
-            && !message.reject
-            // A node in a later term responds with index 0.
-            && (1..=self.acknowledged).contains(&message.index)
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Instant;
 use tokio::time::timeout_at;
 
 use super::{Builder, JoinOptions, StartError, invalid};
-use crate::consensus::peer::CanWait;
 use crate::host::state::Registration;
 use crate::model::error::Error;
 use crate::model::identity::Identity;
@@ -148,10 +147,7 @@ impl Registration {
                 } else {
                     tick * RESPONSE_TICKS
                 };
-            if timeout_at(deadline.into(), mailbox.wait(CanWait::default()))
-                .await
-                .is_err()
-            {
+            if timeout_at(deadline.into(), mailbox.wait()).await.is_err() {
                 return Err(error.unwrap_or(RequestError::OutcomeUnknown));
             }
             // The leader repeats its other packets.
