@@ -159,13 +159,13 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Handles an input. `now` never decreases and counts pauses of the process, as CLOCK_BOOTTIME does.
-    pub fn handle(&mut self, input: Input<R>, now: Duration) -> Result<()> {
+    pub fn handle(&mut self, input: Input<R>, now: Duration) {
         match input {
             Input::Tick => self.tick(now),
             Input::Packet(packet) => self.receive(packet, now),
             Input::Request(request, caller) => self.on_request(request, caller),
             Input::Read(consistency, caller) => self.read(consistency, caller, now),
-            Input::Persisted(number, result) => self.peer.on_persisted(number, result)?,
+            Input::Persisted(number, result) => self.peer.on_persisted(number, result),
             Input::Fetched(context) => self.peer.on_fetched(context),
             Input::Refused(refusal) => self.on_refused(refusal),
             Input::Unreachable(address) => self.on_unreachable(&address),
@@ -176,7 +176,6 @@ impl<S: LogStore, R> Replica<S, R> {
             Input::CommitZones(zones) => self.peer.set_commit_zones(zones),
             Input::Shutdown => self.begin_shutdown(Error::ShutDown),
         }
-        Ok(())
     }
 
     /// Handles the leader's snapshot, whose data is complete and staged.

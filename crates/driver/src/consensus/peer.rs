@@ -33,14 +33,14 @@ pub(crate) use self::output::{OnDurable, Output};
 use self::state::{Compaction, Priorities};
 use super::logger::logger;
 use super::reads::Reads;
-use crate::model::error::Result;
+use crate::model::error::{Error, Result};
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::membership::Membership;
 use crate::model::request::{Proposal, RequestError};
 use crate::model::sessions::CommandContext;
 
-/// One node of one group. An error of any method stops the node.
+/// One node of one group. An error of its output stops the node.
 pub struct Peer<S: LogStore> {
     raw: RawNode<S>,
     options: PeerOptions,
@@ -75,11 +75,8 @@ pub struct Peer<S: LogStore> {
     out: Output,
     has_more: bool,
     campaigns_after_replay: bool,
-    failed: bool,
-    /// The last entry that a leader counts on this node, and that of the log, if it ends before.
-    lost: Option<(u64, u64)>,
-    /// The error at an entry that the group cannot do without.
-    unreadable: Option<raft::Error>,
+    /// The error that the next output is to return.
+    failure: Option<Error>,
 }
 
 /// An attempt to hand over leadership because of a stalled disk.
@@ -156,9 +153,7 @@ impl<S: LogStore> Peer<S> {
             out: Output::default(),
             has_more: true,
             campaigns_after_replay: false,
-            failed: false,
-            lost: None,
-            unreadable: None,
+            failure: None,
         };
         peer.assign_commit_zones();
         Ok(peer)
@@ -320,7 +315,7 @@ impl<S: LogStore> Peer<S> {
             && message.term >= self.term()
             && acknowledged > last
         {
-            self.lost = Some((acknowledged, last));
+            self.failure = Some(Error::AcknowledgedEntriesLost { acknowledged, last });
         }
     }
 

@@ -181,7 +181,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         let output = catch("the raft core", || {
             for event in mail.events {
                 match event {
-                    Event::Input(input) => replica.handle(input, now)?,
+                    Event::Input(input) => replica.handle(input, now),
                     Event::Status(sender) => asked.push((sender, self.status(&replica))),
                     Event::Wake => {}
                 }
@@ -189,10 +189,10 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             // After the events: a write that is durable no longer prevents a campaign. Before the packets: a
             // promise in a response lasts from the next tick on.
             if ticks {
-                replica.handle(Input::Tick, now)?;
+                replica.handle(Input::Tick, now);
             }
             for (packet, _) in mail.packets {
-                replica.handle(Input::Packet(packet), now)?;
+                replica.handle(Input::Packet(packet), now);
             }
             replica.drain(now)
         });

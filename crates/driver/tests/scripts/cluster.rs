@@ -161,8 +161,8 @@ impl Cluster {
     pub fn turn(&mut self, n: u64, inputs: impl IntoIterator<Item = Input<String>>) {
         let (now, mut inputs) = (self.now, inputs.into_iter());
         while let Some(Process { replica, .. }) = &mut self.node(n).process {
-            let handled = inputs.try_for_each(|input| replica.handle(input, now));
-            match handled.and_then(|()| replica.drain(now)) {
+            inputs.by_ref().for_each(|input| replica.handle(input, now));
+            match replica.drain(now) {
                 Ok(output) => self.carry_out(n, output),
                 Err(cause) => return self.stop(n, &cause),
             }

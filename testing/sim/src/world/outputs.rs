@@ -67,10 +67,10 @@ impl<S: SimStore> World<S> {
         let replica = &mut running.replica;
         let deadline = replica.deadline();
         running.collected_turns = deadline.map_or(0, |_| running.collected_turns) + 1;
-        let mut inputs = inputs.into_iter();
-        let handled = inputs.try_for_each(|input| replica.handle(input, now));
-        running.mailbox.extend(inputs);
-        let output = match handled.and_then(|()| replica.drain(now)) {
+        for input in inputs {
+            replica.handle(input, now);
+        }
+        let output = match replica.drain(now) {
             Ok(output) => output,
             Err(e) => return self.stopped(id, e),
         };

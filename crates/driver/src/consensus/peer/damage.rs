@@ -42,7 +42,7 @@ impl<S: LogStore> Peer<S> {
         } else if next <= self.commit() {
             self.compaction.is_needed = true;
         } else {
-            self.unreadable = Some(error);
+            self.failure.get_or_insert(error.into());
         }
     }
 

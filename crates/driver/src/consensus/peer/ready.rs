@@ -17,7 +17,7 @@
 //!    entries waits for the next write.
 //! 3. Configuration changes reach raft in log order when they are committed. Their configuration
 //!    and membership are output with the entries, so that the applier records those of its index.
-//! 4. After a failed write no message leaves, and every call returns the error.
+//! 4. After a failed write no message leaves, and every output is an error.
 //! 5. No entry is durable before the commits that raft output earlier. In raft-rs a configuration
 //!    counts once it is committed. Nodes that keep the entries of two changes but forget the commits
 //!    would elect a leader with the old voters, without the entries committed by the new ones.
@@ -29,7 +29,7 @@ use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
 
 use super::output::{Acknowledge, Committed, Output};
 use super::{Peer, Unpersisted};
-use crate::model::error::{Error, Result};
+use crate::model::error::Result;
 use crate::model::log_store::LogStore;
 use crate::model::membership::decode_change;
 use crate::model::retention::bytes_of_entries;
@@ -38,24 +38,19 @@ use crate::model::snapshot_data;
 impl<S: LogStore> Peer<S> {
     /// Handles the Readies since the last call, and returns their work.
     pub(crate) fn drain(&mut self, acknowledge: Acknowledge<'_>) -> Result<Output> {
-        let drained = self.handle_readies(acknowledge);
-        self.failed |= drained.is_err();
-        drained?;
+        let drained = match self.failure.take() {
+            Some(error) => Err(error),
+            None => self.handle_readies(acknowledge),
+        };
+        drained.inspect_err(|_| {
+            let cause = "an earlier step of this node failed".into();
+            self.failure = Some(raft_rocks::Error::Poisoned { cause }.into());
+        })?;
         self.plan_compaction();
         Ok(std::mem::take(&mut self.out))
     }
 
     fn handle_readies(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
-        if let Some((acknowledged, last)) = self.lost {
-            return Err(Error::AcknowledgedEntriesLost { acknowledged, last });
-        }
-        if let Some(error) = self.unreadable.take() {
-            return Err(error.into());
-        }
-        if self.failed {
-            let cause = "an earlier step of this node failed".into();
-            return Err(Error::Store(raft_rocks::Error::Poisoned { cause }));
-        }
         loop {
             self.release_persisted()?;
             if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
@@ -163,18 +158,13 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Reports that the Ready with this number is durable, or has failed.
-    pub(crate) fn on_persisted(
-        &mut self,
-        number: u64,
-        result: raft_rocks::Result<()>,
-    ) -> Result<()> {
-        self.failed |= result.is_err();
-        result?;
+    pub(crate) fn on_persisted(&mut self, number: u64, result: raft_rocks::Result<()>) {
         let mut unpersisted = self.unpersisted.iter_mut();
-        if let Some(ready) = unpersisted.find(|ready| ready.number == number) {
+        if let Err(error) = result {
+            self.failure.get_or_insert(error.into());
+        } else if let Some(ready) = unpersisted.find(|ready| ready.number == number) {
             ready.is_durable = true;
         }
-        Ok(())
     }
 
     /// Releases the messages of each Ready that is durable together with all before it.

@@ -107,7 +107,7 @@ impl Alone {
         self.peer.drain(&acknowledge).unwrap();
         while self.peer.unpersisted.iter().any(|ready| !ready.is_durable) {
             let number = persisted.recv().unwrap();
-            self.peer.on_persisted(number, Ok(())).unwrap();
+            self.peer.on_persisted(number, Ok(()));
             self.peer.drain(&acknowledge).unwrap();
         }
     }
