@@ -414,7 +414,7 @@ impl<S: LogStore, R> Replica<S, R> {
             .push(Action::Send(self.book.envelope(to, body)));
     }
 
-    /// Returns the status, without the queues and the clock of the host.
+    /// Returns the status, without the mailbox and the clock of the host.
     pub fn status(&self) -> NodeStatus {
         let mut raft = self.peer.status();
         raft.proposals = self.requests.count(Wait::ENTRIES);
@@ -424,20 +424,14 @@ impl<S: LogStore, R> Replica<S, R> {
         let is_member = |id: &NodeId| contains(&raft.conf_state, *id);
         // A new node has no configuration yet.
         let has_left = !raft.conf_state.get_voters().is_empty() && !is_member(&raft.id);
+        let differing = self.comparison.differing.iter().copied();
         NodeStatus {
             removed: self.book.identity.removed || has_left,
             disk_stall: Duration::ZERO,
-            packets: 0,
             requests: self.requests.len(),
             messages_dropped: self.messages_dropped,
             packets_refused: self.packets_refused,
-            differing_members: self
-                .comparison
-                .differing()
-                .iter()
-                .copied()
-                .filter(is_member)
-                .collect(),
+            differing_members: differing.filter(is_member).collect(),
             raft,
         }
     }

@@ -57,7 +57,8 @@ pub struct Progress {
     pub(crate) applied: u64,
     /// `None` after a restore.
     pub(crate) entries: Option<Vec<AppliedEntry>>,
-    pub(crate) digest: Option<Digest>,
+    /// Of an interval that has ended, with the configuration at its end.
+    pub(crate) digest: Option<(Digest, ConfState)>,
     pub(crate) checkpoint: Option<Checkpoint>,
 }
 
@@ -238,7 +239,8 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         let mut progress = self.progress(Some(batch.results))?;
         if self.digester.is_end(last) {
             let reads = self.machine.take_read_checksum();
-            progress.digest = self.digester.finish(last, reads, &self.conf_state);
+            let digest = self.digester.finish(last, reads);
+            progress.digest = digest.map(|digest| (digest, self.conf_state.clone()));
         }
         Ok(progress)
     }
@@ -530,7 +532,11 @@ mod tests {
                     break;
                 }
             }
-            Vec::from_iter(reports.into_iter().filter_map(|progress| progress.digest))
+            Vec::from_iter(
+                reports
+                    .into_iter()
+                    .filter_map(|progress| Some(progress.digest?.0)),
+            )
         };
         let together = digests(&[35]);
         let intervals = together.iter().map(|digest| (digest.first, digest.last));
@@ -552,6 +558,7 @@ mod tests {
                 .remove(0)
                 .digest
                 .unwrap()
+                .0
                 .checksum
         };
         let right = digest(&|_| {}, 0);

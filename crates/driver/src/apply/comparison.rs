@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::digest::Digest;
@@ -30,18 +31,9 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct DigestReport {
     /// Of the driver and the application.
     version: u64,
-    first: u64,
-    last: u64,
-    checksum: u64,
+    pub(crate) digest: Digest,
     /// Whether the sender considers the receiver's state wrong.
     objects: bool,
-}
-
-impl DigestReport {
-    /// Returns the last index of the interval.
-    pub fn last(&self) -> u64 {
-        self.last
-    }
 }
 
 /// The effects of a received digest.
@@ -62,13 +54,16 @@ pub struct Comparison {
     own: VecDeque<Interval>,
     /// The member that this node has objected to, and when it did so last.
     objected: Option<(u64, Duration)>,
-    differing: BTreeSet<u64>,
+    /// The members whose digests have differed from those of this node.
+    pub differing: BTreeSet<u64>,
 }
 
 /// An interval with this node's digest.
 #[derive(Debug)]
 struct Interval {
     digest: Digest,
+    /// The configuration at its end.
+    conf_state: ConfState,
     /// The members with other digests; with the checksum if they object.
     others: BTreeMap<u64, Option<u64>>,
 }
@@ -79,8 +74,8 @@ impl Interval {
     fn is_refuted(&self, checksum: u64) -> bool {
         let objects = |id: &&u64| self.others.get(*id) == Some(&Some(checksum));
         let is_majority = |voters: &[u64]| voters.iter().filter(objects).count() > voters.len() / 2;
-        let voters = self.digest.conf_state.get_voters();
-        let outgoing = self.digest.conf_state.get_voters_outgoing();
+        let voters = self.conf_state.get_voters();
+        let outgoing = self.conf_state.get_voters_outgoing();
         // The state of a sole voter can be wrong as well as that of a learner.
         voters.len() > 1 && is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
     }
@@ -100,34 +95,34 @@ impl Comparison {
     }
 
     /// Adds a digest of this node, and returns the report for the other members.
-    pub fn add(&mut self, digest: Digest) -> DigestReport {
-        let report = self.report(&digest, false);
+    pub fn add(&mut self, (digest, conf_state): (Digest, ConfState)) -> DigestReport {
         if self.own.len() >= DIGESTS_MAX {
             self.own.pop_front();
         }
         let others = BTreeMap::new();
-        self.own.push_back(Interval { digest, others });
-        report
+        self.own.push_back(Interval {
+            digest,
+            conf_state,
+            others,
+        });
+        self.report(digest, false)
     }
 
-    fn report(&self, digest: &Digest, objects: bool) -> DigestReport {
+    fn report(&self, digest: Digest, objects: bool) -> DigestReport {
         DigestReport {
             version: self.version,
-            first: digest.first,
-            last: digest.last,
-            checksum: digest.checksum,
+            digest,
             objects,
         }
     }
 
     /// Compares the digest of the member `from`. `now` never decreases.
     pub fn receive(&mut self, from: u64, report: &DigestReport, now: Duration) -> Compared {
-        let is_same = |own: &&mut Interval| {
-            (own.digest.first, own.digest.last) == (report.first, report.last)
-        };
-        let own = self.own.iter_mut().rev().find(is_same);
-        let Some(own) = own
-            .filter(|own| report.version == self.version && report.checksum != own.digest.checksum)
+        let other = report.digest;
+        let is_same =
+            |own: &&mut Interval| (own.digest.first, own.digest.last) == (other.first, other.last);
+        let own = self.own.iter_mut().rfind(is_same);
+        let Some(own) = own.filter(|own| report.version == self.version && own.digest != other)
         else {
             return Compared::default();
         };
@@ -135,15 +130,15 @@ impl Comparison {
         let objection = own.others.entry(from).or_default();
         if report.objects {
             // An earlier report may arrive later.
-            *objection = Some(report.checksum);
+            *objection = Some(other.checksum);
         }
-        let has_diverged = own.is_refuted(report.checksum);
-        let digest = is_first.then(|| own.digest.clone());
+        let has_diverged = own.is_refuted(other.checksum);
+        let digest = is_first.then_some(own.digest);
         Compared {
             // One response is enough: the other node responds to it if necessary.
             response: digest.map(|digest| {
                 let objects = self.may_object(from, now);
-                self.report(&digest, objects)
+                self.report(digest, objects)
             }),
             is_new: self.differing.insert(from),
             has_diverged,
@@ -158,26 +153,22 @@ impl Comparison {
         }
         may_object
     }
-
-    /// Returns the members whose digests have differed from those of this node.
-    pub fn differing(&self) -> &BTreeSet<u64> {
-        &self.differing
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use raft::eraftpb::ConfState;
-
     use super::*;
 
-    fn digest(last: u64, checksum: u64, conf_state: &ConfState) -> Digest {
-        Digest {
-            first: last - 9,
-            last,
-            checksum,
-            conf_state: conf_state.clone(),
-        }
+    fn digest(last: u64, checksum: u64, conf_state: &ConfState) -> (Digest, ConfState) {
+        let first = last - 9;
+        (
+            Digest {
+                first,
+                last,
+                checksum,
+            },
+            conf_state.clone(),
+        )
     }
 
     /// The comparisons of the nodes 1, 2 and so on.
@@ -281,12 +272,12 @@ mod tests {
         let mut own = Comparison::new("1");
         own.add(digest(10, 7, &conf_state));
         own.add(digest(20, 8, &conf_state));
-        let compared = |own: &mut Comparison, version: &str, of: Digest| {
+        let compared = |own: &mut Comparison, version: &str, of: (Digest, ConfState)| {
             let mut other = Comparison::new(version);
             own.receive(2, &other.add(of), Duration::ZERO)
         };
         let mut longer = digest(20, 9, &conf_state);
-        longer.first = 1;
+        longer.0.first = 1;
         for (version, other) in [
             ("1", digest(10, 7, &conf_state)),
             ("1", digest(30, 9, &conf_state)),

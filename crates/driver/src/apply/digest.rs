@@ -7,10 +7,11 @@
 //! 2. An interval has a digest only if this node has passed all its entries to the machine. After a start
 //!    or a restored snapshot, the current one has none.
 
-use raft::eraftpb::{ConfState, Entry};
+use raft::eraftpb::Entry;
+use serde::{Deserialize, Serialize};
 
 /// The digest of an interval of applied entries.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
     /// The first index of the interval.
     pub first: u64,
@@ -18,8 +19,6 @@ pub struct Digest {
     pub last: u64,
     /// Covers the entries, their outputs, and what their commands have read.
     pub checksum: u64,
-    /// The configuration at the last index.
-    pub conf_state: ConfState,
 }
 
 /// Computes the digests of consecutive intervals.
@@ -84,18 +83,12 @@ impl Digester {
     }
 
     /// Returns the digest of the interval that ends with `last`; `reads` is the machine's checksum.
-    pub(crate) fn finish(
-        &mut self,
-        last: u64,
-        reads: u32,
-        conf_state: &ConfState,
-    ) -> Option<Digest> {
+    pub(crate) fn finish(&mut self, last: u64, reads: u32) -> Option<Digest> {
         let outputs = crc32c::crc32c_append(self.outputs, &reads.to_be_bytes());
         Some(Digest {
             first: self.first.take()?,
             last,
             checksum: u64::from(self.entries) << 32 | u64::from(outputs),
-            conf_state: conf_state.clone(),
         })
     }
 }

@@ -11,7 +11,6 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -82,12 +81,9 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 Action::Compact(to) => self.call(Queue::Store, move |group| group.compact(to)),
                 Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
                 Action::SnapshotFrame(stream, frame, reply) => self.on_frame(stream, frame, reply),
-                Action::SaveIdentity(new) => {
-                    mailbox.is_removed.store(new.removed, Ordering::Release);
-                    self.call(Queue::Identity, move |group| {
-                        identity::save(&group.store, &new)
-                    });
-                }
+                Action::SaveIdentity(new) => self.call(Queue::Identity, move |group| {
+                    identity::save(&group.store, &new)
+                }),
                 Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
                 Action::Membership(membership) => *mailbox.membership.lock() = membership,
             }

@@ -9,7 +9,7 @@
 //! 3. Nothing is dropped within the lock: that may notify a waiting task.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Condvar, Mutex};
@@ -61,7 +61,6 @@ pub(crate) struct Mailbox {
     /// Unset until the node has joined.
     pub cluster_id: OnceLock<Vec<u8>>,
     pub membership: Mutex<Membership>,
-    pub is_removed: AtomicBool,
     pub leadership: watch::Sender<Leadership>,
     /// The reason why the node has stopped.
     pub stopped: watch::Sender<Option<Arc<Error>>>,
@@ -80,7 +79,6 @@ impl Mailbox {
             permits: Arc::new(Semaphore::new(requests_max.min(Semaphore::MAX_PERMITS))),
             cluster_id: OnceLock::new(),
             membership: Mutex::default(),
-            is_removed: AtomicBool::new(false),
             leadership: watch::Sender::default(),
             stopped: watch::Sender::default(),
             finished: watch::Sender::default(),
@@ -164,14 +162,6 @@ impl Mailbox {
     pub(crate) fn is_closed(&self) -> bool {
         self.permits.is_closed()
     }
-
-    /// Returns the number of waiting packets.
-    pub(crate) fn backlog(&self) -> usize {
-        self.mail
-            .lock()
-            .as_ref()
-            .map_or(0, |mail| mail.packets.len())
-    }
 }
 
 #[cfg(test)]
@@ -224,7 +214,7 @@ mod tests {
         node.context = vec![0; SMALL_BYTES];
         large.body = Body::Members(vec![node]);
         mailbox.deliver(large, &budget);
-        assert_eq!(mailbox.backlog(), 0);
+        assert!(mailbox.take().unwrap().packets.is_empty());
     }
 
     #[test]
@@ -239,7 +229,9 @@ mod tests {
             (mail.packets.len(), mail.events.len()),
             (PACKETS_AT_ONCE, PACKETS_MAX + 1)
         );
-        assert_eq!(mailbox.backlog(), PACKETS_MAX - PACKETS_AT_ONCE);
+        let rest =
+            std::iter::from_fn(|| Some(mailbox.take()?.packets.len()).filter(|len| *len > 0));
+        assert_eq!(rest.sum::<usize>(), PACKETS_MAX - PACKETS_AT_ONCE);
         assert_eq!(mailbox.messages_dropped.into_inner(), 1);
     }
 
@@ -282,7 +274,6 @@ mod tests {
         }
         assert!(!mailbox.input(Input::Campaign));
         mailbox.deliver(packet(None), &Budget::new(0));
-        assert_eq!(mailbox.backlog(), 0);
         assert!(mailbox.take().is_none());
         assert!(mailbox.stopped.borrow().as_ref().unwrap().is_damage());
     }

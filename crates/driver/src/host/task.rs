@@ -52,9 +52,6 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
     mailbox
         .cluster_id
         .get_or_init(|| identity.cluster_id.clone());
-    mailbox
-        .is_removed
-        .store(identity.removed, Ordering::Release);
     *mailbox.membership.lock() = applier.membership().clone();
     // The store may outlive the node.
     let (store, fetched) = (applier.store().clone(), Arc::downgrade(&mailbox));
@@ -112,22 +109,20 @@ impl<S: LogStore, M: StateMachine> Task<S, M> {
             if ticks {
                 next_tick = host.tick_after(now);
             }
-            let Some(pause) = group.turn(mail, ticks) else {
+            let Some((pause, is_holding)) = group.turn(mail, ticks) else {
                 return;
             };
-            let wake_at = pause
-                .timeout
-                .map_or(next_tick, |timeout| next_tick.min(now + timeout));
+            let wake_at = now + pause.min(next_tick - now);
             // An early turn costs less than a timer that is set again in each one.
             if wake_at < timer.deadline().into() || timer.deadline() <= now.into() {
                 timer.as_mut().reset(wake_at.into());
             }
-            if pause.timeout != Some(Duration::ZERO) {
+            if !pause.is_zero() {
                 tokio::select! {
                     biased;
                     () = mailbox.wait() => {}
                     () = &mut timer => {}
-                    () = host.0.memory.unpersisted.room(), if pause.is_holding => {}
+                    () = host.0.memory.unpersisted.room(), if is_holding => {}
                 }
             }
             yield_once().await;
@@ -168,15 +163,10 @@ async fn yield_once() {
     .await;
 }
 
-/// The events that end the pause after a turn, other than a tick.
-struct Pause {
-    timeout: Option<Duration>,
-    is_holding: bool,
-}
-
 impl<S: LogStore, M: StateMachine> Group<S, M> {
-    /// Handles the inputs of one turn. Returns `None` if the node stops.
-    fn turn(self: &Arc<Self>, mail: Mail, ticks: bool) -> Option<Pause> {
+    /// Handles the inputs of one turn. Returns the longest pause after it, and whether room in the host's limit
+    /// ends that; or `None` if the node stops.
+    fn turn(self: &Arc<Self>, mail: Mail, ticks: bool) -> Option<(Duration, bool)> {
         let (mut replica, now, mut asked) = (self.replica.lock(), clock(), Vec::new());
         let output = catch("the raft core", || {
             for event in mail.events {
@@ -199,29 +189,21 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         let output = output
             .map_err(|cause| self.place.mailbox.close(cause))
             .ok()?;
-        let due = if replica.has_more() {
-            Some(now)
-        } else {
-            replica.deadline()
-        };
-        let pause = Pause {
-            timeout: due.map(|due| due.saturating_sub(now)),
-            is_holding: replica.is_holding(),
-        };
+        let due = replica.has_more().then_some(now).or(replica.deadline());
+        let (due, is_holding) = (due.unwrap_or(Duration::MAX), replica.is_holding());
         drop(replica);
         self.carry_out(output);
         // A caller may have given up.
         asked
             .into_iter()
             .for_each(|(sender, status)| drop(sender.send(status)));
-        Some(pause)
+        Some((due.saturating_sub(now), is_holding))
     }
 
     fn status(&self, replica: &Replica<S, Responder>) -> NodeStatus {
         let (mut status, mailbox) = (replica.status(), &self.place.mailbox);
         let ticks = u32::try_from(status.raft.stalled_ticks).unwrap_or(u32::MAX);
         status.disk_stall = self.place.host.options().tick.saturating_mul(ticks);
-        status.packets = mailbox.backlog();
         status.messages_dropped += mailbox.messages_dropped.load(Ordering::Relaxed);
         status
     }

@@ -1,7 +1,6 @@
 //! Membership and leadership, from the handle of a node.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 
 use raft::eraftpb::ConfState;
 
@@ -106,7 +105,8 @@ impl<M: StateMachine> Node<M> {
             let _ = self.read(Consistency::Linearizable).await;
         }
         match removed {
-            Err(_) if self.0.mailbox.is_removed.load(Ordering::Acquire) => Ok(()),
+            Err(_) if self.membership().is_retired(self.id()) => Ok(()),
+            Err(_) if self.status().await.is_ok_and(|status| status.removed) => Ok(()),
             result => result,
         }
     }

@@ -178,8 +178,6 @@ pub struct NodeStatus {
     pub removed: bool,
     /// How long the oldest write that is not durable has been waiting for the disk, in whole ticks.
     pub disk_stall: Duration,
-    /// Packets of other nodes that wait.
-    pub packets: usize,
     /// Requests in progress.
     pub requests: usize,
     /// Messages of other nodes that were dropped at a memory limit.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{ConfState, Message, MessageType};
 
 use super::Replica;
 use super::messages::Action;
@@ -149,7 +149,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Sends a digest of this node to the other members. An interval whose digests are lost is not compared.
-    pub(super) fn report_digest(&mut self, digest: Digest) {
+    pub(super) fn report_digest(&mut self, digest: (Digest, ConfState)) {
         let report = self.comparison.add(digest);
         let send = |to| Action::Send(self.book.envelope(to, Body::Digest(report.clone())));
         self.out.actions.extend(self.book.others().map(send));
@@ -157,7 +157,10 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Compares the digest of another member, and stops this node if its state has diverged.
     fn compare_digest(&mut self, from: NodeId, report: &DigestReport, now: Duration) {
-        let (compared, index) = (self.comparison.receive(from, report, now), report.last());
+        let (compared, index) = (
+            self.comparison.receive(from, report, now),
+            report.digest.last,
+        );
         if compared.is_new {
             log::error!(
                 "node {from} of group {} has applied other entries than this one before index {}, or with other \
