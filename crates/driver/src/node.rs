@@ -18,9 +18,7 @@ use crate::host::worker::IS_HOST_THREAD;
 use crate::model::error::Error;
 use crate::model::ids::{GroupId, NodeId};
 use crate::model::membership::Membership;
-use crate::model::request::{
-    Applied, Proposal, Request, RequestError, RequestResult, Response, Session,
-};
+use crate::model::request::{Applied, Proposal, Request, RequestError, Response, Session};
 use crate::model::state_machine::StateMachine;
 use crate::replica::{Input, Leadership, NodeStatus};
 
@@ -113,7 +111,8 @@ impl<M: StateMachine> Node<M> {
     /// [`RequestError::OutcomeUnknown`] it may have one. [`RequestError::Busy`]: the host is at its
     /// [memory limit](crate::HostOptions::request_bytes_max).
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Applied, RequestError> {
-        self.propose_as(None, command.into()).await
+        let request = Request::Propose(Proposal::new(None, command.into()));
+        self.request(request).await
     }
 
     /// Returns the first command's [`Session`] for a new client, with a random id.
@@ -140,7 +139,8 @@ impl<M: StateMachine> Node<M> {
         session: Session,
         command: impl Into<Vec<u8>>,
     ) -> Result<Applied, RequestError> {
-        self.propose_as(Some(session), command.into()).await
+        let request = Request::Propose(Proposal::new(Some(session), command.into()));
+        self.request(request).await
     }
 
     /// Replicates a command like [`propose`](Node::propose), but fails instead of waiting.
@@ -154,26 +154,13 @@ impl<M: StateMachine> Node<M> {
             TryAcquireError::NoPermits => RequestError::Busy,
         })?;
         let request = Request::Propose(Proposal::new(None, command.into()));
-        applied(
-            self.ask(Arc::new(permit), |caller| Input::Request(request, caller))
-                .await,
-        )
+        let input = |caller| Input::Request(request, caller);
+        self.ask(Arc::new(permit), input).await
     }
 
-    async fn propose_as(
-        &self,
-        session: Option<Session>,
-        command: Vec<u8>,
-    ) -> Result<Applied, RequestError> {
-        let request = Request::Propose(Proposal::new(session, command));
-        applied(self.request(request).await)
-    }
-
-    async fn request(&self, request: Request) -> RequestResult {
-        self.ask(self.admit().await?, |caller| {
-            Input::Request(request, caller)
-        })
-        .await
+    async fn request(&self, request: Request) -> Result<Applied, RequestError> {
+        let input = |caller| Input::Request(request, caller);
+        self.ask(self.admit().await?, input).await
     }
 
     /// Waits for a place for a request.
@@ -186,21 +173,27 @@ impl<M: StateMachine> Node<M> {
         &self,
         permit: Permit,
         input: impl FnOnce(Responder) -> Input<Responder>,
-    ) -> RequestResult {
+    ) -> Result<Applied, RequestError> {
         let (sender, result) = oneshot::channel();
         if !self.0.mailbox.input(input((sender, permit))) {
             return Err(self.stopped_error());
         }
-        result.await.unwrap_or(Err(RequestError::OutcomeUnknown))
+        match result.await {
+            Ok(Ok(Response::Applied(applied))) => Ok(applied),
+            Ok(Err(error)) => Err(error),
+            // A member does not ask to join.
+            Ok(Ok(Response::Joined { .. })) | Err(_) => Err(RequestError::OutcomeUnknown),
+        }
+    }
+
+    fn cause(&self) -> Arc<Error> {
+        let cause = self.stop_cause();
+        cause.unwrap_or_else(|| Arc::new(Error::ShutDown))
     }
 
     fn stopped_error(&self) -> RequestError {
-        let cause = self
-            .stop_cause()
-            .unwrap_or_else(|| Arc::new(Error::ShutDown));
-        RequestError::Stopped {
-            cause: cause.to_string().into(),
-        }
+        let cause = self.cause().to_string().into();
+        RequestError::Stopped { cause }
     }
 
     /// Waits until this node's state machine may be read with this consistency. Returns an index
@@ -219,10 +212,8 @@ impl<M: StateMachine> Node<M> {
         consistency: Consistency,
         permit: Permit,
     ) -> Result<u64, RequestError> {
-        match applied(
-            self.ask(permit, |caller| Input::Read(consistency, caller))
-                .await,
-        ) {
+        let input = |caller| Input::Read(consistency, caller);
+        match self.ask(permit, input).await {
             // A failed read has no effect.
             Err(RequestError::OutcomeUnknown) => Err(RequestError::Dropped),
             result => result.map(|applied| applied.index),
@@ -255,12 +246,8 @@ impl<M: StateMachine> Node<M> {
             // The future may have been dropped.
             drop(sender.send(result));
         });
-        let machine = self
-            .0
-            .machine
-            .upgrade()
-            .ok_or_else(|| self.stopped_error())?;
-        machine.query(query);
+        let machine = self.0.machine.upgrade();
+        machine.ok_or_else(|| self.stopped_error())?.query(query);
         match result.await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(panic)) => resume_unwind(panic),
@@ -310,8 +297,7 @@ impl<M: StateMachine> Node<M> {
         let mut finished = self.0.mailbox.finished.subscribe();
         // The sender is not dropped before this handle.
         let _ = finished.wait_for(|finished| *finished).await;
-        self.stop_cause()
-            .unwrap_or_else(|| Arc::new(Error::ShutDown))
+        self.cause()
     }
 
     /// Stops the node in good order: transfers leadership, waits up to two election timeouts for
@@ -325,13 +311,5 @@ impl<M: StateMachine> Node<M> {
     pub async fn halt(&self) {
         self.0.mailbox.close(Error::ShutDown);
         self.stopped().await;
-    }
-}
-
-fn applied(result: RequestResult) -> Result<Applied, RequestError> {
-    match result? {
-        Response::Applied(applied) => Ok(applied),
-        // No node responds so to a proposal.
-        _ => Err(RequestError::OutcomeUnknown),
     }
 }

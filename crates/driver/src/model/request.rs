@@ -100,7 +100,6 @@ pub enum Response {
         id: u64,
         membership: Membership,
     },
-    LeaderTransferred,
 }
 
 /// Larger outputs would not fit a packet.

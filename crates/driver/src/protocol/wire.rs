@@ -162,7 +162,6 @@ mod tests {
         let responses = [
             Response::Applied(Applied { index, output }),
             Response::Joined { id, membership },
-            Response::LeaderTransferred,
         ];
         let (leader, cause) = (Some(Box::new(node.clone())), "8".into());
         let errors = [

@@ -172,7 +172,7 @@ impl<S: LogStore, R> Replica<S, R> {
         while let Some(leader) = self.peer.leader().map(Wait::Leader)
             && let Some((_, waiting)) = self.requests.pop(leader..=leader)
         {
-            self.finish(waiting, Ok(Response::LeaderTransferred));
+            self.finish_applied(waiting);
         }
     }
 

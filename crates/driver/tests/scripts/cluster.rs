@@ -229,6 +229,7 @@ impl Cluster {
                 let commands = describe::list(&self.process(n).applier.machine().0);
                 format!("{commands} at {}", applied.index)
             }
+            Ok(_) if name.starts_with("transfer") => "transferred".to_owned(),
             result => describe::result(result),
         };
         self.print(n, format!("{name} => {text}"));

@@ -72,7 +72,6 @@ pub fn result(result: &RequestResult) -> String {
             None => format!("applied at {index}"),
         },
         Ok(Response::Joined { id, .. }) => format!("joined as {id}"),
-        Ok(Response::LeaderTransferred) => "transferred".to_owned(),
         Err(RequestError::NotLeader { leader }) => {
             format!(
                 "NotLeader({})",
