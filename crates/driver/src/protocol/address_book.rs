@@ -120,10 +120,8 @@ impl AddressBook {
     /// Remembers a member's address that another one has reported, unless the member itself has. The member may
     /// have joined while this node was down, and may be the leader.
     pub(crate) fn learn_indirectly(&mut self, node: NodeInfo) {
-        if self
-            .member(node.id)
-            .is_none_or(|known| known.address != node.address)
-        {
+        let known = self.member(node.id).map(|known| &known.address);
+        if known != Some(&node.address) && self.learned.len() < LEARNED_MAX {
             self.learned.entry(node.id).or_insert(node);
         }
     }
@@ -245,6 +243,14 @@ mod tests {
             book.age();
             assert_eq!([2, 3].map(|id| &book.node(id).unwrap().address), expected);
         }
+    }
+
+    /// Only the size of a packet limited the addresses that a member could report.
+    #[test]
+    fn reported_addresses_are_bounded() {
+        let mut book = AddressBook::default();
+        (1..1000).for_each(|id| book.learn_indirectly(node_at(id, "a".to_owned())));
+        assert_eq!(book.learned().count(), LEARNED_MAX);
     }
 
     #[test]
