@@ -239,10 +239,6 @@ impl<S: LogStore, R> Replica<S, R> {
         if output.restore || output.committed.iter().any(|part| !part.changes.is_empty()) {
             self.follow_membership()?;
         }
-        if output.removed {
-            let successor = self.peer.membership().successor(self.peer.id());
-            self.mark_removed(successor.cloned());
-        }
         for (round, index) in output.confirmed {
             self.confirm_reads(round, index);
         }
@@ -347,6 +343,9 @@ impl<S: LogStore, R> Replica<S, R> {
         self.out
             .actions
             .push(Action::Membership(membership.clone()));
+        if membership.is_retired(self.peer.id()) {
+            self.mark_removed(membership.successor(self.peer.id()).cloned());
+        }
         Ok(())
     }
 
@@ -422,11 +421,9 @@ impl<S: LogStore, R> Replica<S, R> {
             .requests
             .count(Wait::Round(0)..=Wait::Machine(u64::MAX));
         let is_member = |id: &NodeId| contains(&raft.conf_state, *id);
-        // A new node has no configuration yet.
-        let has_left = !raft.conf_state.get_voters().is_empty() && !is_member(&raft.id);
         let differing = self.comparison.differing.iter().copied();
         NodeStatus {
-            removed: self.book.identity.removed || has_left,
+            removed: self.book.identity.removed,
             disk_stall: Duration::ZERO,
             requests: self.requests.len(),
             messages_dropped: self.messages_dropped,

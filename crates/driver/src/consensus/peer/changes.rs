@@ -96,8 +96,6 @@ impl<S: LogStore> Peer<S> {
         let conf_state = conf_state.map_err(|e| MembershipError::Raft(e.to_string()))?;
         self.membership.follow(&conf_state, context);
         let id = self.id();
-        self.out.removed |=
-            membership::contains(&self.conf_state, id) && !membership::contains(&conf_state, id);
         let votes = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
         if !votes.iter().any(|voters| voters.contains(&id)) {
             self.step_down();

@@ -80,8 +80,6 @@ pub(crate) struct Output {
     pub compact: Option<u64>,
     /// Whether to make a snapshot, with a [`Peer::on_snapshot`](super::Peer::on_snapshot) at its end.
     pub snapshot_wanted: bool,
-    /// Whether this node was removed from the cluster.
-    pub removed: bool,
 }
 
 /// The state of a node's raft core.
