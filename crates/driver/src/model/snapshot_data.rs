@@ -8,8 +8,6 @@
 use std::io::Read;
 
 use prost::Message;
-use raft::eraftpb::ConfState;
-use raft_rocks::RaftMessage;
 
 use crate::model::error::{Error, Result};
 use crate::model::membership::Membership;
@@ -27,11 +25,11 @@ pub(crate) struct SnapshotHeader {
     pub index: u64,
     /// An encoded `ConfState`.
     #[prost(bytes = "vec", tag = "2")]
-    conf_state: Vec<u8>,
-    #[prost(message, optional, tag = "3")]
-    membership: Option<Membership>,
-    #[prost(message, optional, tag = "4")]
-    pub usage: Option<LogUsage>,
+    pub conf_state: Vec<u8>,
+    #[prost(message, required, tag = "3")]
+    pub membership: Membership,
+    #[prost(message, required, tag = "4")]
+    pub usage: LogUsage,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -40,33 +38,8 @@ struct SessionRecords {
     sessions: Vec<SessionRecord>,
 }
 
-impl SnapshotHeader {
-    pub(crate) fn conf_state(&self) -> Result<ConfState> {
-        let conf_state = ConfState::from_bytes(&self.conf_state);
-        conf_state.map_err(|e| Error::format("configuration in a snapshot", e))
-    }
-
-    pub(crate) fn into_membership(self) -> Membership {
-        self.membership.unwrap_or_default()
-    }
-}
-
 /// Encodes everything in front of the machine's data.
-pub(crate) fn encode(
-    index: u64,
-    conf_state: &ConfState,
-    membership: Membership,
-    usage: LogUsage,
-    sessions: Vec<SessionRecord>,
-) -> Result<Vec<u8>> {
-    let header = SnapshotHeader {
-        index,
-        conf_state: conf_state
-            .to_bytes()
-            .map_err(|e| Error::format(HEADER, e))?,
-        membership: Some(membership),
-        usage: Some(usage),
-    };
+pub(crate) fn encode(header: &SnapshotHeader, sessions: Vec<SessionRecord>) -> Result<Vec<u8>> {
     let sessions = SessionRecords { sessions };
     let parts = [header.encode_to_vec(), sessions.encode_to_vec()];
     let mut encoded = MAGIC.to_vec();

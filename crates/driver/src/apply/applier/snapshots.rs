@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use raft::StorageError;
 use raft::eraftpb::ConfState;
+use raft_rocks::RaftMessage;
 
 use super::{Applier, Progress, put_session, session_key};
 use crate::model::destruction;
@@ -11,7 +12,7 @@ use crate::model::error::{Error, Result};
 use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::Membership;
 use crate::model::sessions::Sessions;
-use crate::model::snapshot_data;
+use crate::model::snapshot_data::{self, SnapshotHeader};
 use crate::model::state_machine::{SnapshotSource, StateMachine};
 
 /// A snapshot that is to be written on another thread.
@@ -65,7 +66,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             return Ok(());
         }
         self.digester.skip_interval();
-        let mut header = snapshot_data::read_header(&mut reader)?;
+        let header = snapshot_data::read_header(&mut reader)?;
         if header.index != index {
             let found = format!("index {} in the snapshot at {index}", header.index);
             return Err(Error::format("snapshot header", found));
@@ -82,9 +83,11 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
         // The next interval begins without these reads.
         self.machine.take_read_checksum();
-        self.usage = header.usage.take().unwrap_or_default();
+        self.usage = header.usage;
         self.usage.advance(index, self.store.first_index()?);
-        let restored = (header.conf_state()?, header.into_membership());
+        let conf_state = ConfState::from_bytes(&header.conf_state);
+        let conf_state = conf_state.map_err(|e| Error::format("configuration in a snapshot", e))?;
+        let restored = (conf_state, header.membership);
         let sessions = Sessions::from_records(sessions);
         let old = std::mem::replace(&mut self.sessions, sessions);
         if self.is_shared() {
@@ -120,14 +123,19 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
     }
 
     fn freeze(&self, index: u64, term: u64) -> Result<SnapshotJob> {
-        let (conf_state, membership) = (self.conf_state.clone(), self.membership.clone());
-        let (usage, sessions) = (self.usage.clone(), self.sessions.records());
+        let conf_state = self.conf_state.to_bytes();
+        let header = SnapshotHeader {
+            index,
+            conf_state: conf_state.map_err(|e| Error::format("configuration", e))?,
+            membership: self.membership.clone(),
+            usage: self.usage.clone(),
+        };
         let source = self.machine.snapshot_source();
         Ok(SnapshotJob {
             index,
             term,
-            header: snapshot_data::encode(index, &conf_state, membership, usage, sessions)?,
-            conf_state,
+            header: snapshot_data::encode(&header, self.sessions.records())?,
+            conf_state: self.conf_state.clone(),
             source: source.map_err(Error::machine("make a snapshot"))?,
         })
     }

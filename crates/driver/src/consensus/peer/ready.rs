@@ -190,7 +190,7 @@ impl<S: LogStore> Peer<S> {
         self.raw.advance_apply_to(metadata.index);
         self.conf_state = metadata.get_conf_state().clone();
         if let Some((_, mut reader)) = self.store().open_snapshot()? {
-            self.membership = snapshot_data::read_header(&mut reader)?.into_membership();
+            self.membership = snapshot_data::read_header(&mut reader)?.membership;
         }
         self.assign_commit_zones();
         self.out.restore = true;
