@@ -389,7 +389,7 @@ mod tests {
     use raft_rocks::RaftMachineStorage;
 
     use super::*;
-    use crate::model::request::{Proposal, Session};
+    use crate::model::request::Session;
     use crate::model::sessions::SESSIONS_MAX;
     use crate::scratch::{Count, MACHINE_FAMILY, Scratch};
 
@@ -403,7 +403,10 @@ mod tests {
             sequence,
             since: 1,
         });
-        let context = CommandContext::of(&Proposal::new(session, entry.data.to_vec()));
+        let context = CommandContext {
+            session,
+            ..CommandContext::default()
+        };
         entry.context = context.encode_to_vec().into();
         entry
     }

@@ -37,7 +37,7 @@ use crate::model::error::{Error, Result};
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::membership::Membership;
-use crate::model::request::{Proposal, RequestError};
+use crate::model::request::RequestError;
 use crate::model::sessions::CommandContext;
 
 /// One node of one group. An error of its output stops the node.
@@ -362,13 +362,17 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Proposes a command on the leader.
-    pub(crate) fn propose(&mut self, mut proposal: Proposal) -> Result<EntryId, RequestError> {
-        if let Some(session) = &mut proposal.session {
+    pub(crate) fn propose(
+        &mut self,
+        command: Vec<u8>,
+        mut context: CommandContext,
+    ) -> Result<EntryId, RequestError> {
+        if let Some(session) = &mut context.session {
             // 0 marks the entries of versions whose sessions did not expire.
             session.since = session.since.max(1);
         }
-        let context = CommandContext::of(&proposal).encode_to_vec();
-        let proposed = self.raw.propose(context, proposal.command);
+        context.empty = command.is_empty() && context == CommandContext::default();
+        let proposed = self.raw.propose(context.encode_to_vec(), command);
         proposed.map_err(|_| RequestError::Dropped)?;
         Ok(self.last_entry())
     }

@@ -40,17 +40,15 @@ pub struct RequestKey {
 }
 
 /// A command for the state machine.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// Set if a repetition must not be applied again.
     pub session: Option<Session>,
     /// The command.
     #[serde(with = "serde_bytes")]
     pub command: Vec<u8>,
-    /// Set if the command was forwarded by a node that looks for it in its log.
-    pub key: Option<RequestKey>,
-    /// The only term in which it may be proposed; 0 for any.
-    pub term: u64,
+    /// Set if the node that forwards it looks for it in its log: the only term in which it may be proposed.
+    pub term: Option<u64>,
 }
 
 impl Proposal {
@@ -59,7 +57,7 @@ impl Proposal {
         Proposal {
             session,
             command,
-            ..Proposal::default()
+            term: None,
         }
     }
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use prost::Message;
 
-use crate::model::request::{Proposal, RequestError, RequestKey, Session};
+use crate::model::request::{RequestError, RequestKey, Session};
 
 /// The least recently used session beyond this number is forgotten.
 pub(crate) const SESSIONS_MAX: usize = 10_000;
@@ -34,22 +34,6 @@ pub(crate) struct CommandContext {
     /// Set if the node that forwarded the command looks for it in its log.
     #[prost(message, optional, tag = "3")]
     pub key: Option<RequestKey>,
-}
-
-impl CommandContext {
-    pub(crate) fn of(proposal: &Proposal) -> Self {
-        let Proposal {
-            session,
-            key,
-            ref command,
-            ..
-        } = *proposal;
-        CommandContext {
-            session,
-            empty: session.is_none() && key.is_none() && command.is_empty(),
-            key,
-        }
-    }
 }
 
 /// The output of a command, if it is kept, or the reason why the command was not applied.

@@ -140,8 +140,7 @@ mod tests {
                     since: 4,
                 }),
                 command: vec![1, 2],
-                key: Some(key),
-                term: 3,
+                term: Some(3),
             }),
             Request::ChangeMembership(
                 vec![

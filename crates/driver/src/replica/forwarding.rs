@@ -31,8 +31,8 @@ fn body(mut request: Request, incarnation: u64, counter: u64, term: Option<u64>)
         incarnation,
         counter,
     };
-    if let (Request::Propose(proposal), Some(term)) = (&mut request, term) {
-        (proposal.key, proposal.term) = (Some(key), term);
+    if let Request::Propose(proposal) = &mut request {
+        proposal.term = term;
     }
     Body::Request(key, request)
 }

@@ -22,6 +22,7 @@ use crate::model::log_store::LogStore;
 use crate::model::membership::{MemberChange, MembershipError, NodeInfo};
 use crate::model::request::{Applied, Proposal, Request, RequestError, RequestResult, Response};
 use crate::model::retention::ENTRY_OVERHEAD_BYTES;
+use crate::model::sessions::CommandContext;
 use crate::protocol::transport::{Body, encoded_len};
 
 /// The limit for the output of a preprocessor, which must fit a packet.
@@ -99,7 +100,7 @@ impl<S: LogStore, R> Replica<S, R> {
             return self.forward_to_leader(request, waiting);
         }
         let proposed = match request {
-            Request::Propose(proposal) => self.propose(proposal).map(Some),
+            Request::Propose(proposal) => self.propose(proposal, &waiting.caller).map(Some),
             Request::ChangeMembership(changes, seen) => {
                 self.peer.propose_change(changes, seen).map(Some)
             }
@@ -118,9 +119,14 @@ impl<S: LogStore, R> Replica<S, R> {
         self.peer.share_commits_at_once(self.requests.has_remote());
     }
 
-    fn propose(&mut self, mut proposal: Proposal) -> Result<EntryId, RequestError> {
-        if proposal.term != 0 && proposal.term != self.peer.term() {
-            return Err(self.not_leader());
+    fn propose(&mut self, mut proposal: Proposal, by: &Caller<R>) -> Result<EntryId, RequestError> {
+        let mut context = CommandContext::default();
+        context.session = proposal.session;
+        if let (Some(term), Caller::Remote(_, key)) = (proposal.term, by) {
+            if term != self.peer.term() {
+                return Err(self.not_leader());
+            }
+            context.key = Some(*key);
         }
         if let Some(preprocessor) = &self.preprocessor {
             proposal.command = preprocessor(proposal.command)?;
@@ -131,7 +137,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         self.unpersisted
             .resize(self.unpersisted.bytes() + bytes + ENTRY_OVERHEAD_BYTES as usize);
-        self.peer.propose(proposal)
+        self.peer.propose(proposal.command, context)
     }
 
     /// Adds a node as a learner, unless an earlier request of it or of a member has.

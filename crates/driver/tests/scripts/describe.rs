@@ -52,11 +52,10 @@ fn node(node: &NodeInfo) -> String {
 
 fn request(request: &Request) -> String {
     match request {
-        Request::Propose(proposal) if proposal.key.is_some() => {
-            let command = text(&proposal.command);
-            format!("propose {command}, traced in term {}", proposal.term)
-        }
-        Request::Propose(proposal) => format!("propose {}", text(&proposal.command)),
+        Request::Propose(proposal) => match (text(&proposal.command), proposal.term) {
+            (command, Some(term)) => format!("propose {command}, traced in term {term}"),
+            (command, None) => format!("propose {command}"),
+        },
         Request::ChangeMembership(..) => "change".to_owned(),
         Request::Join(new) if new.replaces == 0 => "join".to_owned(),
         Request::Join(new) => format!("replace {}", new.replaces),

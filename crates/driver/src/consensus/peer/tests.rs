@@ -133,7 +133,7 @@ fn refused_change_does_not_block_the_next() {
     };
     alone
         .peer
-        .propose(Proposal::new(None, vec![0; 100]))
+        .propose(vec![0; 100], CommandContext::default())
         .unwrap();
     assert_eq!(change(&mut alone), Err(RequestError::Dropped));
     alone.settle();
@@ -177,7 +177,7 @@ fn unapplied_entries_are_output_in_bounded_parts() {
     for _ in 0..250 {
         alone
             .peer
-            .propose(Proposal::new(None, vec![0; 1000]))
+            .propose(vec![0; 1000], CommandContext::default())
             .unwrap();
         alone.settle();
     }
