@@ -49,8 +49,6 @@ use crate::protocol::transport::{Body, ReceiveError};
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 /// How long a follower collects committed entries for which no request waits: each batch costs a write.
 const APPLY_DELAY: Duration = Duration::from_millis(5);
-/// Election timeouts for which a learned address lasts at least. A node that has moved repeats it sooner.
-const ADDRESS_ELECTIONS: u64 = 3;
 
 /// One member of one group. `R` identifies the caller of a request.
 pub struct Replica<S: LogStore, R> {
@@ -303,18 +301,8 @@ impl<S: LogStore, R> Replica<S, R> {
         } else {
             self.peer.tick(now);
         }
-        // Members that have forgotten a removal still need the node's vote.
-        if !self.is_quiet || self.peer.membership().node(self.peer.id()).is_some() {
-            self.publish_address();
-        }
+        self.follow_addresses();
         self.expire(self.peer.ticks());
-        if self
-            .peer
-            .ticks()
-            .is_multiple_of(ADDRESS_ELECTIONS * self.election_ticks())
-        {
-            self.book.age();
-        }
         if self.options.level > self.peer.membership().level {
             self.peer.raise_level(self.book.common_level());
         }

@@ -40,11 +40,7 @@ fn body(mut request: Request, incarnation: u64, counter: u64, term: Option<u64>)
 impl<S: LogStore, R> Replica<S, R> {
     /// Forwards a request of this node, or names the leader.
     pub(super) fn forward_to_leader(&mut self, request: Request, waiting: Waiting<R>) {
-        let forwards = match waiting.caller {
-            Caller::Local(_) => self.options.forward_requests,
-            Caller::Remote(..) => false,
-            Caller::Replica => true,
-        };
+        let forwards = self.options.forward_requests && matches!(waiting.caller, Caller::Local(_));
         match self.not_leader() {
             RequestError::NotLeader {
                 leader: Some(leader),

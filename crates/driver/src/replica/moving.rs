@@ -12,24 +12,37 @@ use std::collections::BTreeSet;
 use raft_rocks::EntryId;
 
 use super::Replica;
-use super::requests::Caller;
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::membership::{MemberChange, MembershipError, NodeInfo, roles};
-use crate::model::request::{Request, RequestError};
+use crate::model::request::{Request, RequestError, RequestKey};
 use crate::protocol::address_book::node_at;
 use crate::protocol::transport::Body;
 
 /// Election timeouts without a leader after which the operator is told about seeds.
 const ELECTIONS_LOGGED: u64 = 15;
+/// Election timeouts for which a learned address lasts at least. A node that has moved repeats it sooner.
+const ADDRESS_ELECTIONS: u64 = 3;
 
 fn is_same(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
     node.address == address && node.context == context
 }
 
 impl<S: LogStore, R> Replica<S, R> {
-    /// Takes the next step if the group has another description of this node. Runs at each tick.
-    pub(super) fn publish_address(&mut self) {
+    /// Forgets former addresses, and publishes this node's. Runs at each tick.
+    pub(super) fn follow_addresses(&mut self) {
+        // Members that have forgotten a removal still need the node's vote.
+        if !self.is_quiet || self.peer.membership().node(self.peer.id()).is_some() {
+            self.publish_address();
+        }
+        let period = ADDRESS_ELECTIONS * self.election_ticks();
+        if self.peer.ticks().is_multiple_of(period) {
+            self.book.age();
+        }
+    }
+
+    /// Takes the next step if the group has another description of this node.
+    fn publish_address(&mut self) {
         let (id, address, context) = (self.peer.id(), &self.book.address, &self.options.context);
         // A new member has only the description from its join, until its first snapshot.
         if self
@@ -50,11 +63,21 @@ impl<S: LogStore, R> Replica<S, R> {
                  too, start the node with one of their new addresses as a seed"
             );
         }
-        if self.peer.leader().is_some() {
-            if !self.requests.has_own() {
-                let mut node = node_at(id, address.clone());
-                node.context.clone_from(context);
-                self.admit(Request::Publish(node), Caller::Replica);
+        let mut own = node_at(id, address.clone());
+        own.context.clone_from(context);
+        if self.peer.is_leader() {
+            // A refused change is repeated.
+            let _ = self.store_address(own);
+        } else if let Some(leader) = self.peer.leader().and_then(|id| self.book.node(id)) {
+            // The membership shows the result, so nothing waits for the response.
+            if ticks.is_multiple_of(self.options.peer.heartbeat_ticks as u64) {
+                self.forwarded += 1;
+                let (incarnation, counter) = (self.incarnation, self.forwarded);
+                let key = RequestKey {
+                    incarnation,
+                    counter,
+                };
+                self.send(&leader.clone(), Body::Request(key, Request::Publish(own)));
             }
         } else if ticks.is_multiple_of(self.election_ticks()) {
             // Members may have exchanged their addresses, so the packets name no receiver.

@@ -322,7 +322,6 @@ impl<S: LogStore, R> Replica<S, R> {
             Caller::Remote(to, key) => {
                 self.send(&to, Body::Response(key, result.map(Response::fit_to_send)))
             }
-            Caller::Replica => {}
         }
     }
 }

@@ -39,8 +39,6 @@ pub(super) enum Caller<R> {
     Local(R),
     /// The node that has forwarded the request.
     Remote(Box<NodeInfo>, RequestKey),
-    /// The replica, which repeats its request as long as necessary.
-    Replica,
 }
 
 pub(super) struct Waiting<R> {
@@ -107,13 +105,6 @@ impl<R> Requests<R> {
     /// Returns whether another node waits for a result.
     pub(super) fn has_remote(&self) -> bool {
         self.remote > 0
-    }
-
-    /// Returns whether the replica waits for the result of an internal request.
-    pub(super) fn has_own(&self) -> bool {
-        self.waiting
-            .values()
-            .any(|waiting| matches!(waiting.caller, Caller::Replica))
     }
 
     pub(super) fn insert(&mut self, wait: Wait, waiting: Waiting<R>) {
