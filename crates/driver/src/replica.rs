@@ -166,7 +166,7 @@ impl<S: LogStore, R> Replica<S, R> {
             Input::Persisted(number, result) => self.peer.on_persisted(number, result),
             Input::Fetched(context) => self.peer.on_fetched(context),
             Input::Refused(refusal) => self.on_refused(refusal),
-            Input::Unreachable(address) => self.on_unreachable(&address),
+            Input::Unreachable(address, number) => self.on_unreachable(&address, number),
             Input::SnapshotMade(outcome) => self.peer.on_snapshot(outcome),
             Input::SnapshotSent(to, status) => self.peer.report_snapshot(to, status),
             Input::MakeSnapshot => self.peer.request_snapshot(),

@@ -4,8 +4,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::state::{Host, HostState};
-use crate::model::ids::node_number;
-use crate::model::membership::NodeInfo;
 use crate::protocol::transport::{Body, Packet, ReceiveError};
 use crate::protocol::wire::PacketError;
 use crate::replica::Input;
@@ -69,13 +67,8 @@ impl TransportHandle {
     /// connection was only for nodes with this [number](crate::node_number), and the address may have changed hands.
     pub fn unreachable(&self, address: &str, number: Option<u64>) {
         let Some(host) = self.0.upgrade() else { return };
-        let is_other = |node: &NodeInfo| {
-            node.address == address && number.is_some_and(|number| number != node_number(node.id))
-        };
         for mailbox in host.groups.read().values() {
-            if !mailbox.membership.lock().nodes.iter().any(is_other) {
-                mailbox.input(Input::Unreachable(address.to_owned()));
-            }
+            mailbox.input(Input::Unreachable(address.to_owned(), number));
         }
     }
 

@@ -15,7 +15,7 @@
 use super::Replica;
 use super::messages::{Action, Refusal};
 use super::requests::{Caller, Forwarding, Wait, Waiting};
-use crate::model::ids::NodeId;
+use crate::model::ids::{NodeId, node_number};
 use crate::model::log_store::LogStore;
 use crate::model::membership::NodeInfo;
 use crate::model::request::{Request, RequestError, RequestKey, RequestResult};
@@ -125,13 +125,12 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
-    pub(super) fn on_unreachable(&mut self, address: &str) {
+    pub(super) fn on_unreachable(&mut self, address: &str, number: Option<u64>) {
+        let is_lost = |node: &&NodeInfo| {
+            node.address == address && number.is_none_or(|number| number == node_number(node.id))
+        };
         let leader = self.peer.leader().and_then(|id| self.book.node(id));
-        let lost = self
-            .book
-            .others()
-            .chain(leader)
-            .filter(|node| node.address == address);
+        let lost = self.book.others().chain(leader).filter(is_lost);
         for id in lost.map(|node| node.id).collect::<Vec<_>>() {
             self.peer.report_unreachable(id);
             self.lose_contact(id);

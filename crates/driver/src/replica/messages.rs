@@ -82,8 +82,8 @@ pub enum Input<R> {
     Fetched(GetEntriesContext),
     /// The transport has not accepted a packet.
     Refused(Refusal),
-    /// Packets to this address were lost, or may have been.
-    Unreachable(String),
+    /// Packets to this address were lost, or may have been: for all nodes there, or for those with this number.
+    Unreachable(String, Option<u64>),
     /// An [`Action::MakeSnapshot`] has ended.
     SnapshotMade(SnapshotOutcome),
     /// The [`Action::SendSnapshot`] to this node has ended.

@@ -327,7 +327,7 @@ impl Runner for Script {
             }
             Step::Reverse(n) => cluster.node(n).inbox.make_contiguous().reverse(),
             Step::Unreachable(n, ref address) => {
-                cluster.turn(n, [Input::Unreachable(address.clone())])
+                cluster.turn(n, [Input::Unreachable(address.clone(), None)])
             }
             Step::Forge {
                 node,

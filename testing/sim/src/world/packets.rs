@@ -103,7 +103,11 @@ impl<S: SimStore> World<S> {
             _ => {
                 self.count("host unreachable");
                 let delay = self.rng.u64(0..10 * MILLISECOND);
-                self.report(id, delay, Input::Unreachable(envelope.address.clone()));
+                self.report(
+                    id,
+                    delay,
+                    Input::Unreachable(envelope.address.clone(), None),
+                );
             }
         }
     }
