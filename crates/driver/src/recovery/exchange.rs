@@ -9,16 +9,16 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::state::Host;
-use crate::protocol::transport::{self, Body, Packet};
+use crate::protocol::transport::{Body, Envelope, Packet};
 
 /// Time for a host to respond.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first pause before a request is repeated; it doubles. A transport drops packets while it connects.
 const REPEAT_PAUSE: Duration = Duration::from_millis(200);
 
-/// The content of a [`Body::Recovery`].
+/// A request or its response: the content of a [`Body::Recovery`].
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Envelope {
+pub(super) struct RecoveryMessage {
     /// A random number of the request, which its response repeats.
     #[prost(uint64, tag = "1")]
     pub key: u64,
@@ -115,7 +115,7 @@ impl Exchange {
     /// Sends one packet as the node `from`, whose number the transport may compare with the certificate.
     pub fn send(&self, from: u64, address: &str, key: u64, content: Content) {
         let content = Some(content);
-        let body = Body::Recovery(Envelope { key, content }.encode_to_vec());
+        let body = Body::Recovery(RecoveryMessage { key, content }.encode_to_vec());
         let packet = Packet {
             group: 0,
             cluster_id: Vec::new(),
@@ -129,7 +129,7 @@ impl Exchange {
         };
         let address = address.into();
         // The request is repeated.
-        drop(self.host.send(transport::Envelope { address, packet }));
+        drop(self.host.send(Envelope { address, packet }));
     }
 
     /// Returns the response of the host at `address`, unless it is silent.

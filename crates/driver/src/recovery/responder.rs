@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::error::{Result, blocking};
-use super::exchange::{Content, Entries, EntriesRequest, Envelope, MemberReport, Reports};
+use super::exchange::{Content, Entries, EntriesRequest, MemberReport, RecoveryMessage, Reports};
 use super::record::GroupRecord;
 use super::remedy::Report;
 use super::replicas::AnyNode;
@@ -37,10 +37,10 @@ pub(super) fn install(site: &Arc<Site>) {
         let (Some(site), Body::Recovery(bytes)) = (weak.upgrade(), &packet.body) else {
             return;
         };
-        let Ok(Envelope {
+        let Ok(RecoveryMessage {
             key,
             content: Some(content),
-        }) = Envelope::decode(&**bytes)
+        }) = RecoveryMessage::decode(&**bytes)
         else {
             return;
         };
