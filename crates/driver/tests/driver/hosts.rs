@@ -18,10 +18,18 @@ use raft_rocks_testkit::{LocalNetwork, scratch, until_blocking};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-use crate::cluster::{CLUSTER_ID, TICK, address, retried, seed, status_when, unsynced, until};
+use crate::cluster::{
+    CLUSTER_ID, DEADLINE, TICK, address, retried, seed, status_when, unsynced, until,
+};
 use crate::machines::{Journal, PANIC};
 
-/// Blocks threads until it is opened or dropped.
+/// Awaits a future, and fails after the deadline. Requests of these tests may have no timeout of their own.
+async fn within_deadline<T>(what: &str, future: impl Future<Output = T>) -> T {
+    let result = tokio::time::timeout(DEADLINE, future).await;
+    result.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?}: {what}"))
+}
+
+/// Blocks threads until it is opened.
 #[derive(Clone, Default)]
 struct Gate {
     waiting: Arc<Mutex<Vec<mpsc::Sender<()>>>>,
@@ -38,7 +46,7 @@ impl Gate {
             }
             waiting.push(sender);
         }
-        let _ = opened.recv_timeout(2 * crate::cluster::DEADLINE);
+        let _ = opened.recv_timeout(2 * DEADLINE);
     }
 
     fn close(&self) {
@@ -124,8 +132,18 @@ struct Hosts {
     network: LocalNetwork,
     heartbeats: Arc<Mutex<BTreeMap<u64, u64>>>,
     machine: Gated,
+    /// Blocks the writing thread of a store.
+    disk: Gate,
     options: NodeOptions,
     _dir: TempDir,
+}
+
+/// The nodes and stores of a failed test wait for their blocked threads.
+impl Drop for Hosts {
+    fn drop(&mut self) {
+        self.machine.gate.open();
+        self.disk.open();
+    }
 }
 
 impl Hosts {
@@ -156,6 +174,7 @@ impl Hosts {
             heartbeats,
             network,
             machine: Gated::default(),
+            disk: Gate::default(),
             options: NodeOptions::default(),
             _dir: dir,
         }
@@ -205,11 +224,30 @@ impl Hosts {
     /// Applies a command once, whatever elections a busy machine causes.
     async fn propose(&self, host: u64, group: u64, command: &str) {
         let node = self.node(host, group);
-        let session = retried("a session", || node.open_session()).await;
-        until("a proposal", || async {
-            node.propose_in(session, command).await.ok()
+        let session = retried("a session", || {
+            within_deadline("a session", node.open_session())
         })
         .await;
+        until("a proposal", || async {
+            within_deadline("a proposal", node.propose_in(session, command))
+                .await
+                .ok()
+        })
+        .await;
+    }
+
+    /// Stalls all writes and syncs of a store until `disk` is opened.
+    async fn stall_disk(&self, host: u64) {
+        let (gate, unused) = (self.disk.clone(), self.hosts[&host].1.group(99).unwrap());
+        gate.close();
+        // The store calls this on its only writing thread.
+        let on_written = move |_| gate.pass();
+        unused
+            .batch()
+            .put_metadata("a", "b")
+            .submit(on_written)
+            .unwrap();
+        self.disk.holds(1).await;
     }
 
     async fn commands(&self, host: u64, group: u64) -> Vec<String> {
@@ -288,16 +326,14 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
         for node in vec![hosts.node(1, group); 50] {
             flood.spawn(async move { node.propose(vec![b'x'; 10_000]).await });
         }
-        assert_eq!(
-            flood.join_next().await.unwrap().unwrap(),
-            Err(RequestError::Busy)
-        );
+        let refused = within_deadline("a refusal", flood.join_next()).await;
+        assert_eq!(refused.unwrap().unwrap(), Err(RequestError::Busy));
         flood.detach_all();
     }
     let panicking = hosts.node(1, 3);
     hosts.propose(1, 3, "first").await;
     assert_eq!(
-        panicking.propose(PANIC).await,
+        within_deadline("the panic", panicking.propose(PANIC)).await,
         Err(RequestError::OutcomeUnknown)
     );
     assert!(matches!(*panicking.stopped().await, Error::Panicked(_)));
@@ -306,7 +342,8 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
     assert_eq!(hosts.commands(1, 4).await.len(), 1);
     assert_eq!(hosts.hosts[&1].0.status().groups, [0, 1, 2, 4]);
     hosts.machine.gate.open();
-    assert!(waiting.join_all().await.iter().all(Result::is_ok));
+    let results = within_deadline("the blocked proposals", waiting.join_all()).await;
+    assert!(results.iter().all(Result::is_ok));
 }
 
 #[tokio::test]
@@ -386,22 +423,14 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
         hosts.nodes.insert((2, group), joined.unwrap());
         hosts.commands(2, group).await;
     }
-    // The store calls this on its only writing thread.
-    let (gate, (host, store)) = (hosts.machine.gate.clone(), &hosts.hosts[&1]);
-    gate.close();
-    let other = store.group(99).unwrap();
-    other
-        .batch()
-        .put_metadata("a", "b")
-        .submit(move |_| gate.pass())
-        .unwrap();
-    hosts.machine.gate.holds(1).await;
+    hosts.stall_disk(1).await;
 
     let mut proposals = JoinSet::new();
     for node in (0..GROUPS * 10).map(|at| hosts.node(1, at % GROUPS)) {
         proposals.spawn(async move { node.propose(vec![b'x'; 50_000]).await });
     }
-    let refused = proposals.join_next().await.unwrap().unwrap().unwrap_err();
+    let refused = within_deadline("a refusal", proposals.join_next()).await;
+    let refused = refused.unwrap().unwrap().unwrap_err();
     assert_eq!(refused, RequestError::Busy);
     assert!(refused.is_retryable());
     hosts.heartbeats.lock().clear();
@@ -410,15 +439,15 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
         (heartbeats.values().filter(|count| **count >= 20).count() as u64 == GROUPS).then_some(())
     })
     .await;
-    let status = host.status();
+    let status = hosts.hosts[&1].0.status();
     assert!(
         (400_000..460_000).contains(&status.unpersisted_bytes),
         "{status:?}"
     );
     assert!(status.request_bytes <= 2 << 20, "{status:?}");
 
-    hosts.machine.gate.open();
-    let results = proposals.join_all().await;
+    hosts.disk.open();
+    let results = within_deadline("the accepted proposals", proposals.join_all()).await;
     assert_eq!(
         results.iter().filter(|result| result.is_ok()).count(),
         (2 << 20) / 50_000
