@@ -1,6 +1,6 @@
 //! Hosts with several groups.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Error, Host, HostOptions, JoinOptions, Node, NodeOptions,
+    Builder, Command, Consistency, Error, Host, HostOptions, JoinOptions, Lane, Node, NodeOptions,
     Packet, RequestError, SendError, SnapshotSource, StartError, StateMachine, Transport, Writes,
     destroy_replica,
 };
@@ -109,8 +109,11 @@ impl StateMachine for Gated {
     }
 }
 
-/// Counts heartbeats and their responses, by group.
-struct Counting(Arc<dyn Transport>, Arc<Mutex<BTreeMap<u64, u64>>>);
+/// The groups that have sent a part of a snapshot stream, by the address of the receiver.
+type Streams = Arc<Mutex<BTreeMap<String, BTreeSet<u64>>>>;
+
+/// Counts heartbeats by group, and records snapshot streams.
+struct Counting(Arc<dyn Transport>, Arc<Mutex<BTreeMap<u64, u64>>>, Streams);
 
 impl Transport for Counting {
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
@@ -120,6 +123,13 @@ impl Transport for Counting {
             .map(|message| message.get_msg_type());
         if types.any(|kind| kind == MessageType::MsgHeartbeat) {
             *self.1.lock().entry(packet.group).or_default() += 1;
+        }
+        if packet.lane() == Lane::Snapshots {
+            let mut streams = self.2.lock();
+            streams
+                .entry(address.to_owned())
+                .or_default()
+                .insert(packet.group);
         }
         self.0.send(address, packet)
     }
@@ -131,6 +141,7 @@ struct Hosts {
     hosts: BTreeMap<u64, (Host, RaftStore)>,
     network: LocalNetwork,
     heartbeats: Arc<Mutex<BTreeMap<u64, u64>>>,
+    streams: Streams,
     machine: Gated,
     /// Blocks the writing thread of a store.
     disk: Gate,
@@ -153,11 +164,16 @@ impl Hosts {
             LocalNetwork::new(seed()),
             Arc::default(),
         );
+        let streams = Streams::default();
         let start = |id| {
             let (mut options, mut store) = (HostOptions::new(address(id)), unsynced());
             options.tick = TICK;
             adapt(&mut options, &mut store);
-            let transport = Counting(network.endpoint(address(id)), Arc::clone(&heartbeats));
+            let transport = Counting(
+                network.endpoint(address(id)),
+                Arc::clone(&heartbeats),
+                Arc::clone(&streams),
+            );
             let host = Host::new(Arc::new(transport), options).unwrap();
             network.listen(address(id), host.transport_handle());
             (
@@ -172,6 +188,7 @@ impl Hosts {
             nodes: BTreeMap::new(),
             hosts: (1..=count).map(start).collect(),
             heartbeats,
+            streams,
             network,
             machine: Gated::default(),
             disk: Gate::default(),
@@ -263,6 +280,17 @@ impl Hosts {
                 .into_iter()
                 .map(|command| String::from_utf8(command).unwrap()),
         )
+    }
+
+    /// Adds a permanent learner to a group of host 1.
+    async fn add_learner(&mut self, host: u64, group: u64) {
+        let mut learner = JoinOptions::default();
+        learner.promote = false;
+        let joining = self
+            .builder(host, group)
+            .unwrap()
+            .join(vec![address(1)], learner);
+        self.nodes.insert((host, group), joining.await.unwrap());
     }
 
     /// Moves the replica of a group to another host.
@@ -365,6 +393,49 @@ async fn large_snapshots_do_not_stop_other_groups() {
 }
 
 #[tokio::test]
+async fn snapshot_streams_are_limited_per_receiving_host() {
+    const STREAMS_MAX: usize = 8;
+    const GROUPS: u64 = STREAMS_MAX as u64 + 2;
+    let mut hosts = Hosts::new(3, |_, _| {});
+    // A stream that fails would free its place.
+    hosts.options.snapshot_timeout = 2 * DEADLINE;
+    hosts
+        .network
+        .cut_lane(&address(2), &address(1), Lane::Snapshots);
+    for group in 0..=GROUPS {
+        hosts.found(group, &[1]);
+    }
+    for group in 0..GROUPS {
+        hosts.propose(1, group, "first").await;
+        hosts.add_learner(2, group).await;
+        status_when(&hosts.node(1, group), "a pending snapshot", |status| {
+            status
+                .raft
+                .progress
+                .iter()
+                .any(|of| of.pending_snapshot > 0)
+        })
+        .await;
+    }
+    let streams = Arc::clone(&hosts.streams);
+    let begun = || streams.lock().get(&address(2)).map_or(0, BTreeSet::len);
+    until("the streams", || async {
+        (begun() >= STREAMS_MAX).then_some(())
+    })
+    .await;
+
+    hosts.propose(1, GROUPS, "other").await;
+    hosts.add_learner(3, GROUPS).await;
+    assert_eq!(hosts.commands(3, GROUPS).await, ["other"]);
+    assert_eq!(begun(), STREAMS_MAX);
+
+    hosts.network.heal();
+    for group in 0..GROUPS {
+        assert_eq!(hosts.commands(2, group).await, ["first"]);
+    }
+}
+
+#[tokio::test]
 async fn replica_moves_to_another_host_and_back_as_a_new_member() {
     let mut hosts = Hosts::new(4, |_, _| {});
     (0..2).for_each(|group| hosts.found(group, &[1, 2, 3]));
@@ -413,14 +484,7 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
     for group in 0..GROUPS {
         hosts.found(group, &[1]);
         hosts.propose(1, group, "first").await;
-        let mut learner = JoinOptions::default();
-        learner.promote = false;
-        let joined = hosts
-            .builder(2, group)
-            .unwrap()
-            .join(vec![address(1)], learner)
-            .await;
-        hosts.nodes.insert((2, group), joined.unwrap());
+        hosts.add_learner(2, group).await;
         hosts.commands(2, group).await;
     }
     hosts.stall_disk(1).await;
@@ -454,6 +518,50 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
     );
 }
 
+/// All groups share one thread for their machines, so none of them may wait there for the store.
+#[tokio::test]
+async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
+    const GROUPS: u64 = 4;
+    let mut hosts = Hosts::new(1, |options, _| options.apply_threads = 1);
+    hosts.options.peer.request_ticks = 100_000;
+    for group in 0..GROUPS {
+        hosts.found(group, &[1]);
+        hosts.propose(1, group, "first").await;
+    }
+    // Each group has a committed entry that waits for the thread.
+    hosts.machine.gate.close();
+    let mut committed = JoinSet::new();
+    for node in (0..GROUPS).map(|group| hosts.node(1, group)) {
+        let (before, proposer) = (node.status().await.unwrap().raft.commit, node.clone());
+        committed.spawn(async move { proposer.propose("block").await });
+        status_when(&node, "the commit", |status| status.raft.commit > before).await;
+    }
+    hosts.stall_disk(1).await;
+    let (node, proposer) = (hosts.node(1, 0), hosts.node(1, 0));
+    let stalled = tokio::spawn(async move { proposer.propose("stalled").await });
+    status_when(&node, "a stalled write", |status| {
+        status.raft.stalled_ticks > 0
+    })
+    .await;
+
+    hosts.machine.gate.open();
+    let results = within_deadline("the committed proposals", committed.join_all()).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    for node in (0..GROUPS).map(|group| hosts.node(1, group)) {
+        let query = node.query(Consistency::Stale, |machine| {
+            machine.journal.commands.clone()
+        });
+        let commands = within_deadline("a stale query", query).await.unwrap();
+        assert_eq!(commands, [b"first", b"block"]);
+    }
+    assert!(!stalled.is_finished());
+    hosts.disk.open();
+    within_deadline("the stalled proposal", stalled)
+        .await
+        .unwrap()
+        .unwrap();
+}
+
 /// The request was dropped, and its client had an unknown outcome after ten seconds.
 #[tokio::test]
 async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
@@ -465,14 +573,7 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
     hosts.options.peer.election_ticks = 1000;
     hosts.found(0, &[1]);
     hosts.node(1, 0).campaign();
-    let mut learner = JoinOptions::default();
-    learner.promote = false;
-    let joined = hosts
-        .builder(2, 0)
-        .unwrap()
-        .join(vec![address(1)], learner)
-        .await;
-    hosts.nodes.insert((2, 0), joined.unwrap());
+    hosts.add_learner(2, 0).await;
     hosts.commands(2, 0).await;
     let (node, sent) = (hosts.node(2, 0), hosts.network.traffic().delivered);
     let proposals = std::thread::spawn(move || {
