@@ -1,9 +1,13 @@
 //! Leaders whose open has missed damage. Node 1 is damaged, and node 3 lags.
 
-use raft::eraftpb::Entry;
-use raft_rocks::{RaftMachineStorage, keys};
+use std::io;
 
-use crate::cluster::{Cluster, address, retried, status_when, until};
+use raft::eraftpb::Entry;
+use raft_rocks::{CorruptionKind, RaftMachineStorage, RaftStore, keys};
+use raft_rocks_driver::{Command, SnapshotSource, StateMachine, Writes};
+
+use crate::cluster::{Cluster, address, node_options, prepare, retried, status_when, until};
+use crate::machines::FAMILY;
 
 const COMMANDS: usize = 20;
 
@@ -124,4 +128,97 @@ async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
     let node = cluster.node(1);
     until("the stop", || async { node.stop_cause() }).await;
     assert!(node.stopped().await.is_damage());
+}
+
+const KEY: &[u8] = b"key";
+
+type ReadValue = fn(&RaftStore) -> raft_rocks::Result<Option<Vec<u8>>>;
+
+/// A machine whose snapshot is a value in the store.
+struct StoredValue(RaftStore, ReadValue);
+
+impl StateMachine for StoredValue {
+    fn apply_batch(
+        &mut self,
+        commands: &[Command<'_>],
+        _: &mut Writes,
+    ) -> io::Result<Vec<Vec<u8>>> {
+        Ok(vec![Vec::new(); commands.len()])
+    }
+
+    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+        let (store, read) = (self.0.clone(), self.1);
+        Ok(Box::new(move |out| {
+            out.write_all(&read(&store).map_err(io::Error::other)?.unwrap_or_default())
+        }))
+    }
+
+    fn restore_from(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes the value to a table, and flips a bit in its block.
+fn store_damaged_value(storage: &RaftMachineStorage) {
+    storage.batch().put(FAMILY, KEY, [7; 100]).write().unwrap();
+    let database = storage.store().raw_database();
+    database
+        .flush_cf(&database.cf_handle(FAMILY).unwrap())
+        .unwrap();
+    let mut tables = database.live_files().unwrap().into_iter();
+    let table = tables
+        .find(|table| table.column_family_name == FAMILY)
+        .unwrap();
+    let path = database.path().join(table.name.trim_start_matches('/'));
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[10] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+/// Checks that a failed snapshot leads to the status on which the remedies act.
+async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
+    let mut cluster = Cluster::empty();
+    // The scrub runs only after a report.
+    cluster.store_options.scrub_bytes_per_second = Some(0);
+    let (storage, transport) = (cluster.store(1), cluster.network.endpoint(address(1)));
+    let store = storage.store();
+    let machine = StoredValue(store.clone(), read);
+    let builder = prepare(storage.clone(), machine, transport, node_options(1));
+    let node = builder.unwrap().bootstrap(1).unwrap();
+    retried("a proposal", || node.propose("before the snapshot")).await;
+    store_damaged_value(&storage);
+    assert_eq!(store.scrub_status(), Some(Default::default()));
+
+    node.snapshot_now();
+    status_when(&node, "a failed snapshot", |status| {
+        status.raft.snapshot_failures > 0
+    })
+    .await;
+    until("confirmed damage", || async {
+        store.scrub_status()?.damage
+    })
+    .await;
+    assert_eq!(store.damage()[0].family, FAMILY);
+    retried("a proposal", || node.propose("after the snapshot")).await;
+}
+
+#[tokio::test]
+async fn snapshot_of_a_damaged_table_starts_the_scrub() {
+    assert_snapshot_starts_the_scrub(|store| store.database().get(FAMILY, KEY)).await;
+}
+
+/// The store does not see this read fail, so it depends on the report of the driver.
+#[tokio::test]
+async fn snapshot_of_a_damaged_table_starts_the_scrub_after_a_raw_read() {
+    assert_snapshot_starts_the_scrub(|store| {
+        let database = store.raw_database();
+        let value = database.get_cf(&database.cf_handle(FAMILY).unwrap(), KEY);
+        value.map_err(|e| raft_rocks::Error::Corruption {
+            kind: CorruptionKind::Database,
+            key: FAMILY.to_owned(),
+            expected: "a value".to_owned(),
+            found: e.to_string(),
+        })
+    })
+    .await;
 }
