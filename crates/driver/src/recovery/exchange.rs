@@ -1,6 +1,6 @@
 //! Requests and responses between the supervisors of two hosts. They need no running group.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -72,6 +72,8 @@ pub(super) struct MemberReport {
     /// The learners that the leader is about to promote.
     #[prost(uint64, repeated, tag = "6")]
     pub promoted: Vec<u64>,
+    #[prost(btree_map = "uint64, uint64", tag = "7")]
+    pub commit_zones: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]

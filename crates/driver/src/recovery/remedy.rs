@@ -1,6 +1,6 @@
 //! Chooses the remedy for a damaged store. Pure: the supervisor and the simulator run this function.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::ConfState;
 
@@ -52,6 +52,8 @@ pub struct Report {
     pub conf_state: ConfState,
     /// The learners that the leader promotes by itself, perhaps just after this report.
     pub promoted: Vec<NodeId>,
+    /// The [zones](crate::PeerOptions::commit_zones) that apply while this member leads.
+    pub commit_zones: BTreeMap<u64, u64>,
     /// Whether its host neither suspects damage in any group nor has a stalled disk.
     pub is_intact: bool,
 }
@@ -59,13 +61,14 @@ pub struct Report {
 impl Report {
     /// Returns the report of the node with this status. A leader does not count while a change is pending,
     /// which may remove it or another intact voter.
-    pub fn new(status: &RaftStatus, is_intact: bool) -> Self {
+    pub fn new(status: &RaftStatus, commit_zones: BTreeMap<u64, u64>, is_intact: bool) -> Self {
         let mut promoted = status.conf_state.get_learners().to_vec();
         promoted.retain(|id| status.membership.node(*id).is_some_and(|node| node.promote));
         Report {
             id: status.id,
             conf_state: status.conf_state.clone(),
             promoted,
+            commit_zones,
             is_intact: is_intact && !status.has_pending_change,
         }
     }
@@ -89,7 +92,8 @@ pub struct GroupReports {
 /// Invariants of the result:
 /// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a majority of each
 ///    known configuration, also after the promotion of a learner. The damaged node is never one of them, under
-///    any of its ids.
+///    any of its ids. These voters also satisfy the commit zones of every report: the join of the replacement
+///    needs a commit.
 /// 2. A store that serves is closed under the same condition, so that its groups stay available. The exception
 ///    is the first repair for a node that has stopped: its group may need that node.
 /// 3. A remedy that keeps the store precedes its replacement.
@@ -166,6 +170,17 @@ pub enum Obstacle {
         /// The voters of one configuration, ascending.
         voters: Vec<NodeId>,
     },
+    /// The intact voters of a group are a majority, but its commit zones also need another voter.
+    #[error(
+        "the intact voters {intact:?} of group {group} do not span two commit zones; start a voter of another zone, \
+         or restart the members without zones"
+    )]
+    NoSecondZone {
+        /// The group.
+        group: GroupId,
+        /// The intact voters, ascending.
+        intact: Vec<NodeId>,
+    },
     /// A group has removed this node, and would not accept its replacement.
     #[error("group {group} does not have this node as a member")]
     NotMember {
@@ -178,7 +193,9 @@ impl Obstacle {
     /// Returns the group that lacks intact members, if later reports can remove the obstacle.
     pub fn awaited_group(&self) -> Option<GroupId> {
         match self {
-            Obstacle::NoLeader { group } | Obstacle::NoMajority { group, .. } => Some(*group),
+            Obstacle::NoLeader { group }
+            | Obstacle::NoMajority { group, .. }
+            | Obstacle::NoSecondZone { group, .. } => Some(*group),
             Obstacle::Disabled
             | Obstacle::TooManyReplacements
             | Obstacle::NoGroups
@@ -241,13 +258,17 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
         .filter(is_intact)
         .map(|report| report.id)
         .collect();
+    let check_voters = |voters: &[u64]| {
+        check_majority(group, voters, &intact)?;
+        reports().try_for_each(|report| check_zones(group, voters, &intact, &report.commit_zones))
+    };
     // The configurations of the others may be later ones.
     for conf_state in reports()
         .map(|report| &report.conf_state)
         .chain(&known.conf_state)
     {
         for voters in [conf_state.get_voters(), conf_state.get_voters_outgoing()] {
-            check_majority(group, voters, &intact)?;
+            check_voters(voters)?;
         }
     }
     for report in reports() {
@@ -257,7 +278,7 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
             let mut next = voters.to_vec();
             next.retain(|id| node_number(*id) != node_number(*learner));
             next.push(*learner);
-            check_majority(group, &next, &intact)?;
+            check_voters(&next)?;
         }
         if voters.is_empty() {
             return Err(Obstacle::NoLeader { group });
@@ -288,6 +309,29 @@ fn check_majority(group: GroupId, voters: &[u64], intact: &BTreeSet<u64>) -> Res
     })
 }
 
+/// Checks that an intact majority can commit under the rule of raft-rs for zones.
+fn check_zones(
+    group: GroupId,
+    voters: &[u64],
+    intact: &BTreeSet<u64>,
+    zones: &BTreeMap<u64, u64>,
+) -> Result<(), Obstacle> {
+    let zone = |id: &u64| zones.get(id).or_else(|| zones.get(&node_number(*id)));
+    let all_zones: BTreeSet<_> = voters.iter().map(zone).collect();
+    let is_one_zone = all_zones.len() == 1 && !all_zones.contains(&None);
+    let is_complete = voters.iter().all(|id| intact.contains(id));
+    let intact: Vec<u64> = intact
+        .iter()
+        .copied()
+        .filter(|id| voters.contains(id))
+        .collect();
+    let intact_zones: BTreeSet<_> = intact.iter().filter_map(zone).collect();
+    if zones.is_empty() || is_one_zone || is_complete || intact_zones.len() >= 2 {
+        return Ok(());
+    }
+    Err(Obstacle::NoSecondZone { group, intact })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -306,6 +350,7 @@ mod tests {
             id: *id,
             conf_state: conf_state.clone(),
             promoted: Vec::new(),
+            commit_zones: BTreeMap::new(),
             is_intact: true,
         };
         GroupReports {
@@ -382,6 +427,64 @@ mod tests {
         assert!(!with_learner(&[1, 2, 3], &[2, 3], 4));
         assert!(with_learner(&[1, 2, 3], &[2, 3, 4], 4));
         assert!(with_learner(&[1, 2, 3], &[2, 3], 1_000_000_001));
+    }
+
+    fn in_zones(mut known: GroupReports, zones: &[(u64, u64)]) -> [GroupReports; 1] {
+        for report in &mut known.reports {
+            report.commit_zones = zones.iter().copied().collect();
+        }
+        [known]
+    }
+
+    #[test]
+    fn replacement_needs_intact_voters_of_two_zones() {
+        let three = |zones| is_replaced(&in_zones(group(&[1, 2, 3], &[], &[2, 3]), zones));
+        assert!(three(&[(1, 7), (2, 7), (3, 8)]));
+        assert!(
+            !three(&[(1, 8), (2, 7), (3, 7)]),
+            "the last voter of a zone"
+        );
+        assert!(
+            three(&[(1, 7), (2, 7), (3, 7), (4, 8)]),
+            "voters of one zone"
+        );
+        assert!(three(&[(2, 7), (3, 8)]));
+        assert!(!three(&[(2, 7), (3, 7)]), "commits wait for all voters");
+        assert!(!three(&[(4, 7)]), "commits wait for all voters");
+
+        let zones = [(1, 8), (2, 7), (3, 7), (4, 7), (5, 8)];
+        let replaces = |known| is_replaced(&in_zones(known, &zones));
+        let later = 1_000_000_005;
+        assert!(!replaces(group(&[1, 2, 3, 4, 5], &[], &[2, 3, 4])));
+        assert!(replaces(group(&[1, 2, 3, 4, 5], &[], &[2, 3, 5])));
+        assert!(replaces(group(&[1, 2, later], &[], &[2, later])));
+        assert!(!replaces(group(&[2, 3, 5], &[1, 2, 3], &[2, 3, 5])));
+        let mut learner = group(&[2, 3], &[], &[2, 3]);
+        for report in &mut learner.reports {
+            report.conf_state.set_learners(vec![1]);
+        }
+        assert!(is_replaced(&in_zones(learner.clone(), &[(2, 7)])));
+        assert!(replaces(learner.clone()));
+        learner.reports[0].promoted = vec![1];
+        assert!(!replaces(learner));
+    }
+
+    #[test]
+    fn last_voter_of_a_zone_serves_while_any_member_has_the_zones() {
+        let zones = [(1, 8), (2, 7), (3, 7)];
+        let mut groups = in_zones(group(&[1, 2, 3], &[], &[2, 3]), &zones);
+        let decide = |groups: &[_]| {
+            let mut situation = closed(Damage::Latent, groups);
+            situation.is_serving = true;
+            remedy(&situation)
+        };
+        let (group, intact) = (7, vec![2, 3]);
+        let serves = Remedy::KeepRunning(Obstacle::NoSecondZone { group, intact });
+        for member in 0..2 {
+            assert_eq!(decide(&groups), serves);
+            groups[0].reports[member].commit_zones.clear();
+        }
+        assert_eq!(decide(&groups), Remedy::Close);
     }
 
     #[test]

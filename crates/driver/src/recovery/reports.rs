@@ -57,6 +57,7 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
                     id,
                     conf_state,
                     promoted: member.promoted,
+                    commit_zones: member.commit_zones,
                     is_intact,
                 });
                 peers.push((member.group, member.peers));

@@ -123,6 +123,47 @@ async fn host_with_damage_in_another_group_is_not_counted() {
     third.assert_complete(3).await;
 }
 
+/// The store was set aside, although the group could not commit the join of its replacement.
+#[tokio::test(flavor = "multi_thread")]
+async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
+    let [mut first, mut second, mut third] = start_hosts(&[(1, THREE)]).await;
+    for host in [&mut first, &mut second] {
+        host.stop().await;
+        host.commit_zones = [(1, 7), (2, 7), (3, 8)].into();
+        host.start();
+    }
+    // A leader serves reads only after a commit in its term, which needs the third host.
+    let node = first.voter(1).await;
+    until("the leadership", async || {
+        let _ = node.transfer_leader(1).await;
+        (node.leader().leader == Some(1)).then_some(())
+    })
+    .await;
+    drop(node);
+    first.assert_complete(1).await;
+    third.stop().await;
+    damage_database(third.dir.path());
+    let (group, intact) = (1, vec![1, 2]);
+    let expected = Obstacle::NoSecondZone { group, intact };
+    // On a slow machine, reports may be late, or impossible after an election.
+    let found = obstacle(&mut third).await;
+    assert!(
+        found == expected
+            || matches!(
+                found,
+                Obstacle::NoLeader { .. } | Obstacle::NoMajority { .. }
+            ),
+        "{found}"
+    );
+    for host in [&mut first, &mut second] {
+        host.stop().await;
+        host.commit_zones.clear();
+        host.start();
+    }
+    third.start();
+    third.assert_complete(REPLACED + 3).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_record_is_completed_with_groups_that_are_not_started() {
     let [_first, _second, mut third] = start_hosts(&[(1, THREE), (2, &[2, 3])]).await;

@@ -58,6 +58,7 @@ pub struct TestHost {
     pub id: u64,
     pub dir: TempDir,
     pub options: RecoveryOptions,
+    pub commit_zones: BTreeMap<u64, u64>,
     /// The groups that the application starts.
     pub groups: BTreeMap<u64, Origin>,
     host: Host,
@@ -81,6 +82,7 @@ impl TestHost {
             id,
             dir: tempfile::tempdir().unwrap(),
             options,
+            commit_zones: BTreeMap::new(),
             groups: BTreeMap::new(),
             host,
             _port,
@@ -102,8 +104,18 @@ impl TestHost {
             watch::channel(()),
         );
         *run.lock() = Run::default();
-        let application =
-            move |store| serve(store, groups.clone(), Arc::clone(&run), stopped.clone());
+        let mut node = NodeOptions::default();
+        (node.log.keep_entries, node.log.keep_entries_max) = (1, 1);
+        node.peer.commit_zones = self.commit_zones.clone();
+        let application = move |store| {
+            serve(
+                store,
+                groups.clone(),
+                node.clone(),
+                Arc::clone(&run),
+                stopped.clone(),
+            )
+        };
         let task = tokio::spawn(async move { supervise(&host, dir, options, application).await });
         self.supervisor = Some((stop, task));
     }
@@ -173,13 +185,12 @@ impl TestHost {
 async fn serve(
     store: Store,
     groups: BTreeMap<u64, Origin>,
+    options: NodeOptions,
     run: Arc<Mutex<Run>>,
     mut stopped: watch::Receiver<()>,
 ) -> Result<(), RecoveryError> {
     run.lock().calls += 1;
     run.lock().store = Some(store.clone());
-    let mut options = NodeOptions::default();
-    (options.log.keep_entries, options.log.keep_entries_max) = (1, 1);
     let start = |(group, origin)| {
         let (store, options) = (store.clone(), options.clone());
         async move {

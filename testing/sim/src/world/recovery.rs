@@ -13,7 +13,7 @@ use raft_rocks_driver::{Consistency, node_number};
 
 use super::event::{Event, Then};
 use super::{REST, Step, World};
-use crate::checks::{Broken, is_quorum};
+use crate::checks::Broken;
 use crate::group::Group;
 use crate::host::Recovery;
 use crate::network::{MILLISECOND, Time};
@@ -148,9 +148,10 @@ impl<S: SimStore> World<S> {
         else {
             return;
         };
+        let zones = self.group.node_options.peer.commit_zones.clone();
         let (group, is_intact) = (self.group.id, !self.is_damaged(id));
         if let Some(recovery) = self.recovery(host).filter(|of| of.asked_at == asked_at) {
-            let report = Report::new(&status.raft, is_intact);
+            let report = Report::new(&status.raft, zones, is_intact);
             recovery.reports.entry(group).or_default().push(report);
         }
     }
@@ -228,9 +229,7 @@ impl<S: SimStore> World<S> {
         self.on_host(host, |world, id| {
             groups += 1;
             world.check_replaceable(id, asked_at)?;
-            world.replace_store(id)?;
-            world.remove_zones();
-            Ok(())
+            world.replace_store(id)
         })?;
         self.host(host).recovery = None;
         self.count("damaged store replaced");
@@ -240,15 +239,6 @@ impl<S: SimStore> World<S> {
             self.count("store of several groups replaced");
         }
         Ok(())
-    }
-
-    /// Removes the commit zones, as an operator must if a zone has lost its last voter.
-    fn remove_zones(&mut self) {
-        self.group.node_options.peer.commit_zones.clear();
-        let ids: Vec<u64> = self.group.nodes.keys().copied().collect();
-        for id in ids {
-            self.report(id, 0, Input::CommitZones(BTreeMap::new()));
-        }
     }
 
     /// Checks that a group can do without the store of a node. Damage after the request for reports is a
@@ -273,7 +263,7 @@ impl<S: SimStore> World<S> {
             }
         }
         match checks.latest_configuration() {
-            Some((_, conf_state)) if !is_quorum(conf_state, is_intact) => {
+            Some((_, conf_state)) if !self.can_commit(conf_state, is_intact) => {
                 let found = format!("{lost} is replaced in {conf_state:?}\n{}", self.describe());
                 Err(("a replaced store leaves an intact quorum", found))
             }
