@@ -145,17 +145,20 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
 }
 
 /// Runs a node until `stop` completes or the node stops by itself. If its store is damaged, repairs or
-/// replaces it and runs the node again.
+/// replaces it and runs the node again. After `stop`, the store is closed at the return, also during a remedy.
 ///
 /// # Errors
 /// Returns why the node cannot start or has stopped by itself, and a remedy.
-pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> anyhow::Result<()> {
+pub async fn run_until(
+    settings: Settings,
+    stop: impl Future<Output = Stop> + Send,
+) -> anyhow::Result<()> {
     let settings = Arc::new(settings);
     let endpoint = Endpoint::start(&settings).await?;
     let request = &watch::Sender::new(None);
     // The result of the node that was stopped on request. It is locked while a node starts or runs.
     let outcome = &Mutex::new(Ok(()));
-    let supervised = supervised(&settings, endpoint.host(), |store| {
+    let run = |store| {
         let (settings, endpoint) = (&settings, &endpoint);
         async move {
             let mut outcome = outcome.lock().await;
@@ -168,7 +171,7 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
             // No remedy begins after the request.
             std::future::pending().await
         }
-    });
+    };
     let stopped = async {
         let how = stop.await;
         tracing::info!("shutting down");
@@ -176,10 +179,7 @@ pub async fn run_until(settings: Settings, stop: impl Future<Output = Stop>) -> 
         // The store must be closed before the process ends, so a start is completed. A remedy is not.
         std::mem::replace(&mut *outcome.lock().await, Ok(()))
     };
-    let result = tokio::select! {
-        result = supervised => result,
-        result = stopped => result,
-    };
+    let result = supervised(&settings, endpoint.host(), run, stopped).await;
     let how = request.borrow().unwrap_or(Stop::Shutdown);
     match how {
         Stop::Shutdown => result.and(endpoint.stop().await),

@@ -61,7 +61,7 @@ impl Instance {
             let (settings, endpoint) = (&settings, &endpoint);
             async move { Instance::start_on(settings, endpoint, &store, pending()).await }
         };
-        match supervised(&settings, endpoint.host(), start).await {
+        match supervised(&settings, endpoint.host(), start, pending()).await {
             Ok(instance) => Ok(Instance {
                 endpoint: Some(endpoint),
                 ..instance

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use parking_lot::Mutex;
 use raft_rocks_driver::Host;
-use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
+use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise_until};
 
 use crate::kv::FAMILY;
 use crate::settings::config::{Backend, OnDamage, Settings};
@@ -19,17 +19,20 @@ const REPAIRS_PER_REPLACEMENT: usize = 2;
 const LEADER_TICKS: u64 = 100;
 
 /// Calls `run` with the store of the data directory, and again after each remedy for its damage.
+/// Returns the result of `stop` if that completes first, once no remedy uses the store.
 ///
 /// # Errors
 /// The last error of `run`, with the reason why no remedy is left.
-pub fn supervised<T: Send, F, R>(
+pub fn supervised<T: Send, F, R, S>(
     settings: &Settings,
     host: &Host,
     run: R,
-) -> impl Future<Output = anyhow::Result<T>> + Send + use<T, F, R>
+    stop: S,
+) -> impl Future<Output = anyhow::Result<T>> + Send + use<T, F, R, S>
 where
     F: Future<Output = anyhow::Result<T>> + Send,
     R: Fn(Store) -> F + Send,
+    S: Future<Output = anyhow::Result<T>> + Send,
 {
     // The error must outlive a refusal of the supervisor, which gets `None` in its place.
     let last = Arc::new(Mutex::new(None));
@@ -53,7 +56,13 @@ where
         recovery_options(settings),
     );
     async move {
-        let result = supervise(&host, dir, options, run).await;
+        let stop = async {
+            stop.await.map_err(|error| {
+                *last.lock() = Some(error);
+                None
+            })
+        };
+        let result = supervise_until(&host, dir, options, run, stop).await;
         conclude(result, last.lock().take())
     }
 }

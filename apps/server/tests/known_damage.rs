@@ -10,14 +10,17 @@ mod common;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use common::{Cluster, Connect, until};
-use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
+use raft_rocks::{DamageCallback, keys};
 use raft_rocks_grpc::ClusterClient;
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_server::cli::{Stop, run_until};
 use raft_rocks_server::settings::config::Settings;
+use raft_rocks_testkit::until_blocking;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -227,5 +230,38 @@ async fn applied_entry_that_the_start_skips_is_repaired_after_the_scrub() {
     node.halt().await;
     let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
     assert!(editor.damaged_entries(0).unwrap().is_empty());
+    cluster.shutdown().await;
+}
+
+/// The thread of the remedy still had the store, so a restart within the process found it locked.
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_during_a_remedy_releases_the_store() {
+    let (cluster, node) = start().await;
+    let mut settings = node.halt().await;
+    // The scrub reports the damage first, and the verification of the closed store second.
+    let reports = Arc::new(AtomicUsize::new(0));
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let (count, may_continue) = (Arc::clone(&reports), Arc::clone(&is_stopped));
+    settings.store.on_damage = Some(DamageCallback::new(move |_| {
+        if count.fetch_add(1, Ordering::SeqCst) == 1 {
+            until_blocking("the stop", || {
+                may_continue.load(Ordering::SeqCst).then_some(())
+            });
+        }
+    }));
+    let node = Program::start(settings);
+    node.until("its restart", |_| true).await;
+    node.damage(false);
+    node.client().await.unwrap().scrub().await.unwrap();
+    until("the verification", || async {
+        (reports.load(Ordering::SeqCst) > 1).then_some(())
+    })
+    .await;
+    let dir = node.settings.config.dir.join("store");
+    assert!(Locked::take(&dir).is_err());
+    node.stop.send(Stop::Halt).unwrap();
+    is_stopped.store(true, Ordering::SeqCst);
+    node.task.await.unwrap().unwrap();
+    Locked::take(&dir).unwrap();
     cluster.shutdown().await;
 }

@@ -36,5 +36,5 @@ pub use self::{
     error::RecoveryError,
     options::RecoveryOptions,
     store::{Origin, Store},
-    supervisor::supervise,
+    supervisor::{supervise, supervise_until},
 };

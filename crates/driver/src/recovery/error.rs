@@ -103,15 +103,6 @@ pub(super) async fn blocking<T: Send + 'static>(
     joined(tokio::task::spawn_blocking(work).await)
 }
 
-/// Drops a value whose destructor blocks, as the last handle of a store does.
-pub(super) async fn drop_blocking(value: impl Send + 'static) -> Result<()> {
-    blocking(move || {
-        drop(value);
-        Ok(())
-    })
-    .await
-}
-
 /// Returns the damage that an error or one of its sources proves; a failed read is of the kind `read`.
 pub(super) fn damage_of(error: &(dyn StdError + 'static), read: Damage) -> Option<Damage> {
     successors(Some(error), |error| (*error).source()).find_map(|error| {

@@ -10,7 +10,7 @@ use raft_rocks::{EntryId, RaftStore, ScrubPosition, SuppliedEntries, VerifyOnOpe
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::error::{RecoveryError, Result, blocking};
+use super::error::{RecoveryError, Result};
 use super::exchange::{Content, EntriesRequest};
 use super::record::{GroupRecord, add_now};
 use super::site::{Site, stored_member};
@@ -50,7 +50,10 @@ pub(super) async fn await_closed(site: &Site) -> Result<()> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
         let dir = site.store_dir();
-        match blocking(move || Ok(Locked::take(&dir).map(drop))).await? {
+        match site
+            .blocking(move || Ok(Locked::take(&dir).map(drop)))
+            .await?
+        {
             Err(raft_rocks::Error::Locked { .. }) if Instant::now() < deadline => {
                 sleep(CLOSE_PAUSE).await
             }
@@ -63,8 +66,9 @@ pub(super) async fn await_closed(site: &Site) -> Result<()> {
 
 /// Opens the closed store, and completes the record from it. The host supplies its entries until the drop.
 pub(super) async fn edit(site: &Arc<Site>) -> Result<Arc<Editor>> {
-    let site = Arc::clone(site);
-    blocking(move || {
+    let shared = Arc::clone(site);
+    site.blocking(move || {
+        let site = shared;
         let editor = Arc::new(Locked::take(&site.store_dir())?.edit(None)?);
         let mut stored = Vec::new();
         for group in editor.groups()? {
@@ -110,13 +114,14 @@ pub(super) async fn repair(site: &Arc<Site>) -> Result<bool, Failure> {
     let repaired = repair_groups(site, &editor).await;
     let editor = release(site, editor).await;
     let may_rewrite = repaired.is_ok();
-    let has_new_tables =
-        blocking(move || Ok(may_rewrite && editor.replace_damaged_tables()?)).await?;
+    let has_new_tables = site
+        .blocking(move || Ok(may_rewrite && editor.replace_damaged_tables()?))
+        .await?;
     Ok(repaired? || has_new_tables)
 }
 
 async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, Failure> {
-    let mut pending = with(editor, |editor| Ok(editor.groups()?)).await?;
+    let mut pending = with(site, editor, |editor| Ok(editor.groups()?)).await?;
     let (mut has_changed, mut deadline) = (false, None);
     loop {
         let mut copier = Copier {
@@ -149,11 +154,12 @@ async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, F
 }
 
 async fn with<T: Send + 'static>(
+    site: &Site,
     editor: &Arc<Editor>,
     work: impl FnOnce(&Editor) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let editor = Arc::clone(editor);
-    blocking(move || work(&editor)).await
+    site.blocking(move || work(&editor)).await
 }
 
 /// One attempt to repair some groups.
@@ -173,7 +179,7 @@ impl Copier<'_> {
         };
         // Second choice, because other members may still need old entries.
         let is_in_store = self.site.options.machines_in_store;
-        let discarded = with(self.editor, move |editor| {
+        let discarded = with(self.site, self.editor, move |editor| {
             Ok(editor.discard_unneeded(group, is_in_store)?)
         });
         if !matches!(discarded.await, Ok(true)) {
@@ -187,16 +193,18 @@ impl Copier<'_> {
 
     /// Replaces all damaged entries of a group by those of other members. Returns whether there were any.
     async fn copy_entries(&mut self, group: u64) -> Result<bool, Failure> {
-        let damaged = with(
-            self.editor,
-            move |editor| Ok(editor.damaged_entries(group)?),
-        )
+        let damaged = with(self.site, self.editor, move |editor| {
+            Ok(editor.damaged_entries(group)?)
+        })
         .await?;
         if damaged.is_empty() {
             return Ok(false);
         }
         let names: Vec<_> = damaged.iter().map(ToString::to_string).collect();
-        let identity = with(self.editor, move |editor| identity_in(editor, group)).await?;
+        let identity = with(self.site, self.editor, move |editor| {
+            identity_in(editor, group)
+        })
+        .await?;
         let identity = identity.ok_or(Failure::NoIdentity(group))?;
         let (mut entries, mut sources, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
         for mut damaged in damaged {
@@ -212,7 +220,10 @@ impl Copier<'_> {
                 entries.push(supplied);
             }
         }
-        with(self.editor, move |editor| Ok(editor.heal(group, &entries))).await??;
+        with(self.site, self.editor, move |editor| {
+            Ok(editor.heal(group, &entries))
+        })
+        .await??;
         let (names, sources) = (names.join(", "), Vec::from_iter(sources).join(", "));
         log::warn!(
             "the store was damaged: copied {names} of group {group} from {sources}; no data is lost"
@@ -279,7 +290,7 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
     options.verify = VerifyOnOpen::Full;
     let (_awaited, is_awaited) = tokio::sync::watch::channel(());
     let is_cancelled = move || is_awaited.has_changed().is_err();
-    blocking(move || {
+    site.blocking(move || {
         tools::forget_cached_pages(&dir);
         let store = RaftStore::open(&dir, options)?;
         for group in store.groups()? {
@@ -310,7 +321,7 @@ pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
     let groups = site.record.get(|record| record.groups.clone());
     let is_complete = groups.values().all(GroupRecord::was_voter);
     let (store, kept) = (site.store_dir(), site.dir.join(SET_ASIDE));
-    let fate = blocking(move || {
+    let fate = site.blocking(move || {
         if kept.exists() && !is_complete {
             tools::delete(&store)?;
             return Ok(format!(

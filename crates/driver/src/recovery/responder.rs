@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::error::{Result, blocking};
+use super::error::Result;
 use super::exchange::{Content, Entries, EntriesRequest, MemberReport, RecoveryMessage, Reports};
 use super::record::GroupRecord;
 use super::remedy::Report;
@@ -81,8 +81,8 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
             {
                 return None;
             }
-            let site = Arc::clone(site);
-            let read = blocking(move || Ok(entries(&site, &request))).await;
+            let shared = Arc::clone(site);
+            let read = site.blocking(move || Ok(entries(&shared, &request))).await;
             read.ok()?.map(Content::Entries)
         }
         Content::Reports(_) | Content::Entries(_) => None,

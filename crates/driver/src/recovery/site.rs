@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use raft_rocks::tools::{Editor, describe};
 use raft_rocks::{RaftStore, WeakStore};
+use tokio::sync::RwLock;
 
 use super::error::{Result, blocking, damage_of};
 use super::exchange::Exchange;
@@ -48,6 +49,8 @@ pub(super) struct Site {
     /// The worst damage since the store was opened.
     pub finding: Mutex<Option<Finding>>,
     pub repairs: AtomicU64,
+    /// Threads that use the store hold this for reading.
+    threads: Arc<RwLock<()>>,
 }
 
 impl Site {
@@ -63,7 +66,33 @@ impl Site {
             editor: Mutex::default(),
             finding: Mutex::default(),
             repairs: AtomicU64::new(0),
+            threads: Arc::default(),
         }
+    }
+
+    /// Runs blocking work on the store. The work continues if this future is dropped.
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let running = Arc::clone(&self.threads).read_owned().await;
+        // An abandoned result may hold the store, so it is dropped before the guard.
+        let (result, _running) = blocking(move || Ok((work(), running))).await?;
+        result
+    }
+
+    /// Drops a value that may close the store.
+    pub async fn drop_blocking(&self, value: impl Send + 'static) -> Result<()> {
+        self.blocking(move || {
+            drop(value);
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until all work of [`blocking`](Self::blocking) has ended.
+    pub async fn await_threads(&self) {
+        drop(self.threads.write().await);
     }
 
     pub fn store_dir(&self) -> PathBuf {
@@ -119,7 +148,8 @@ impl Site {
             if damage.is_none() && is_damaged(&store, group) {
                 // A failed write or sync must end the process, whatever else is damaged.
                 let store = store.clone();
-                damage = blocking(move || Ok(store.sync().is_ok().then_some(Damage::WhileRunning)))
+                damage = self
+                    .blocking(move || Ok(store.sync().is_ok().then_some(Damage::WhileRunning)))
                     .await?;
             }
             if let Some(damage) = damage {

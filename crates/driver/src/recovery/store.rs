@@ -12,7 +12,7 @@ use raft_rocks::{RaftMachineStorage, RaftStore};
 use tokio::sync::{RwLock, watch};
 use tokio::time::{sleep, timeout};
 
-use super::error::{RecoveryError, Result, blocking, drop_blocking, joined};
+use super::error::{RecoveryError, Result, blocking, joined};
 use super::record::GroupRecord;
 use super::remedy::Damage;
 use super::replicas::{AnyNode, StartedNode};
@@ -274,7 +274,9 @@ impl Store {
 
     /// Leaves it to the nodes to keep the store open.
     pub(super) async fn release(&self) -> Result<()> {
-        drop_blocking(self.run.opened.lock().await.take()).await
+        self.site
+            .drop_blocking(self.run.opened.lock().await.take())
+            .await
     }
 
     /// Runs an operation in a task of its own, before the close.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft_rocks::tools::{self, describe};
 use tokio::time::{Instant, sleep};
 
-use super::error::{RecoveryError, Result, blocking, drop_blocking};
+use super::error::{RecoveryError, Result, blocking};
 use super::options::RecoveryOptions;
 use super::record::{add_now, count_recent};
 use super::remedy::{Damage, GroupReports, Limits, Obstacle, Remedy, Situation, Tried, remedy};
@@ -50,15 +50,44 @@ pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E
     dir: impl AsRef<Path>,
     options: RecoveryOptions,
     // With `AsyncFnMut` the compiler cannot prove `Send` for a function that borrows.
-    mut run: impl FnMut(Store) -> F,
+    run: impl FnMut(Store) -> F,
+) -> Result<T, E> {
+    supervise_until(host, dir, options, run, std::future::pending()).await
+}
+
+/// Runs [`supervise`] until `stop` completes, and then returns the result of `stop`.
+///
+/// The stop drops `run` and abandons a remedy. Unlike a drop of the future, it waits until the threads of that remedy
+/// have released the store. Shut the nodes down before `stop` completes, so that the store is closed at the return.
+///
+/// # Errors
+/// The error of `stop`, or as [`supervise`].
+pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
+    host: &Host,
+    dir: impl AsRef<Path>,
+    options: RecoveryOptions,
+    run: impl FnMut(Store) -> F,
+    stop: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let (host, dir) = (host.clone(), dir.as_ref().to_owned());
     let site = blocking(move || Ok(Arc::new(Site::new(host, &dir, options)))).await?;
     responder::install(&site);
-    let mut supervisor = Supervisor::new(&site);
+    let result = tokio::select! {
+        result = run_with_remedies(&site, run) => return result,
+        result = stop => result,
+    };
+    site.await_threads().await;
+    result
+}
+
+async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
+    site: &Arc<Site>,
+    mut run: impl FnMut(Store) -> F,
+) -> Result<T, E> {
+    let mut supervisor = Supervisor::new(site);
     supervisor.repair_recorded_damage().await;
     loop {
-        let store = Store::new(&site);
+        let store = Store::new(site);
         let ended = {
             let mut running = pin!(run(store.clone()));
             tokio::select! {
@@ -92,7 +121,7 @@ pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E
                 supervisor.treat(&finding, was_serving).await?;
             }
             (None, Some(error)) => return Err(error),
-            (None, None) => repair::await_closed(&site).await?,
+            (None, None) => repair::await_closed(site).await?,
         }
     }
 }
@@ -292,7 +321,9 @@ impl<'a> Supervisor<'a> {
             sleep(POLL_INTERVAL).await;
         }
         if let Some(editor) = editor {
-            drop_blocking(repair::release(self.site, editor).await).await?;
+            self.site
+                .drop_blocking(repair::release(self.site, editor).await)
+                .await?;
         }
         Ok(decision)
     }
