@@ -195,6 +195,7 @@ mod tests {
             proposals: 0,
             reads: 0,
             stalled_ticks: 0,
+            commit_zones: Default::default(),
             has_pending_change: false,
             conf_state: ConfState::from((vec![1, 2], vec![])),
             membership: Membership::default(),

@@ -61,14 +61,14 @@ pub struct Report {
 impl Report {
     /// Returns the report of the node with this status. A leader does not count while a change is pending,
     /// which may remove it or another intact voter.
-    pub fn new(status: &RaftStatus, commit_zones: BTreeMap<u64, u64>, is_intact: bool) -> Self {
+    pub fn new(status: &RaftStatus, is_intact: bool) -> Self {
         let mut promoted = status.conf_state.get_learners().to_vec();
         promoted.retain(|id| status.membership.node(*id).is_some_and(|node| node.promote));
         Report {
             id: status.id,
             conf_state: status.conf_state.clone(),
             promoted,
-            commit_zones,
+            commit_zones: status.commit_zones.clone(),
             is_intact: is_intact && !status.has_pending_change,
         }
     }
@@ -173,7 +173,7 @@ pub enum Obstacle {
     /// The intact voters of a group are a majority, but its commit zones also need another voter.
     #[error(
         "the intact voters {intact:?} of group {group} do not span two commit zones; start a voter of another zone, \
-         or restart the members without zones"
+         or remove the zones on the members"
     )]
     NoSecondZone {
         /// The group.

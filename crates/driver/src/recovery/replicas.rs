@@ -23,40 +23,29 @@ pub(super) trait AnyNode: Send + Sync {
     /// Returns whether a linearizable read succeeds: the node reaches a leader, and has caught up.
     fn can_read(&self) -> Boxed<'_, bool>;
     fn membership(&self) -> Membership;
-    fn commit_zones(&self) -> BTreeMap<u64, u64>;
     fn stop_cause(&self) -> Option<Arc<Error>>;
     fn shutdown(&self) -> Boxed<'_, ()>;
 }
 
-/// A node with the commit zones of its options, which its status lacks.
-pub(super) struct StartedNode<M: StateMachine> {
-    pub node: Node<M>,
-    pub commit_zones: BTreeMap<u64, u64>,
-}
-
-impl<M: StateMachine> AnyNode for StartedNode<M> {
+impl<M: StateMachine> AnyNode for Node<M> {
     fn status(&self) -> Boxed<'_, Option<NodeStatus>> {
-        Box::pin(async { self.node.status().await.ok() })
+        Box::pin(async { Node::status(self).await.ok() })
     }
 
     fn can_read(&self) -> Boxed<'_, bool> {
-        Box::pin(async { self.node.read(Consistency::Linearizable).await.is_ok() })
+        Box::pin(async { self.read(Consistency::Linearizable).await.is_ok() })
     }
 
     fn membership(&self) -> Membership {
-        self.node.membership()
-    }
-
-    fn commit_zones(&self) -> BTreeMap<u64, u64> {
-        self.commit_zones.clone()
+        Node::membership(self)
     }
 
     fn stop_cause(&self) -> Option<Arc<Error>> {
-        self.node.stop_cause()
+        Node::stop_cause(self)
     }
 
     fn shutdown(&self) -> Boxed<'_, ()> {
-        Box::pin(self.node.shutdown())
+        Box::pin(Node::shutdown(self))
     }
 }
 

@@ -113,7 +113,7 @@ async fn report(group: u64, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Dur
     let GroupRecord {
         id, peers, cluster, ..
     } = GroupRecord::new(raft.id, &membership.cluster_id, &membership.nodes);
-    let own = Some(Report::new(raft, node.commit_zones(), true)).filter(|own| own.is_intact)?;
+    let own = Some(Report::new(raft, true)).filter(|own| own.is_intact)?;
     let report = MemberReport {
         group,
         cluster,

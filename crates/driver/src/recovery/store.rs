@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::error::{RecoveryError, Result, blocking, joined};
 use super::record::GroupRecord;
 use super::remedy::Damage;
-use super::replicas::{AnyNode, StartedNode};
+use super::replicas::AnyNode;
 use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::destruction::{adopt_records, destroy_replica};
@@ -361,7 +361,6 @@ impl Store {
                 return Err(RecoveryError::Running(group));
             }
             let (storage, host) = (this.list(group).await?, site.exchange.host.clone());
-            let commit_zones = options.peer.commit_zones.clone();
             let prepared = blocking(move || {
                 let builder = host.builder(storage, machine, options)?;
                 Ok((builder.identity()?, builder))
@@ -375,10 +374,7 @@ impl Store {
             .await;
             this.record_stored(group).await;
             let node = started?;
-            let erased: Arc<dyn AnyNode> = Arc::new(StartedNode {
-                node: node.clone(),
-                commit_zones,
-            });
+            let erased: Arc<dyn AnyNode> = Arc::new(node.clone());
             let weak = Arc::downgrade(&erased);
             site.replicas.insert(group, erased);
             tokio::spawn(keep_record(Arc::clone(site), group, weak));

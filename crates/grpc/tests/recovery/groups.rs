@@ -155,10 +155,8 @@ async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
             ),
         "{found}"
     );
-    for host in [&mut first, &mut second] {
-        host.stop().await;
-        host.commit_zones.clear();
-        host.start();
+    for host in [&first, &second] {
+        host.voter(1).await.set_commit_zones(Default::default());
     }
     third.start();
     third.assert_complete(REPLACED + 3).await;

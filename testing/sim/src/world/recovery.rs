@@ -148,10 +148,9 @@ impl<S: SimStore> World<S> {
         else {
             return;
         };
-        let zones = self.group.node_options.peer.commit_zones.clone();
         let (group, is_intact) = (self.group.id, !self.is_damaged(id));
         if let Some(recovery) = self.recovery(host).filter(|of| of.asked_at == asked_at) {
-            let report = Report::new(&status.raft, zones, is_intact);
+            let report = Report::new(&status.raft, is_intact);
             recovery.reports.entry(group).or_default().push(report);
         }
     }

@@ -116,6 +116,8 @@ pub struct RaftStatus {
     pub has_pending_change: bool,
     /// The configuration in force.
     pub conf_state: ConfState,
+    /// The [zones](crate::PeerOptions::commit_zones) that apply while this node leads.
+    pub commit_zones: BTreeMap<u64, u64>,
     /// The members.
     pub membership: Membership,
     /// On the leader, the replication progress of each node.

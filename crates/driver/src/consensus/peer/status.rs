@@ -43,6 +43,7 @@ impl<S: LogStore> Peer<S> {
             stalled_ticks: self.stalled_ticks(),
             has_pending_change: self.is_leader() && raft.has_pending_conf(),
             conf_state: self.conf_state.clone(),
+            commit_zones: self.options.commit_zones.clone(),
             membership: self.membership.clone(),
             progress,
         }
