@@ -57,6 +57,6 @@ pub mod core {
     pub use crate::model::request::{Proposal, Request, RequestKey, RequestResult, Response};
     pub use crate::protocol::transport::{Body, Envelope};
     pub use crate::replica::{
-        Action, Input, MemoryLimits, Output, PersistedHook, Refusal, Replica, ReplicaConfig,
+        Action, Input, MemoryLimits, PersistedHook, Refusal, Replica, ReplicaConfig,
     };
 }

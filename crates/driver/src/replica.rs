@@ -1,7 +1,7 @@
 //! One member of one group, without threads, clock or sockets. A host runs it, and so does the simulator.
 //!
-//! The caller passes any number of [`Input`]s, calls [`Replica::drain`], and carries out the [`Output`]:
-//! first its actions in order, then its responses. It drains again when [`Replica::has_more`], and at
+//! The caller passes any number of [`Input`]s, calls [`Replica::drain`], and carries out its [`Action`]s
+//! in order. It drains again when [`Replica::has_more`], and at
 //! [`Replica::deadline`]. After an error it calls [`Replica::stop`], and nothing else.
 //!
 //! Invariants:
@@ -26,10 +26,9 @@ use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 
 pub use self::messages::{
-    Action, Input, Leadership, MemoryLimits, NodeStatus, Output, PersistedHook, Refusal,
-    ReplicaConfig,
+    Action, Input, Leadership, MemoryLimits, NodeStatus, PersistedHook, Refusal, ReplicaConfig,
 };
-use self::requests::{Requests, Wait};
+use self::requests::{Caller, Requests, Wait};
 use crate::apply::applier::Applier;
 use crate::apply::comparison::Comparison;
 use crate::consensus::peer::{self, Committed, OnDurable, Peer};
@@ -93,7 +92,9 @@ pub struct Replica<S: LogStore, R> {
     refusals: HashSet<(NodeId, ReceiveError)>,
     packets_refused: u64,
     messages_dropped: u64,
-    out: Output<R>,
+    actions: Vec<Action<R>>,
+    /// They follow the other actions.
+    responses: Vec<Action<R>>,
 }
 
 impl<S: LogStore, R> Replica<S, R> {
@@ -144,7 +145,8 @@ impl<S: LogStore, R> Replica<S, R> {
             refusals: HashSet::new(),
             packets_refused: 0,
             messages_dropped: 0,
-            out: Output::default(),
+            actions: Vec::new(),
+            responses: Vec::new(),
         };
         replica.follow_membership()?;
         Ok(replica)
@@ -161,7 +163,7 @@ impl<S: LogStore, R> Replica<S, R> {
         match input {
             Input::Tick => self.tick(now),
             Input::Packet(packet) => self.receive(packet, now),
-            Input::Request(request, caller) => self.on_request(request, caller),
+            Input::Request(request, caller) => self.admit(request, Caller::Local(caller)),
             Input::Read(consistency, caller) => self.read(consistency, caller, now),
             Input::Persisted(number, result) => self.peer.on_persisted(number, result),
             Input::Fetched(context) => self.peer.on_fetched(context),
@@ -182,7 +184,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Returns the work since the last call. After a shutdown it fails with its cause.
-    pub fn drain(&mut self, now: Duration) -> Result<Output<R>> {
+    pub fn drain(&mut self, now: Duration) -> Result<Vec<Action<R>>> {
         if let Some((cause, _)) = self.stopping.take_if(|_| self.has_ended) {
             return Err(cause);
         }
@@ -202,7 +204,7 @@ impl<S: LogStore, R> Replica<S, R> {
         // The last responses and messages leave first.
         self.is_due = self.is_shut_down();
         self.has_ended = self.is_due;
-        Ok(std::mem::take(&mut self.out))
+        Ok(self.take_actions())
     }
 
     fn drain_peer(&mut self) -> Result<peer::Output> {
@@ -222,7 +224,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     fn carry_out(&mut self, output: peer::Output, now: Duration) -> Result<()> {
         let envelopes = self.book.envelopes(output.messages);
-        self.out.actions.extend(envelopes.map(Action::Send));
+        self.actions.extend(envelopes.map(Action::Send));
         for message in output.snapshots {
             let Some(to) = self.book.node(message.to) else {
                 self.peer
@@ -230,8 +232,7 @@ impl<S: LogStore, R> Replica<S, R> {
                 continue;
             };
             let envelope = self.book.envelope(to, Body::Raft(Vec::new()));
-            self.out
-                .actions
+            self.actions
                 .push(Action::SendSnapshot(Box::new(message), envelope));
         }
         if output.restore || output.committed.iter().any(|part| !part.changes.is_empty()) {
@@ -242,7 +243,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         if output.restore {
             self.apply_collected();
-            self.out.actions.push(Action::Restore);
+            self.actions.push(Action::Restore);
         }
         for part in output.committed {
             match &mut self.collected {
@@ -251,7 +252,7 @@ impl<S: LogStore, R> Replica<S, R> {
             }
         }
         let is_awaited = self.peer.is_leader()
-            || !self.out.responses.is_empty()
+            || !self.responses.is_empty()
             || self.requests.has(Wait::ENTRIES)
             || self.requests.has(Wait::MACHINE);
         if is_awaited
@@ -260,16 +261,15 @@ impl<S: LogStore, R> Replica<S, R> {
         {
             self.apply_collected();
         }
-        self.out.actions.extend(output.compact.map(Action::Compact));
-        self.out
-            .actions
+        self.actions.extend(output.compact.map(Action::Compact));
+        self.actions
             .extend(output.snapshot_wanted.then_some(Action::MakeSnapshot));
         Ok(())
     }
 
     fn apply_collected(&mut self) {
         let collected = self.collected.take().map(|(committed, ..)| committed);
-        self.out.actions.extend(collected.map(Action::Apply));
+        self.actions.extend(collected.map(Action::Apply));
     }
 
     /// Returns whether [`drain`](Self::drain) has work without another input.
@@ -312,7 +312,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let (term, leader) = (self.peer.term(), self.peer.leader());
         if self.leadership != (Leadership { term, leader }) {
             self.leadership = Leadership { term, leader };
-            self.out.actions.push(Action::Leadership(self.leadership));
+            self.actions.push(Action::Leadership(self.leadership));
         }
         self.finish_transfers();
     }
@@ -328,9 +328,7 @@ impl<S: LogStore, R> Replica<S, R> {
         self.book.set_membership(membership.clone());
         self.received.retain(|id| self.book.member(id).is_some());
         self.unreachable.retain(|id| self.book.node(*id).is_some());
-        self.out
-            .actions
-            .push(Action::Membership(membership.clone()));
+        self.actions.push(Action::Membership(membership.clone()));
         if membership.is_retired(self.peer.id()) {
             self.mark_removed(membership.successor(self.peer.id()).cloned());
         }
@@ -356,8 +354,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn save_identity(&mut self) {
-        self.out
-            .actions
+        self.actions
             .push(Action::SaveIdentity(self.book.identity.clone()));
     }
 
@@ -380,15 +377,20 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Ends all requests, because the node stops. No message leaves.
-    pub fn stop(&mut self) -> Output<R> {
+    pub fn stop(&mut self) -> Vec<Action<R>> {
         self.expire(u64::MAX);
         self.held.clear();
         self.unpersisted.resize(0);
-        self.out.actions.retain(|action| match action {
+        self.actions.retain(|action| match action {
             Action::Send(envelope) => matches!(envelope.packet.body, Body::Response(..)),
             action => matches!(action, Action::SaveIdentity(_)),
         });
-        std::mem::take(&mut self.out)
+        self.take_actions()
+    }
+
+    fn take_actions(&mut self) -> Vec<Action<R>> {
+        self.actions.append(&mut self.responses);
+        std::mem::take(&mut self.actions)
     }
 
     fn election_ticks(&self) -> u64 {
@@ -396,8 +398,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn send(&mut self, to: &NodeInfo, body: Body) {
-        self.out
-            .actions
+        self.actions
             .push(Action::Send(self.book.envelope(to, body)));
     }
 

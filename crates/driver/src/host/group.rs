@@ -28,7 +28,7 @@ use crate::model::log_store::LogStore;
 use crate::model::state_machine::StateMachine;
 use crate::protocol::snapshot_stream::Incoming;
 use crate::protocol::transport::SnapshotFrame;
-use crate::replica::{Action, Input, Output, Replica};
+use crate::replica::{Action, Input, Replica};
 
 /// The time after which a group lets others have its pool thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -65,9 +65,9 @@ pub(super) struct Group<S: LogStore, M: StateMachine> {
 }
 
 impl<S: LogStore, M: StateMachine> Group<S, M> {
-    pub(super) fn carry_out(self: &Arc<Self>, output: Output<Responder>) {
+    pub(super) fn carry_out(self: &Arc<Self>, actions: Vec<Action<Responder>>) {
         let (host, mailbox) = (&self.place.host, &self.place.mailbox);
-        for action in output.actions {
+        for action in actions {
             match action {
                 Action::Send(envelope) => host.send_for(mailbox, envelope),
                 Action::Apply(committed) => {
@@ -86,12 +86,12 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 }),
                 Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
                 Action::Membership(membership) => *mailbox.membership.lock() = membership,
+                Action::Respond((sender, permit), result) => {
+                    // First the place: the caller may need it at once. It may also have given up.
+                    drop(permit);
+                    drop(sender.send(result));
+                }
             }
-        }
-        for ((sender, permit), result) in output.responses {
-            // First the place: the caller may need it at once. It may also have given up.
-            drop(permit);
-            drop(sender.send(result));
         }
     }
 

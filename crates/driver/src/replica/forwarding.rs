@@ -177,8 +177,7 @@ impl<S: LogStore, R> Replica<S, R> {
             {
                 waiting.forwarding.was_repeated = true;
                 let body = body(Request::clone(request), self.incarnation, counter, term);
-                self.out
-                    .actions
+                self.actions
                     .push(Action::Send(self.book.envelope(to, body)));
             }
         }

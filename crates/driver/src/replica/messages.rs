@@ -120,7 +120,7 @@ impl Refusal {
 
 /// Work for the caller of a replica.
 #[derive(Debug)]
-pub enum Action {
+pub enum Action<R> {
     /// Send a packet.
     Send(Envelope),
     /// Apply entries in as many batches as they need, and report the progress of each.
@@ -141,22 +141,8 @@ pub enum Action {
     Leadership(Leadership),
     /// Publish the committed membership.
     Membership(Membership),
-}
-
-/// The actions of a replica, and the responses that follow them.
-#[derive(Debug)]
-pub struct Output<R> {
-    /// The actions, in order.
-    pub actions: Vec<Action>,
-    /// The results of this node's requests.
-    pub responses: Vec<(R, RequestResult)>,
-}
-
-impl<R> Default for Output<R> {
-    fn default() -> Self {
-        let (actions, responses) = Default::default();
-        Output { actions, responses }
-    }
+    /// Pass the result of a request to its caller.
+    Respond(R, RequestResult),
 }
 
 /// The leader that a node knows.

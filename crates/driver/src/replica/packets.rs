@@ -55,8 +55,7 @@ impl<S: LogStore, R> Replica<S, R> {
             Body::Snapshot(stream, frame) => {
                 if let Some(to) = self.book.node(from) {
                     let reply = self.book.envelope(to, Body::Raft(Vec::new()));
-                    self.out
-                        .actions
+                    self.actions
                         .push(Action::SnapshotFrame(stream, frame, reply));
                 }
             }
@@ -152,7 +151,7 @@ impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn report_digest(&mut self, digest: (Digest, ConfState)) {
         let report = self.comparison.add(digest);
         let send = |to| Action::Send(self.book.envelope(to, Body::Digest(report.clone())));
-        self.out.actions.extend(self.book.others().map(send));
+        self.actions.extend(self.book.others().map(send));
     }
 
     /// Compares the digest of another member, and stops this node if its state has diverged.

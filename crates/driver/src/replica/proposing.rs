@@ -13,7 +13,7 @@ use std::time::Duration;
 use raft_rocks::EntryId;
 
 use super::Replica;
-use super::messages::Output;
+use super::messages::Action;
 use super::requests::{Caller, Forwarding, Wait, Waiting};
 use crate::apply::applier::{AppliedEntry, Progress};
 use crate::consensus::peer::Consistency;
@@ -29,10 +29,6 @@ use crate::protocol::transport::{Body, encoded_len};
 const PROCESSED_BYTES_MAX: usize = 5 << 20;
 
 impl<S: LogStore, R> Replica<S, R> {
-    pub(super) fn on_request(&mut self, request: Request, caller: R) {
-        self.admit(request, Caller::Local(caller));
-    }
-
     pub(super) fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
         Waiting {
             caller,
@@ -221,7 +217,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Handles the applier's report, and returns the responses that it completes. It handles no Ready, so
     /// the applier's thread can call it and respond without a thread switch. Call it only after a
     /// [`drain`](Self::drain), not between one and its inputs.
-    pub fn on_applied(&mut self, progress: Progress) -> Output<R> {
+    pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
         self.peer.on_applied(progress.applied);
         match progress.entries {
             Some(entries) => entries.into_iter().for_each(|entry| self.settle(entry)),
@@ -245,7 +241,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         // A shutdown ends with the last request.
         self.is_due |= progress.checkpoint.is_some() || self.stopping.is_some();
-        std::mem::take(&mut self.out)
+        self.take_actions()
     }
 
     /// Ends the request of an applied entry, and those that can never be applied after it.
@@ -318,7 +314,7 @@ impl<S: LogStore, R> Replica<S, R> {
             *response = Response::Joined { id, membership };
         }
         match waiting.caller {
-            Caller::Local(caller) => self.out.responses.push((caller, result)),
+            Caller::Local(caller) => self.responses.push(Action::Respond(caller, result)),
             Caller::Remote(to, key) => {
                 self.send(&to, Body::Response(key, result.map(Response::fit_to_send)))
             }

@@ -14,8 +14,7 @@ use std::time::Duration;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use raft_rocks_driver::core::{
-    Action, Body, Envelope, Input, Output, Refusal, RequestResult, Response, SnapshotOutcome,
-    save_identity,
+    Action, Body, Envelope, Input, Refusal, RequestResult, Response, SnapshotOutcome, save_identity,
 };
 use raft_rocks_driver::{Error, HostOptions, LogStore, NodeOptions, Packet, RequestError};
 
@@ -172,9 +171,9 @@ impl Cluster {
         }
     }
 
-    fn carry_out(&mut self, n: u64, output: Output<String>) {
+    fn carry_out(&mut self, n: u64, actions: Vec<Action<String>>) {
         let mut reports = Vec::new();
-        for action in output.actions {
+        for action in actions {
             match action {
                 Action::Send(envelope) => reports.extend(self.send(n, envelope)),
                 Action::SendSnapshot(message, envelope) => {
@@ -211,10 +210,8 @@ impl Cluster {
                     }
                 }
                 Action::SnapshotFrame(..) => unreachable!("snapshots travel in one piece"),
+                Action::Respond(name, result) => self.respond(n, name, &result),
             }
-        }
-        for (name, result) in output.responses {
-            self.respond(n, name, &result);
         }
         if !reports.is_empty() {
             self.turn(n, reports);

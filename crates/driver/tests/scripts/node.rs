@@ -54,7 +54,7 @@ pub struct Process {
     /// The results of Readies, with their acknowledgements.
     pub persisted: mpsc::Receiver<(u64, raft_rocks::Result<Vec<Envelope>>)>,
     /// The actions that wait for the machine.
-    pub tasks: VecDeque<Action>,
+    pub tasks: VecDeque<Action<String>>,
     pub leadership: Leadership,
     /// The last description of the membership.
     pub members: String,

@@ -2,7 +2,7 @@
 
 use raft_rocks::RaftMessage;
 use raft_rocks_driver::Error;
-use raft_rocks_driver::core::{Action, Input, Output, SnapshotOutcome};
+use raft_rocks_driver::core::{Action, Input, SnapshotOutcome};
 
 use super::event::Event;
 use super::{Step, World, unexplained};
@@ -107,9 +107,9 @@ impl<S: SimStore> World<S> {
     }
 
     /// Checks that each turn adds at most two parts of committed entries of the allowed size.
-    pub(super) fn check_output_size(&mut self, id: u64, output: &Output<u64>) -> Step {
+    pub(super) fn check_output_size(&mut self, id: u64, output: &[Action<u64>]) -> Step {
         let mut entries = Vec::new();
-        for action in &output.actions {
+        for action in output {
             if let Action::Apply(committed) = action {
                 entries.extend(self.read_committed(id, committed)?);
             }

@@ -11,7 +11,7 @@ use crate::checks::Broken;
 use crate::network::{MILLISECOND, Time};
 use crate::node::{Caller, LONG_APPLY, LONG_SYNC, Node, ToApply};
 use crate::store::SimStore;
-use raft_rocks_driver::core::{Action, Committed, Input, Output, Request, save_identity};
+use raft_rocks_driver::core::{Action, Committed, Input, Request, save_identity};
 use raft_rocks_driver::{Error, Identity};
 
 impl<S: SimStore> World<S> {
@@ -175,7 +175,7 @@ impl<S: SimStore> World<S> {
         }
     }
 
-    pub(super) fn carry_out(&mut self, id: u64, output: Output<u64>) -> Step {
+    pub(super) fn carry_out(&mut self, id: u64, output: Vec<Action<u64>>) -> Step {
         match self.perform(id, output)? {
             Some(error) => self.stopped(id, error),
             None => Ok(()),
@@ -186,10 +186,10 @@ impl<S: SimStore> World<S> {
     pub(super) fn perform(
         &mut self,
         id: u64,
-        output: Output<u64>,
+        output: Vec<Action<u64>>,
     ) -> Result<Option<Error>, Broken> {
         let mut failure = None;
-        for action in output.actions {
+        for action in output {
             match action {
                 Action::Send(envelope) => self.send(id, envelope)?,
                 Action::SendSnapshot(message, envelope) => self.stream(id, *message, envelope)?,
@@ -210,10 +210,8 @@ impl<S: SimStore> World<S> {
                 }
                 // Streams have no frames here, and the checks ask the replica for the rest.
                 Action::SnapshotFrame(..) | Action::Leadership(_) | Action::Membership(_) => {}
+                Action::Respond(request, result) => self.finish(id, request, result)?,
             }
-        }
-        for (request, result) in output.responses {
-            self.finish(id, request, result)?;
         }
         Ok(failure)
     }
