@@ -124,7 +124,7 @@ impl<S: LogStore, R> Replica<S, R> {
             book: AddressBook::new(config.group, config.address, options.level, identity),
             preprocessor: applier.machine().preprocessor(),
             on_persisted: config.on_persisted,
-            requests: Requests::default(),
+            requests: Requests::new(),
             forwarded: 0,
             received: ReceivedRequests::default(),
             unreachable: HashSet::new(),
@@ -302,7 +302,7 @@ impl<S: LogStore, R> Replica<S, R> {
             self.peer.tick(now);
         }
         self.follow_addresses();
-        self.expire(self.peer.ticks());
+        self.expire(self.peer.ticks);
         if self.options.level > self.peer.membership().level {
             self.peer.raise_level(self.book.common_level());
         }
@@ -361,7 +361,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Hands over and completes the requests in progress. Damage takes precedence as the cause.
     fn begin_shutdown(&mut self, cause: Error) {
         if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
-            self.stopping = Some((cause, self.peer.ticks() + 2 * self.election_ticks()));
+            self.stopping = Some((cause, self.peer.ticks + 2 * self.election_ticks()));
             if let Some(to) = self.peer.status().successor() {
                 self.peer.transfer_leader(to);
             }
@@ -372,7 +372,7 @@ impl<S: LogStore, R> Replica<S, R> {
     fn is_shut_down(&self) -> bool {
         self.stopping.as_ref().is_some_and(|(_, until)| {
             let leads_others = self.peer.is_leader() && self.peer.status().successor().is_some();
-            self.peer.ticks() >= *until || (!leads_others && self.requests.len() == 0)
+            self.peer.ticks >= *until || (!leads_others && self.requests.len() == 0)
         })
     }
 

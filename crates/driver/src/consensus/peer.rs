@@ -60,8 +60,9 @@ pub struct Peer<S: LogStore> {
     /// A received snapshot and its index, for the Ready with its metadata.
     staged: Option<(u64, S::Staged)>,
     /// The applied index of the machine.
-    applied: u64,
-    ticks: u64,
+    pub(crate) applied: u64,
+    /// Since the start.
+    pub(crate) ticks: u64,
     /// On a leader, the tick of the last message, by sender.
     heard: HashMap<u64, u64>,
     /// The same, of the last response.
@@ -162,11 +163,6 @@ impl<S: LogStore> Peer<S> {
     /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.raw.raft.id
-    }
-
-    /// Returns the number of ticks since the start.
-    pub(crate) fn ticks(&self) -> u64 {
-        self.ticks
     }
 
     /// Returns the log store.
@@ -413,16 +409,6 @@ impl<S: LogStore> Peer<S> {
     /// ([`LogStore::set_async_fetch`]).
     pub(crate) fn on_fetched(&mut self, context: GetEntriesContext) {
         self.raw.on_entries_fetched(context);
-    }
-
-    /// Reports that the machine has reached `index`.
-    pub(crate) fn on_applied(&mut self, index: u64) {
-        self.applied = self.applied.max(index);
-    }
-
-    /// Returns the applied index of the machine.
-    pub(crate) fn applied(&self) -> u64 {
-        self.applied
     }
 }
 

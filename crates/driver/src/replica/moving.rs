@@ -36,7 +36,7 @@ impl<S: LogStore, R> Replica<S, R> {
             self.publish_address();
         }
         let period = ADDRESS_ELECTIONS * self.election_ticks();
-        if self.peer.ticks().is_multiple_of(period) {
+        if self.peer.ticks.is_multiple_of(period) {
             self.book.age();
         }
     }
@@ -52,7 +52,7 @@ impl<S: LogStore, R> Replica<S, R> {
         {
             return;
         }
-        let (ticks, group) = (self.peer.ticks() - 1, self.book.group);
+        let (ticks, group) = (self.peer.ticks - 1, self.book.group);
         if ticks == 0 {
             log::info!(
                 "node {id} tells group {group} its new description, with the address {address}"

@@ -30,13 +30,10 @@ const PROCESSED_BYTES_MAX: usize = 5 << 20;
 
 impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
+        let ticks = self.options.peer.request_ticks;
         Waiting {
             caller,
-            until: self
-                .peer
-                .ticks()
-                .saturating_add(self.options.peer.request_ticks)
-                .saturating_add(1),
+            until: ticks.saturating_add(self.peer.ticks + 1),
             request: None,
             joined: None,
             forwarding: Forwarding::default(),
@@ -166,7 +163,7 @@ impl<S: LogStore, R> Replica<S, R> {
             return self.finish(waiting, Err(MembershipError::UnknownNode(to).into()));
         }
         self.peer.transfer_leader(to);
-        waiting.until = self.peer.ticks() + 2 * self.election_ticks() + 1;
+        waiting.until = self.peer.ticks + 2 * self.election_ticks() + 1;
         self.requests.insert(Wait::Leader(to), waiting);
     }
 
@@ -208,7 +205,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn serve_reads(&mut self) {
-        let reached = Wait::Machine(0)..=Wait::Machine(self.peer.applied());
+        let reached = Wait::Machine(0)..=Wait::Machine(self.peer.applied);
         while let Some((_, waiting)) = self.requests.pop(reached.clone()) {
             self.finish_applied(waiting);
         }
@@ -218,7 +215,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// the applier's thread can call it and respond without a thread switch. Call it only after a
     /// [`drain`](Self::drain), not between one and its inputs.
     pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
-        self.peer.on_applied(progress.applied);
+        self.peer.applied = progress.applied;
         match progress.entries {
             Some(entries) => entries.into_iter().for_each(|entry| self.settle(entry)),
             None => {
@@ -304,7 +301,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Ends a request that needs no entry.
     fn finish_applied(&mut self, waiting: Waiting<R>) {
-        let (index, output) = (self.peer.applied(), None);
+        let (index, output) = (self.peer.applied, None);
         self.finish(waiting, Ok(Response::Applied(Applied { index, output })));
     }
 

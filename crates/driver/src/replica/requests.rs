@@ -74,22 +74,19 @@ pub(super) struct Requests<R> {
     remote: usize,
 }
 
-impl<R> Default for Requests<R> {
-    fn default() -> Self {
-        let (waiting, inserted, remote) = Default::default();
-        Requests {
-            waiting,
-            inserted,
-            remote,
-        }
-    }
-}
-
 fn keys(waits: Waits) -> RangeInclusive<(Wait, u64)> {
     (*waits.start(), 0)..=(*waits.end(), u64::MAX)
 }
 
 impl<R> Requests<R> {
+    pub(super) fn new() -> Self {
+        Requests {
+            waiting: BTreeMap::new(),
+            inserted: 0,
+            remote: 0,
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }
