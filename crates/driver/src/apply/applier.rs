@@ -22,7 +22,7 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use crate::apply::digest::{Digest, Digester};
 use crate::consensus::peer::Committed;
-use crate::model::error::{Error, Result};
+use crate::model::error::{Error, Result, decode};
 use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::Membership;
 use crate::model::request::RequestKey;
@@ -121,18 +121,12 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             .split_first_chunk()
             .ok_or_else(|| Error::format("applied index", format!("{} bytes", record.len())))?;
         self.applied = u64::from_be_bytes(*index);
-        self.usage = LogUsage::decode(usage).map_err(|e| Error::format("size of the log", e))?;
-        if let Some(membership) = self.store.get(METADATA, MEMBERSHIP_KEY)? {
-            self.membership =
-                Membership::decode(&membership[..]).map_err(|e| Error::format("membership", e))?;
+        self.usage = decode("size of the log", usage)?;
+        let membership = self.store.get(METADATA, MEMBERSHIP_KEY)?;
+        self.membership = decode("membership", &membership.unwrap_or_default())?;
+        for (_, record) in self.store.scan(METADATA, SESSION_PREFIX)? {
+            self.sessions.record(decode("client session", &record)?);
         }
-        let records = self.store.scan(METADATA, SESSION_PREFIX)?;
-        let records = records
-            .iter()
-            .map(|(_, record)| SessionRecord::decode(&record[..]));
-        let records: Result<Vec<_>, _> = records.collect();
-        self.sessions =
-            Sessions::from_records(records.map_err(|e| Error::format("client session", e))?);
         Ok(())
     }
 
@@ -267,8 +261,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             }
         } else if !data.is_empty() || !entry.context.is_empty() {
             // Not the first entry of a new leader.
-            let context = CommandContext::decode(&entry.context[..]);
-            let context = context.map_err(|e| Error::format("context of a command", e))?;
+            let context: CommandContext = decode("context of a command", &entry.context)?;
             let session = context.session.as_ref();
             key = context.key;
             match session.and_then(|session| self.sessions.earlier_result(session)) {

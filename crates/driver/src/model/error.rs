@@ -159,3 +159,8 @@ impl Error {
         Error::Format { what, found }
     }
 }
+
+/// Decodes the stored record `what`.
+pub(crate) fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T> {
+    T::decode(bytes).map_err(|e| Error::format(what, e))
+}

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use crate::model::error::{Error, Result};
+use crate::model::error::{Result, decode};
 use crate::model::log_store::{DRIVER_FAMILY, LogStore, METADATA, METADATA_PREFIX, Writes};
 use crate::model::membership::NodeInfo;
 
@@ -56,23 +56,23 @@ impl Identity {
         metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
         get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
     ) -> Result<Option<Identity>> {
-        if let Some(identity) = decode(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
+        if let Some(identity) = parse(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
             return Ok(Some(identity));
         }
         // The node has not started since the upgrade to format 4.
         let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
-        decode(get(DRIVER_FAMILY, &key)?)
+        parse(get(DRIVER_FAMILY, &key)?)
     }
 }
 
-fn decode(bytes: Option<Vec<u8>>) -> Result<Option<Identity>> {
-    let identity = bytes.map(|bytes| Identity::decode(&bytes[..])).transpose();
-    identity.map_err(|e| Error::format("identity of the node", e))
+fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {
+    let identity = record.map(|bytes| decode("identity of the node", &bytes));
+    identity.transpose()
 }
 
 /// Reads the identity, if the store has one.
 pub fn load<S: LogStore>(store: &S) -> Result<Option<Identity>> {
-    decode(store.get(METADATA, IDENTITY_KEY)?)
+    parse(store.get(METADATA, IDENTITY_KEY)?)
 }
 
 /// Writes the identity, synced.

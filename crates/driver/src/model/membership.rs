@@ -18,7 +18,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, E
 use raft_rocks::RaftMessage;
 use serde::{Deserialize, Serialize};
 
-use crate::model::error::{Error, Result};
+use crate::model::error::{Error, Result, decode};
 use crate::model::ids::{GENERATION, NodeId, node_number};
 
 /// A node, as the others know it.
@@ -360,8 +360,7 @@ pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, Chang
     // The driver proposes no changes of the first version.
     let change = ConfChangeV2::from_bytes(&entry.data);
     let change = change.map_err(|e| Error::format("membership change", e))?;
-    let context = ChangeContext::decode(&entry.context[..]);
-    let context = context.map_err(|e| Error::format("membership change", e))?;
+    let context = decode("membership change", &entry.context)?;
     Ok(Some((change, context)))
 }
 

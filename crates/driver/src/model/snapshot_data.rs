@@ -9,7 +9,7 @@ use std::io::Read;
 
 use prost::Message;
 
-use crate::model::error::{Error, Result};
+use crate::model::error::{Error, Result, decode};
 use crate::model::membership::Membership;
 use crate::model::retention::LogUsage;
 use crate::model::sessions::SessionRecord;
@@ -78,5 +78,5 @@ fn read_part<T: Message + Default>(reader: &mut impl Read) -> Result<T> {
     let mut part = Vec::new();
     let read = reader.take(u64::from(len)).read_to_end(&mut part);
     read.map_err(|e| Error::format(HEADER, e))?;
-    T::decode(&part[..]).map_err(|e| Error::format(HEADER, e))
+    decode(HEADER, &part)
 }
