@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use tokio::runtime::{self, Handle, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::model::error::{Error, Result};
 
@@ -21,27 +21,20 @@ pub(crate) struct Threads {
 impl Threads {
     /// Creates a pool for `spawn_blocking`, which takes the work in the order of its arrival.
     pub(crate) fn pool(name: &'static str, threads: usize) -> Result<Self> {
-        Threads::start(
-            name,
-            runtime::Builder::new_current_thread().max_blocking_threads(threads),
-        )
+        let mut builder = Builder::new_current_thread();
+        Threads::start(name, builder.max_blocking_threads(threads))
     }
 
     /// Starts one thread for tasks.
     pub(crate) fn executor(name: &'static str) -> Result<Self> {
-        Threads::start(
-            name,
-            runtime::Builder::new_multi_thread()
-                .worker_threads(1)
-                .enable_time(),
-        )
+        let mut builder = Builder::new_multi_thread();
+        Threads::start(name, builder.worker_threads(1).enable_time())
     }
 
-    fn start(name: &'static str, builder: &mut runtime::Builder) -> Result<Self> {
-        let builder = builder
-            .thread_name(name)
-            .on_thread_start(|| IS_HOST_THREAD.set(true));
-        let runtime = builder.build().map_err(Error::thread(name))?;
+    fn start(name: &'static str, builder: &mut Builder) -> Result<Self> {
+        builder.on_thread_start(|| IS_HOST_THREAD.set(true));
+        let runtime = builder.thread_name(name).build();
+        let runtime = runtime.map_err(|source| Error::Thread { name, source })?;
         Ok(Threads {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),

@@ -150,10 +150,6 @@ impl Error {
         move |source| Error::StateMachine { operation, source }
     }
 
-    pub(crate) fn thread(name: &'static str) -> impl Fn(io::Error) -> Error {
-        move |source| Error::Thread { name, source }
-    }
-
     pub(crate) fn format(what: &'static str, found: impl ToString) -> Error {
         let found = found.to_string();
         Error::Format { what, found }
