@@ -135,17 +135,6 @@ impl Error {
         }
     }
 
-    /// Returns whether the data cannot be used although it may be readable: it lacks acknowledged entries,
-    /// or the state is wrong. Other damage is found by reads, and may be one of the memory.
-    pub fn needs_new_store(&self) -> bool {
-        matches!(
-            self,
-            Error::AcknowledgedEntriesLost { .. }
-                | Error::StateDiverged { .. }
-                | Error::StoreReplaced { .. }
-        )
-    }
-
     pub(crate) fn machine(operation: &'static str) -> impl Fn(io::Error) -> Error {
         move |source| Error::StateMachine { operation, source }
     }

@@ -3,10 +3,10 @@
 use prost::Message;
 
 use crate::model::error::{Result, decode};
-use crate::model::log_store::{DRIVER_FAMILY, LogStore, METADATA, METADATA_PREFIX, Writes};
+use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::NodeInfo;
 
-const IDENTITY_KEY: &[u8] = b"identity";
+pub(crate) const IDENTITY_KEY: &[u8] = b"identity";
 
 /// The identity of the node that a store belongs to.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -45,27 +45,7 @@ pub struct Identity {
     pub successor: Option<NodeInfo>,
 }
 
-impl Identity {
-    /// Reads the identity of a group's node in a closed store, if there is one. `metadata` returns a
-    /// metadata record of the group, and `get` the value of a key in a column family.
-    ///
-    /// # Errors
-    /// The errors of these functions, or the record cannot be decoded.
-    pub fn read(
-        group: u64,
-        metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
-        get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
-    ) -> Result<Option<Identity>> {
-        if let Some(identity) = parse(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
-            return Ok(Some(identity));
-        }
-        // The node has not started since the upgrade to format 4.
-        let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
-        parse(get(DRIVER_FAMILY, &key)?)
-    }
-}
-
-fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {
+pub(crate) fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {
     let identity = record.map(|bytes| decode("identity of the node", &bytes));
     identity.transpose()
 }

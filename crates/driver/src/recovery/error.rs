@@ -103,6 +103,19 @@ pub(super) async fn blocking<T: Send + 'static>(
     joined(tokio::task::spawn_blocking(work).await)
 }
 
+impl Error {
+    /// Returns whether the data cannot be used although it may be readable: it lacks acknowledged entries,
+    /// or the state is wrong. Other damage is found by reads, and may be one of the memory.
+    pub fn needs_new_store(&self) -> bool {
+        matches!(
+            self,
+            Error::AcknowledgedEntriesLost { .. }
+                | Error::StateDiverged { .. }
+                | Error::StoreReplaced { .. }
+        )
+    }
+}
+
 /// Returns the damage that an error or one of its sources proves; a failed read is of the kind `read`.
 pub(super) fn damage_of(error: &(dyn StdError + 'static), read: Damage) -> Option<Damage> {
     successors(Some(error), |error| (*error).source()).find_map(|error| {

@@ -15,8 +15,9 @@ use super::exchange::{Content, EntriesRequest};
 use super::record::{GroupRecord, add_now};
 use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
-use crate::model::identity::Identity;
-use crate::model::log_store::METADATA_PREFIX;
+use crate::model::error::Error;
+use crate::model::identity::{IDENTITY_KEY, Identity, parse};
+use crate::model::log_store::{DRIVER_FAMILY, METADATA_PREFIX};
 use crate::options::store_options;
 
 /// The store that was set aside, next to the current one.
@@ -87,6 +88,26 @@ pub(super) async fn edit(site: &Arc<Site>) -> Result<Arc<Editor>> {
         Ok(editor)
     })
     .await
+}
+
+impl Identity {
+    /// Reads the identity of a group's node in a closed store, if there is one. `metadata` returns a
+    /// metadata record of the group, and `get` the value of a key in a column family.
+    ///
+    /// # Errors
+    /// The errors of these functions, or the record cannot be decoded.
+    pub fn read(
+        group: u64,
+        metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
+        get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
+    ) -> Result<Option<Identity>, Error> {
+        if let Some(identity) = parse(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
+            return Ok(Some(identity));
+        }
+        // The node has not started since the upgrade to format 4.
+        let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
+        parse(get(DRIVER_FAMILY, &key)?)
+    }
 }
 
 pub(super) fn identity_in(editor: &Editor, group: u64) -> Result<Option<Identity>> {
