@@ -38,6 +38,7 @@ use crate::model::error::{Error, Result};
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::membership::{NodeInfo, contains};
+use crate::model::request::RequestKey;
 use crate::model::state_machine::{Preprocessor, StateMachine};
 use crate::options::NodeOptions;
 use crate::protocol::address_book::AddressBook;
@@ -53,13 +54,12 @@ const APPLY_DELAY: Duration = Duration::from_millis(5);
 pub struct Replica<S: LogStore, R> {
     peer: Peer<S>,
     options: NodeOptions,
-    incarnation: u64,
     book: AddressBook,
     preprocessor: Option<Preprocessor>,
     on_persisted: PersistedHook,
     requests: Requests<R>,
-    /// The number of requests that this start has forwarded.
-    forwarded: u64,
+    /// The key of the last request that this start has forwarded.
+    forwarded: RequestKey,
     received: ReceivedRequests,
     /// Nodes that could not be reached and have not sent a packet since.
     unreachable: HashSet<NodeId>,
@@ -100,32 +100,23 @@ pub struct Replica<S: LogStore, R> {
 impl<S: LogStore, R> Replica<S, R> {
     /// Starts the replica of an applier whose machine has the state in the store.
     pub fn new(config: ReplicaConfig, applier: &mut Applier<S, impl StateMachine>) -> Result<Self> {
-        let ReplicaConfig {
-            options,
-            incarnation,
-            identity,
-            memory,
-            ..
-        } = config;
+        let (options, identity, memory) = (config.options, config.identity, config.memory);
+        let mut forwarded = RequestKey::default();
+        forwarded.incarnation = config.incarnation;
         let (checkpoint, store) = (applier.configure(&options), applier.store().clone());
         let has_leftover_data = applier.applied() == 0 && has_machine_data(&store)?;
         let state = (applier.applied(), applier.membership().clone());
-        let mut peer = Peer::new(
-            (identity.node_id, incarnation),
-            options.peer.clone(),
-            store,
-            state,
-        )?;
+        let start = (identity.node_id, config.incarnation);
+        let mut peer = Peer::new(start, options.peer.clone(), store, state)?;
         peer.on_checkpoint(checkpoint);
         let mut replica = Replica {
             peer,
-            incarnation,
             is_quiet: identity.removed,
             book: AddressBook::new(config.group, config.address, options.level, identity),
             preprocessor: applier.machine().preprocessor(),
             on_persisted: config.on_persisted,
             requests: Requests::new(),
-            forwarded: 0,
+            forwarded,
             received: ReceivedRequests::default(),
             unreachable: HashSet::new(),
             applied_term: 0,

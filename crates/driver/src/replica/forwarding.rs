@@ -26,11 +26,7 @@ use crate::protocol::transport::Body;
 const ATTEMPTS_MAX: u8 = 4;
 
 /// Returns the body of a forwarded request.
-fn body(mut request: Request, incarnation: u64, counter: u64, term: Option<u64>) -> Body {
-    let key = RequestKey {
-        incarnation,
-        counter,
-    };
+fn body(key: RequestKey, mut request: Request, term: Option<u64>) -> Body {
     if let Request::Propose(proposal) = &mut request {
         proposal.term = term;
     }
@@ -64,11 +60,8 @@ impl<S: LogStore, R> Replica<S, R> {
             // A leader that has just failed, for instance.
             return self.finish(waiting, Err(RequestError::Dropped));
         }
-        self.forwarded += 1;
-        self.send(
-            to,
-            body(request.clone(), self.incarnation, self.forwarded, term),
-        );
+        self.forwarded.counter += 1;
+        self.send(to, body(self.forwarded, request.clone(), term));
         waiting.request = Some(Box::new(request));
         waiting.forwarding = Forwarding {
             to: to.id,
@@ -77,7 +70,7 @@ impl<S: LogStore, R> Replica<S, R> {
             attempts,
         };
         self.requests
-            .insert(Wait::Response(self.forwarded), waiting);
+            .insert(Wait::Response(self.forwarded.counter), waiting);
     }
 
     /// Ends or redirects a request to which `from` has responded, unless only the log can tell its outcome.
@@ -167,7 +160,8 @@ impl<S: LogStore, R> Replica<S, R> {
             return;
         }
         // Later requests may overtake these.
-        let oldest = Wait::Response(self.forwarded.saturating_sub(REMEMBERED / 2) + 1);
+        let mut key = self.forwarded;
+        let oldest = Wait::Response(key.counter.saturating_sub(REMEMBERED / 2) + 1);
         for (wait, waiting) in self.requests.iter_mut(oldest..=Wait::Response(u64::MAX)) {
             let Forwarding { to, term, .. } = waiting.forwarding;
             if to == id
@@ -175,8 +169,8 @@ impl<S: LogStore, R> Replica<S, R> {
                 && let (Wait::Response(counter), Some(request), Some(to)) =
                     (wait, &waiting.request, self.book.node(id))
             {
-                waiting.forwarding.was_repeated = true;
-                let body = body(Request::clone(request), self.incarnation, counter, term);
+                (waiting.forwarding.was_repeated, key.counter) = (true, counter);
+                let body = body(key, Request::clone(request), term);
                 self.actions
                     .push(Action::Send(self.book.envelope(to, body)));
             }

@@ -15,7 +15,7 @@ use super::Replica;
 use crate::model::ids::NodeId;
 use crate::model::log_store::LogStore;
 use crate::model::membership::{MemberChange, MembershipError, NodeInfo, roles};
-use crate::model::request::{Request, RequestError, RequestKey};
+use crate::model::request::{Request, RequestError};
 use crate::protocol::address_book::node_at;
 use crate::protocol::transport::Body;
 
@@ -71,13 +71,11 @@ impl<S: LogStore, R> Replica<S, R> {
         } else if let Some(leader) = self.peer.leader().and_then(|id| self.book.node(id)) {
             // The membership shows the result, so nothing waits for the response.
             if ticks.is_multiple_of(self.options.peer.heartbeat_ticks as u64) {
-                self.forwarded += 1;
-                let (incarnation, counter) = (self.incarnation, self.forwarded);
-                let key = RequestKey {
-                    incarnation,
-                    counter,
-                };
-                self.send(&leader.clone(), Body::Request(key, Request::Publish(own)));
+                self.forwarded.counter += 1;
+                self.send(
+                    &leader.clone(),
+                    Body::Request(self.forwarded, Request::Publish(own)),
+                );
             }
         } else if ticks.is_multiple_of(self.election_ticks()) {
             // Members may have exchanged their addresses, so the packets name no receiver.

@@ -24,7 +24,7 @@ impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn receive(&mut self, packet: Packet, now: Duration) {
         let checked = match &packet.body {
             // The key proves the origin.
-            Body::Response(key, _) if key.incarnation == self.incarnation => Ok(()),
+            Body::Response(key, _) if key.incarnation == self.forwarded.incarnation => Ok(()),
             Body::Response(..) => Err(ReceiveError::UnknownRequest),
             _ => self.book.check(&packet),
         };

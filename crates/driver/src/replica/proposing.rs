@@ -249,7 +249,7 @@ impl<S: LogStore, R> Replica<S, R> {
             key,
             result,
         } = entry;
-        let own = match key.filter(|key| key.incarnation == self.incarnation) {
+        let own = match key.filter(|key| key.incarnation == self.forwarded.incarnation) {
             Some(key) => Wait::Response(key.counter),
             None => Wait::Entry(index, term),
         };
