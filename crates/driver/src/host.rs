@@ -15,3 +15,8 @@ mod streams;
 pub(crate) mod task;
 pub(crate) mod transport_handle;
 pub(crate) mod worker;
+
+pub(crate) use self::mailbox::{Event, Mailbox, Permit, Responder};
+pub(crate) use self::state::{Host, Registration};
+pub(crate) use self::task::Machine;
+pub(crate) use self::worker::IS_HOST_THREAD;

@@ -12,3 +12,25 @@ pub(crate) mod retention;
 pub(crate) mod sessions;
 pub(crate) mod snapshot_data;
 pub(crate) mod state_machine;
+
+pub(crate) use self::budget::{Budget, Reservation};
+pub(crate) use self::destruction::has_machine_data;
+pub(crate) use self::error::{Error, Result, decode};
+pub(crate) use self::identity::Identity;
+pub(crate) use self::ids::{GroupId, NodeId, node_number};
+pub(crate) use self::log_store::{DRIVER_FAMILY, LogStore, METADATA, Writes};
+pub(crate) use self::membership::{
+    ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX, ChangeContext, MemberChange, Membership, MembershipError,
+    NodeInfo, Roles, contains, decode_change, encode_changes, roles,
+};
+pub(crate) use self::request::{
+    Applied, Proposal, Request, RequestError, RequestKey, RequestResult, Response, Session,
+};
+pub(crate) use self::retention::{
+    Checkpoint, ENTRY_OVERHEAD_BYTES, LogLimits, LogUsage, bytes_of_entries,
+};
+pub(crate) use self::sessions::{CommandContext, CommandResult, SessionRecord, Sessions};
+pub(crate) use self::snapshot_data::SnapshotHeader;
+pub(crate) use self::state_machine::{
+    Command, Durability, Preprocessor, SnapshotSource, StateMachine,
+};

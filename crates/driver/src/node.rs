@@ -11,15 +11,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{TryAcquireError, oneshot, watch};
 
 use crate::consensus::peer::Consistency;
-use crate::host::mailbox::{Event, Mailbox, Permit, Responder};
-use crate::host::state::Host;
-use crate::host::task::Machine;
-use crate::host::worker::IS_HOST_THREAD;
-use crate::model::error::Error;
-use crate::model::ids::{GroupId, NodeId};
-use crate::model::membership::Membership;
-use crate::model::request::{Applied, Proposal, Request, RequestError, Response, Session};
-use crate::model::state_machine::StateMachine;
+use crate::host::{Event, Host, IS_HOST_THREAD, Machine, Mailbox, Permit, Responder};
+use crate::model::{
+    Applied, Error, GroupId, Membership, NodeId, Proposal, Request, RequestError, Response,
+    Session, StateMachine,
+};
 use crate::replica::{Input, Leadership, NodeStatus};
 
 /// How long the drop of a node waits for its end.

@@ -6,9 +6,7 @@ use raft_rocks::{DamageCallback, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
 use crate::consensus::peer::PeerOptions;
-use crate::model::log_store::DRIVER_FAMILY;
-use crate::model::membership::{ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX};
-use crate::model::retention::LogLimits;
+use crate::model::{ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX, DRIVER_FAMILY, LogLimits};
 
 /// The name of an invalid option, and the rule that it breaks.
 pub(crate) type Broken = (&'static str, &'static str);

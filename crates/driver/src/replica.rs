@@ -29,21 +29,14 @@ pub use self::messages::{
     Action, Input, Leadership, MemoryLimits, NodeStatus, PersistedHook, Refusal, ReplicaConfig,
 };
 use self::requests::{Caller, Requests, Wait};
-use crate::apply::applier::Applier;
-use crate::apply::comparison::Comparison;
+use crate::apply::{Applier, Comparison};
 use crate::consensus::peer::{self, Committed, OnDurable, Peer};
-use crate::model::budget::{Budget, Reservation};
-use crate::model::destruction::has_machine_data;
-use crate::model::error::{Error, Result};
-use crate::model::ids::NodeId;
-use crate::model::log_store::LogStore;
-use crate::model::membership::{NodeInfo, contains};
-use crate::model::request::RequestKey;
-use crate::model::state_machine::{Preprocessor, StateMachine};
+use crate::model::{
+    Budget, Error, LogStore, NodeId, NodeInfo, Preprocessor, RequestKey, Reservation, Result,
+    StateMachine, contains, has_machine_data,
+};
 use crate::options::NodeOptions;
-use crate::protocol::address_book::AddressBook;
-use crate::protocol::received_requests::ReceivedRequests;
-use crate::protocol::transport::{Body, ReceiveError};
+use crate::protocol::{AddressBook, Body, ReceiveError, ReceivedRequests};
 
 /// How long a commit waits for entries that carry it to the followers.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);

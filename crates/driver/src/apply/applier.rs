@@ -22,13 +22,11 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 
 use crate::apply::digest::{Digest, Digester};
 use crate::consensus::peer::Committed;
-use crate::model::error::{Error, Result, decode};
-use crate::model::log_store::{LogStore, METADATA, Writes};
-use crate::model::membership::Membership;
-use crate::model::request::RequestKey;
-use crate::model::retention::{Checkpoint, LogLimits, LogUsage};
-use crate::model::sessions::{CommandContext, CommandResult, SessionRecord, Sessions};
-use crate::model::state_machine::{Command, Durability, StateMachine};
+use crate::model::{
+    Checkpoint, Command, CommandContext, CommandResult, Durability, Error, LogLimits, LogStore,
+    LogUsage, METADATA, Membership, RequestKey, Result, SessionRecord, Sessions, StateMachine,
+    Writes, decode,
+};
 use crate::options::NodeOptions;
 
 pub(crate) const MEMBERSHIP_KEY: &[u8] = b"book";

@@ -33,12 +33,7 @@ pub(crate) use self::output::{OnDurable, Output};
 use self::state::{Compaction, Priorities};
 use super::logger::logger;
 use super::reads::Reads;
-use crate::model::error::{Error, Result};
-use crate::model::ids::NodeId;
-use crate::model::log_store::LogStore;
-use crate::model::membership::Membership;
-use crate::model::request::RequestError;
-use crate::model::sessions::CommandContext;
+use crate::model::{CommandContext, Error, LogStore, Membership, NodeId, RequestError, Result};
 
 /// One node of one group. An error of its output stops the node.
 pub struct Peer<S: LogStore> {

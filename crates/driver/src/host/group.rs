@@ -19,15 +19,10 @@ use tokio::sync::mpsc;
 use super::mailbox::{Event, Responder};
 use super::state::Registration;
 use super::worker::{Threads, catch};
-use crate::apply::applier::{Applier, Progress};
+use crate::apply::{Applier, Progress};
 use crate::consensus::peer::{Committed, SnapshotOutcome};
-use crate::model::error::{Error, Result};
-use crate::model::identity;
-use crate::model::ids::NodeId;
-use crate::model::log_store::LogStore;
-use crate::model::state_machine::StateMachine;
-use crate::protocol::snapshot_stream::Incoming;
-use crate::protocol::transport::SnapshotFrame;
+use crate::model::{Error, LogStore, NodeId, Result, StateMachine, identity};
+use crate::protocol::{Incoming, SnapshotFrame};
 use crate::replica::{Action, Input, Replica};
 
 /// The time after which a group lets others have its pool thread.

@@ -15,11 +15,8 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
-use crate::model::budget::{Budget, Reservation};
-use crate::model::error::Error;
-use crate::model::membership::Membership;
-use crate::model::request::RequestResult;
-use crate::protocol::transport::{Body, Packet, has_entries};
+use crate::model::{Budget, Error, Membership, RequestResult, Reservation};
+use crate::protocol::{Body, Packet, has_entries};
 use crate::replica::{Input, Leadership, NodeStatus};
 
 /// Packets that wait at most: more than the requests that two other members forward by default.

@@ -12,11 +12,9 @@ use tokio::sync::Semaphore;
 
 use super::mailbox::Mailbox;
 use super::worker::{Threads, catch};
-use crate::model::budget::Budget;
-use crate::model::error::Result;
-use crate::model::ids::GroupId;
+use crate::model::{Budget, GroupId, Result};
 use crate::options::{HostOptions, NodeOptions};
-use crate::protocol::transport::{Envelope, Packet, SendError, Transport};
+use crate::protocol::{Envelope, Packet, SendError, Transport};
 use crate::replica::{Input, MemoryLimits, Refusal};
 
 /// Snapshots that a host sends to another one at the same time. Further ones wait.

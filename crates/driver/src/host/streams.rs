@@ -15,11 +15,8 @@ use tokio::time::timeout;
 
 use super::group::{Group, Queue};
 use super::mailbox::Event;
-use crate::model::error::Error;
-use crate::model::log_store::LogStore;
-use crate::model::state_machine::StateMachine;
-use crate::protocol::snapshot_stream::Outgoing;
-use crate::protocol::transport::{Body, Envelope, SendError, SnapshotFrame};
+use crate::model::{Error, LogStore, StateMachine};
+use crate::protocol::{Body, Envelope, Outgoing, SendError, SnapshotFrame};
 use crate::replica::Input;
 
 /// The pause after the transport's queue was full.

@@ -15,13 +15,9 @@ use super::group::{Group, Queue};
 use super::mailbox::{Event, Mail, Responder};
 use super::state::{Registration, clock};
 use super::worker::catch;
-use crate::apply::applier::Applier;
-use crate::model::error::{Error, Result};
-use crate::model::identity::Identity;
-use crate::model::log_store::LogStore;
-use crate::model::state_machine::StateMachine;
-use crate::protocol::snapshot_stream::Incoming;
-use crate::protocol::transport::Envelope;
+use crate::apply::Applier;
+use crate::model::{Error, Identity, LogStore, Result, StateMachine};
+use crate::protocol::{Envelope, Incoming};
 use crate::replica::{Input, NodeStatus, Replica, ReplicaConfig};
 
 /// Reads the machine.

@@ -4,8 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::state::{Host, HostState};
-use crate::protocol::transport::{Body, Packet, ReceiveError};
-use crate::protocol::wire::PacketError;
+use crate::protocol::{Body, Packet, PacketError, ReceiveError};
 use crate::replica::Input;
 
 /// Passes received packets to a host. A clone is another handle; it does not keep the host running.

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::model::error::{Error, Result};
+use crate::model::{Error, Result};
 
 thread_local! {
     /// Whether this thread belongs to a host, and so must not wait for one.

@@ -14,19 +14,14 @@ use std::sync::Arc;
 use raft::eraftpb::ConfState;
 
 use super::{Node, Running};
-use crate::apply::applier::Applier;
-use crate::host::state::{Host, Registration};
-use crate::host::task;
-use crate::model::destruction;
-use crate::model::error::Error;
-use crate::model::identity::{self, Identity};
-use crate::model::ids::{GroupId, NodeId, node_number};
-use crate::model::log_store::LogStore;
-use crate::model::membership::{Membership, NodeInfo};
-use crate::model::request::RequestError;
-use crate::model::state_machine::{Durability, StateMachine};
+use crate::apply::Applier;
+use crate::host::{Host, Registration, task};
+use crate::model::{
+    Durability, Error, GroupId, Identity, LogStore, Membership, NodeId, NodeInfo, RequestError,
+    StateMachine, destruction, identity, node_number,
+};
 use crate::options::{HostOptions, NodeOptions};
-use crate::protocol::transport::Transport;
+use crate::protocol::Transport;
 
 /// The reason why a node did not start.
 #[derive(Debug, thiserror::Error)]

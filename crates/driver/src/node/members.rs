@@ -6,10 +6,10 @@ use raft::eraftpb::ConfState;
 
 use super::Node;
 use crate::consensus::peer::Consistency;
-use crate::model::ids::NodeId;
-use crate::model::membership::{MemberChange, MembershipError, NodeInfo, Roles, roles};
-use crate::model::request::{Request, RequestError};
-use crate::model::state_machine::StateMachine;
+use crate::model::{
+    MemberChange, MembershipError, NodeId, NodeInfo, Request, RequestError, Roles, StateMachine,
+    roles,
+};
 use crate::replica::Input;
 
 impl<M: StateMachine> Node<M> {

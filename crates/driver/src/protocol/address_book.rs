@@ -5,10 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use raft::eraftpb::Message;
 
 use super::transport::{Body, Envelope, Packet, ReceiveError, bytes_of};
-use crate::model::identity::Identity;
-use crate::model::ids::{GroupId, NodeId};
-use crate::model::membership::{Membership, NodeInfo};
-use crate::model::request::Request;
+use crate::model::{GroupId, Identity, Membership, NodeId, NodeInfo, Request};
 
 /// Messages in one packet.
 const PACKET_MESSAGES: usize = 1024;

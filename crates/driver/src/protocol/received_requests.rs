@@ -2,8 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use crate::model::ids::NodeId;
-use crate::model::request::RequestKey;
+use crate::model::{NodeId, RequestKey};
 
 /// The number of a sender's latest requests that a node tells apart. More than are in progress by default.
 pub(crate) const REMEMBERED: u64 = 8 << 10;

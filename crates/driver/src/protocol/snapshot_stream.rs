@@ -21,7 +21,7 @@ use std::ops::Range;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::{RaftMessage, SnapshotReference};
 
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 use crate::protocol::transport::{Chunk, SnapshotFrame};
 
 /// Bytes of data in one frame.

@@ -10,11 +10,10 @@ use raft_rocks::RaftMessage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_bytes::{ByteBuf, Bytes};
 
-use crate::apply::comparison::DigestReport;
-use crate::model::ids::{GroupId, NodeId, node_number};
-use crate::model::membership::NodeInfo;
-use crate::model::request::{Request, RequestKey, RequestResult};
-use crate::model::retention::bytes_of_entries;
+use crate::apply::DigestReport;
+use crate::model::{
+    GroupId, NodeId, NodeInfo, Request, RequestKey, RequestResult, bytes_of_entries, node_number,
+};
 
 /// The limit of raft messages in a received packet.
 const MESSAGES_MAX: usize = 4096;

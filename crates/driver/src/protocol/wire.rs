@@ -3,7 +3,7 @@
 //!
 //! [postcard]: https://postcard.jamesmunns.com/wire-format
 
-use crate::model::ids::{GroupId, NodeId};
+use crate::model::{GroupId, NodeId};
 use crate::protocol::transport::Packet;
 
 /// The version of the protocol. Earlier ones used protobuf, and their packets began with a lower byte.

@@ -15,12 +15,10 @@
 use super::Replica;
 use super::messages::{Action, Refusal};
 use super::requests::{Caller, Forwarding, Wait, Waiting};
-use crate::model::ids::{NodeId, node_number};
-use crate::model::log_store::LogStore;
-use crate::model::membership::NodeInfo;
-use crate::model::request::{Request, RequestError, RequestKey, RequestResult};
-use crate::protocol::received_requests::REMEMBERED;
-use crate::protocol::transport::Body;
+use crate::model::{
+    LogStore, NodeId, NodeInfo, Request, RequestError, RequestKey, RequestResult, node_number,
+};
+use crate::protocol::{Body, REMEMBERED};
 
 /// The limit of redirections to another leader.
 const ATTEMPTS_MAX: u8 = 4;

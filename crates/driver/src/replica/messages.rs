@@ -8,13 +8,9 @@ use raft::eraftpb::Message;
 use raft::{GetEntriesContext, SnapshotStatus};
 
 use crate::consensus::peer::{Committed, Consistency, RaftStatus, SnapshotOutcome};
-use crate::model::budget::Budget;
-use crate::model::identity::Identity;
-use crate::model::ids::{GroupId, NodeId};
-use crate::model::membership::Membership;
-use crate::model::request::{Request, RequestResult};
+use crate::model::{Budget, GroupId, Identity, Membership, NodeId, Request, RequestResult};
 use crate::options::{HostOptions, NodeOptions};
-use crate::protocol::transport::{Body, Envelope, Packet, SnapshotFrame};
+use crate::protocol::{Body, Envelope, Packet, SnapshotFrame};
 
 /// Called with the number of a Ready when it is durable or has failed. It has to cause an
 /// [`Input::Persisted`], and then to send the packets, which acknowledge the entries. It must not block: it

@@ -12,12 +12,10 @@ use std::collections::BTreeSet;
 use raft_rocks::EntryId;
 
 use super::Replica;
-use crate::model::ids::NodeId;
-use crate::model::log_store::LogStore;
-use crate::model::membership::{MemberChange, MembershipError, NodeInfo, roles};
-use crate::model::request::{Request, RequestError};
-use crate::protocol::address_book::node_at;
-use crate::protocol::transport::Body;
+use crate::model::{
+    LogStore, MemberChange, MembershipError, NodeId, NodeInfo, Request, RequestError, roles,
+};
+use crate::protocol::{Body, node_at};
 
 /// Election timeouts without a leader after which the operator is told about seeds.
 const ELECTIONS_LOGGED: u64 = 15;

@@ -7,15 +7,11 @@ use raft::eraftpb::{ConfState, Message, MessageType};
 use super::Replica;
 use super::messages::Action;
 use super::requests::Caller;
-use crate::apply::comparison::DigestReport;
-use crate::apply::digest::Digest;
-use crate::model::error::Error;
-use crate::model::ids::NodeId;
-use crate::model::log_store::LogStore;
-use crate::model::membership::{MembershipError, NodeInfo};
-use crate::model::request::{Request, RequestError, RequestKey};
-use crate::protocol::address_book::node_at;
-use crate::protocol::transport::{Body, Packet, ReceiveError, bytes_of, has_entries};
+use crate::apply::{Digest, DigestReport};
+use crate::model::{
+    Error, LogStore, MembershipError, NodeId, NodeInfo, Request, RequestError, RequestKey,
+};
+use crate::protocol::{Body, Packet, ReceiveError, bytes_of, has_entries, node_at};
 
 /// Refusals that are logged once.
 const REFUSALS_MAX: usize = 100;

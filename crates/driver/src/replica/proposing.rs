@@ -15,15 +15,13 @@ use raft_rocks::EntryId;
 use super::Replica;
 use super::messages::Action;
 use super::requests::{Caller, Forwarding, Wait, Waiting};
-use crate::apply::applier::{AppliedEntry, Progress};
+use crate::apply::{AppliedEntry, Progress};
 use crate::consensus::peer::Consistency;
-use crate::model::ids::{NodeId, node_number};
-use crate::model::log_store::LogStore;
-use crate::model::membership::{MemberChange, MembershipError, NodeInfo};
-use crate::model::request::{Applied, Proposal, Request, RequestError, RequestResult, Response};
-use crate::model::retention::ENTRY_OVERHEAD_BYTES;
-use crate::model::sessions::CommandContext;
-use crate::protocol::transport::{Body, encoded_len};
+use crate::model::{
+    Applied, CommandContext, ENTRY_OVERHEAD_BYTES, LogStore, MemberChange, MembershipError, NodeId,
+    NodeInfo, Proposal, Request, RequestError, RequestResult, Response, node_number,
+};
+use crate::protocol::{Body, encoded_len};
 
 /// The limit for the output of a preprocessor, which must fit a packet.
 const PROCESSED_BYTES_MAX: usize = 5 << 20;

@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::model::budget::Reservation;
-use crate::model::ids::NodeId;
-use crate::model::membership::NodeInfo;
-use crate::model::request::{Request, RequestKey};
+use crate::model::{NodeId, NodeInfo, Request, RequestKey, Reservation};
 
 /// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,13 +7,10 @@ use raft::eraftpb::ConfState;
 use raft_rocks::RaftMessage;
 
 use super::{Applier, Progress, put_session, session_key};
-use crate::model::destruction;
-use crate::model::error::{Error, Result};
-use crate::model::log_store::{LogStore, METADATA, Writes};
-use crate::model::membership::Membership;
-use crate::model::sessions::Sessions;
-use crate::model::snapshot_data::{self, SnapshotHeader};
-use crate::model::state_machine::{SnapshotSource, StateMachine};
+use crate::model::{
+    Error, LogStore, METADATA, Membership, Result, Sessions, SnapshotHeader, SnapshotSource,
+    StateMachine, Writes, destruction, snapshot_data,
+};
 
 /// A snapshot that is to be written on another thread.
 pub struct SnapshotJob {

@@ -9,12 +9,10 @@ use raft_rocks::EntryId;
 
 use super::Peer;
 use super::output::ChangeResult;
-use crate::model::ids::node_number;
-use crate::model::log_store::LogStore;
-use crate::model::membership::{
-    self, ChangeContext, MemberChange, MembershipError, NodeInfo, Roles, encode_changes, roles,
+use crate::model::{
+    ChangeContext, LogStore, MemberChange, MembershipError, NodeInfo, RequestError, Roles,
+    encode_changes, membership, node_number, roles,
 };
-use crate::model::request::RequestError;
 
 /// Election timeouts without a message after which a node counts as lost, if another one claims to
 /// replace it.

@@ -6,7 +6,7 @@
 use raft::ProgressState;
 
 use super::Peer;
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 
 impl<S: LogStore> Peer<S> {
     /// Sets whether the followers get each commit at once, in a message of its own. Default: no.

@@ -13,9 +13,7 @@ use raft::{Progress, ProgressState, SnapshotStatus};
 use super::Peer;
 use super::output::SnapshotOutcome;
 use super::state::Backoff;
-use crate::model::log_store::LogStore;
-use crate::model::membership;
-use crate::model::retention::Checkpoint;
+use crate::model::{Checkpoint, LogStore, membership};
 
 /// Pauses grow from 2 to 64 election timeouts.
 const DOUBLINGS_MAX: u32 = 6;

@@ -11,7 +11,7 @@
 use raft::{GetEntriesContext, StorageError};
 
 use super::Peer;
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 
 impl<S: LogStore> Peer<S> {
     /// Takes the next step for followers that wait for damaged data. Runs once in an election timeout.

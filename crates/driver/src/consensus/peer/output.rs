@@ -6,8 +6,7 @@ use std::ops::Range;
 use raft::StateRole;
 use raft::eraftpb::{ConfState, Message};
 
-use crate::model::ids::NodeId;
-use crate::model::membership::{Membership, MembershipError};
+use crate::model::{Membership, MembershipError, NodeId};
 
 /// Called when a Ready is durable or has failed, on the thread that syncs the log store.
 pub(crate) type OnDurable = Box<dyn FnOnce(raft_rocks::Result<()>) + Send>;

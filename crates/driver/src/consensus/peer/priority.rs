@@ -17,7 +17,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::Peer;
 use super::state::Priorities;
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 
 const HEALTHY_ELECTIONS: u64 = 5;
 const DOUBLINGS_MAX: u32 = 6;

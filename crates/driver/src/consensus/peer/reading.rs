@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Peer;
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 
 impl<S: LogStore> Peer<S> {
     /// Asks the quorum to confirm a read that arrives at `now`. Returns its round, which a later output

@@ -29,11 +29,7 @@ use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
 
 use super::output::{Acknowledge, Committed, Output};
 use super::{Peer, Unpersisted};
-use crate::model::error::Result;
-use crate::model::log_store::LogStore;
-use crate::model::membership::decode_change;
-use crate::model::retention::bytes_of_entries;
-use crate::model::snapshot_data;
+use crate::model::{LogStore, Result, bytes_of_entries, decode_change, snapshot_data};
 
 impl<S: LogStore> Peer<S> {
     /// Handles the Readies since the last call, and returns their work.

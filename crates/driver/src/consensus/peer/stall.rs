@@ -9,7 +9,7 @@
 //!    wander between slow disks. Within a term it may repeat an attempt that failed.
 
 use super::{Handover, Peer, Unpersisted};
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 
 /// Election timeouts between two handovers.
 const PAUSE: u64 = 10;

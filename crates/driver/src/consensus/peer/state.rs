@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::model::retention::Checkpoint;
+use crate::model::Checkpoint;
 
 #[derive(Default)]
 pub(super) struct Compaction {

@@ -2,7 +2,7 @@
 
 use super::Peer;
 use super::output::{PeerProgress, RaftStatus};
-use crate::model::log_store::LogStore;
+use crate::model::LogStore;
 
 impl<S: LogStore> Peer<S> {
     /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not

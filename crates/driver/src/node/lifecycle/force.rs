@@ -3,13 +3,11 @@
 use raft::eraftpb::ConfState;
 
 use super::{Builder, StartError, launch, load, random};
-use crate::apply::applier::Applier;
+use crate::apply::Applier;
 use crate::consensus::peer::Committed;
-use crate::model::error::Error;
-use crate::model::identity::{self, Identity};
-use crate::model::log_store::LogStore;
-use crate::model::membership::{Membership, NodeInfo, decode_change};
-use crate::model::state_machine::StateMachine;
+use crate::model::{
+    Error, Identity, LogStore, Membership, NodeInfo, StateMachine, decode_change, identity,
+};
 use crate::node::Node;
 
 impl<S: LogStore, M: StateMachine> Builder<S, M> {

@@ -5,16 +5,13 @@ use std::time::Instant;
 use tokio::time::timeout_at;
 
 use super::{Builder, JoinOptions, StartError, invalid};
-use crate::host::state::Registration;
-use crate::model::error::Error;
-use crate::model::identity::Identity;
-use crate::model::log_store::LogStore;
-use crate::model::membership::{MembershipError, NodeInfo};
-use crate::model::request::{Request, RequestError, RequestKey, RequestResult, Response};
-use crate::model::state_machine::StateMachine;
+use crate::host::Registration;
+use crate::model::{
+    Error, Identity, LogStore, MembershipError, NodeInfo, Request, RequestError, RequestKey,
+    RequestResult, Response, StateMachine,
+};
 use crate::node::Node;
-use crate::protocol::address_book::{AddressBook, node_at};
-use crate::protocol::transport::Body;
+use crate::protocol::{AddressBook, Body, node_at};
 
 /// Ticks after which a request without a response is repeated.
 const RESPONSE_TICKS: u32 = 10;
