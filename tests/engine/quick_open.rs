@@ -270,6 +270,31 @@ fn pass_ends_while_appends_are_faster_than_the_scrub() {
     }
 }
 
+/// At this rate, a read of the cached entries would take longer than the deadline.
+#[test]
+fn scrub_skips_cached_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = StoreOptions::default().with_scrub_bytes_per_second(Some(256 << 10));
+    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
+    storage.append(&log.collect::<Vec<_>>()).unwrap();
+    let passes = || storage.store().scrub_status().unwrap().passes;
+    let before = passes();
+    until_blocking("a whole pass", || (passes() >= before + 2).then_some(()));
+}
+
+#[test]
+fn scrub_finds_damage_before_cached_entries() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..1);
+    lose_entry(dir.path(), 0, 77);
+    let storage = RaftMachineStorage::open(dir.path(), watched(unsynced()).0).unwrap();
+    storage
+        .append(&entries(END..END + 10, term_of(END)))
+        .unwrap();
+    assert!(scrub(storage.store()).damage.is_some());
+}
+
 #[test]
 fn scrub_continues_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();

@@ -39,8 +39,8 @@ impl RaftLog {
     }
 }
 
-/// Reads the entries and then the snapshot file of a group, a part at a time. A check that has read all of them
-/// while no read found damage clears the damage of the group.
+/// Reads the uncached entries and then the snapshot file of a group, a part at a time. A check that has read all of
+/// them while no read found damage clears the damage of the group.
 pub(crate) struct LogCheck {
     log: Arc<RaftLog>,
     next: u64,
@@ -88,7 +88,9 @@ impl LogCheck {
     fn read_entries(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let (first, last) = self.log.state(|s| (s.first_index(), s.last_index()));
         self.next = self.next.max(first);
-        let end = self.end.min(last + 1);
+        // A read of cached entries neither reaches the disk nor verifies a checksum, so it cannot find damage.
+        let cached = self.log.shared.memory.read().cache.first_index();
+        let end = self.end.min(last + 1).min(cached.unwrap_or(u64::MAX));
         if self.next >= end {
             return Ok(None);
         }
