@@ -13,8 +13,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use ::metrics::Unit;
-use ::metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
+use ::metrics::{Key, Level, Metadata, Unit, with_recorder};
+use ::metrics::{describe_counter, describe_gauge, describe_histogram};
 
 /// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,12 +173,22 @@ pub fn describe() {
     }
 }
 
+static METADATA: Metadata<'_> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
+
+/// Returns the recorder's handle of a metric. `counter!` and the like would hash its name at each call.
+macro_rules! handle {
+    ($register:ident, $metric:ident) => {{
+        static KEY: Key = Key::from_static_name($metric.name);
+        with_recorder(|recorder| recorder.$register(&KEY, &METADATA))
+    }};
+}
+
 /// Records appended entries of these sizes, in bytes.
 pub(crate) fn appended(sizes: impl Iterator<Item = usize>) {
     recorded(|| {
         let (entries, bytes) = sum(sizes);
-        counter!(APPENDED_ENTRIES.name).increment(entries);
-        counter!(APPENDED_BYTES.name).increment(bytes);
+        handle!(register_counter, APPENDED_ENTRIES).increment(entries);
+        handle!(register_counter, APPENDED_BYTES).increment(bytes);
     });
 }
 
@@ -186,64 +196,63 @@ pub(crate) fn appended(sizes: impl Iterator<Item = usize>) {
 pub(crate) fn wrote(sizes: impl Iterator<Item = usize>) {
     recorded(|| {
         let (writes, bytes) = sum(sizes);
-        histogram!(BATCH_WRITES.name).record(writes as f64);
-        histogram!(BATCH_BYTES.name).record(bytes as f64);
+        handle!(register_histogram, BATCH_WRITES).record(writes as f64);
+        handle!(register_histogram, BATCH_BYTES).record(bytes as f64);
     });
 }
 
 /// Records a sync and its duration.
 pub(crate) fn synced(took: Duration) {
     recorded(|| {
-        histogram!(SYNC_SECONDS.name).record(took);
+        handle!(register_histogram, SYNC_SECONDS).record(took);
     });
 }
 
 /// Records the number and the bytes of unacknowledged writes.
 pub(crate) fn queue(writes: usize, bytes: usize) {
     recorded(|| {
-        gauge!(QUEUE_WRITES.name).set(writes as f64);
-        gauge!(QUEUE_BYTES.name).set(bytes as f64);
+        handle!(register_gauge, QUEUE_WRITES).set(writes as f64);
+        handle!(register_gauge, QUEUE_BYTES).set(bytes as f64);
     });
 }
 
 /// Records a write that has to wait for room in the queue.
 pub(crate) fn stalled() {
     recorded(|| {
-        counter!(QUEUE_STALLS.name).increment(1);
+        handle!(register_counter, QUEUE_STALLS).increment(1);
     });
 }
 
 /// Records a read of entries, from memory alone or not.
 pub(crate) fn read(from_memory: bool) {
     recorded(|| {
-        let metric = if from_memory {
-            CACHE_HITS
+        if from_memory {
+            handle!(register_counter, CACHE_HITS).increment(1);
         } else {
-            CACHE_MISSES
-        };
-        counter!(metric.name).increment(1);
+            handle!(register_counter, CACHE_MISSES).increment(1);
+        }
     });
 }
 
 /// Records a read that was deferred until its entries are fetched.
 pub(crate) fn deferred_read() {
     recorded(|| {
-        counter!(DEFERRED_READS.name).increment(1);
+        handle!(register_counter, DEFERRED_READS).increment(1);
     });
 }
 
 /// Records a store that refuses all further writes.
 pub(crate) fn poisoned() {
     recorded(|| {
-        counter!(POISONINGS.name).increment(1);
+        handle!(register_counter, POISONINGS).increment(1);
     });
 }
 
 /// Records the memory that the stores of a budget use.
 pub(crate) fn memory(memtable_bytes: u64, block_cache_bytes: u64) {
     recorded(|| {
-        gauge!(MEMTABLE_BYTES.name).set(memtable_bytes as f64);
-        gauge!(BLOCK_CACHE_BYTES.name).set(block_cache_bytes as f64);
+        handle!(register_gauge, MEMTABLE_BYTES).set(memtable_bytes as f64);
+        handle!(register_gauge, BLOCK_CACHE_BYTES).set(block_cache_bytes as f64);
     });
 }
 

@@ -72,9 +72,8 @@ impl History {
     /// Adds a sample every second, until the node stops.
     pub async fn sample(&self, frontend: &Frontend) {
         let node = frontend.node();
-        let latencies = (&frontend.proposals().latencies, metrics::process().syncs());
-        let mut commits = IntervalReader::new(latencies.0);
-        let mut syncs = IntervalReader::new(latencies.1);
+        let mut commits = IntervalReader::new(&frontend.proposals().latencies);
+        let mut syncs = IntervalReader::new(metrics::process().syncs());
         let mut period = interval(INTERVAL);
         period.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // The first tick completes immediately.
@@ -95,7 +94,7 @@ impl History {
                 applied,
                 ..
             } = status.raft;
-            let (commits, syncs) = (commits.next(latencies.0), syncs.next(latencies.1));
+            let (commits, syncs) = (commits.take(), syncs.take());
             self.push(Sample {
                 at_ms: now(),
                 commits: commits.count,

@@ -1,39 +1,40 @@
 //! Latency histograms that can be read in intervals.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ::metrics::HistogramFn;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
 /// Upper bound in microseconds; longer latencies count as this.
 const LONGEST_US: u64 = 60_000_000;
 
-/// A histogram of all latencies since the start.
+/// The latencies of one kind of event.
 pub struct Latencies {
-    all: Mutex<Histogram<u64>>,
-    /// The same for `/metrics`.
+    /// The current interval of each reader.
+    intervals: Mutex<Vec<Weak<Mutex<Histogram<u64>>>>>,
+    /// All latencies since the start, for `/metrics`.
     exported: ::metrics::Histogram,
 }
 
 impl Latencies {
     /// Creates an empty histogram.
     pub fn new(exported: ::metrics::Histogram) -> Self {
-        let all = Mutex::new(empty());
-        Latencies { all, exported }
+        let intervals = Mutex::default();
+        Latencies {
+            intervals,
+            exported,
+        }
     }
 
     /// Adds one latency.
     pub fn observe(&self, latency: Duration) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        self.all.lock().saturating_record(us);
+        for interval in self.intervals.lock().iter().filter_map(Weak::upgrade) {
+            // Cannot fail, because the histogram grows.
+            let _ = interval.lock().record(us.min(LONGEST_US));
+        }
         self.exported.record(latency.as_secs_f64());
-    }
-}
-
-impl HistogramFn for Latencies {
-    fn record(&self, seconds: f64) {
-        self.observe(Duration::try_from_secs_f64(seconds).unwrap_or_default());
     }
 }
 
@@ -50,24 +51,23 @@ pub struct Window {
 
 /// Reads a histogram in intervals.
 pub struct IntervalReader {
-    seen: Histogram<u64>,
+    interval: Arc<Mutex<Histogram<u64>>>,
 }
 
 impl IntervalReader {
     /// Starts the first interval now.
     pub fn new(latencies: &Latencies) -> Self {
-        let seen = latencies.all.lock().clone();
-        IntervalReader { seen }
+        let interval = Arc::new(Mutex::new(empty()));
+        let mut intervals = latencies.intervals.lock();
+        intervals.retain(|other| other.strong_count() > 0);
+        intervals.push(Arc::downgrade(&interval));
+        IntervalReader { interval }
     }
 
     /// Returns the latencies since the last call.
-    pub fn next(&mut self, latencies: &Latencies) -> Window {
-        let now = latencies.all.lock().clone();
-        let mut new = now.clone();
-        // Cannot fail, because counts only grow.
-        let is_part = new.subtract(&self.seen).is_ok();
-        self.seen = now;
-        if !is_part || new.is_empty() {
+    pub fn take(&mut self) -> Window {
+        let new = std::mem::replace(&mut *self.interval.lock(), empty());
+        if new.is_empty() {
             return Window::default();
         }
         let ms = |quantile| Some(new.value_at_quantile(quantile) as f64 / 1_000.0);
@@ -79,9 +79,10 @@ impl IntervalReader {
     }
 }
 
-#[expect(clippy::expect_used, reason = "the bounds are constants that fit")]
+/// Returns a histogram that grows with its values.
+#[expect(clippy::expect_used, reason = "the precision is a constant that fits")]
 fn empty() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LONGEST_US, 2).expect("bounds")
+    Histogram::new(2).expect("precision")
 }
 
 #[cfg(test)]
@@ -95,11 +96,11 @@ mod tests {
         let latencies = Latencies::new(::metrics::Histogram::noop());
         latencies.observe(Duration::from_secs(5));
         let mut reader = IntervalReader::new(&latencies);
-        assert_eq!(reader.next(&latencies), Window::default());
+        assert_eq!(reader.take(), Window::default());
         for ms in 1..=100 {
             latencies.observe(Duration::from_millis(ms));
         }
-        let window = reader.next(&latencies);
+        let window = reader.take();
         assert_eq!(window.count, 100);
         assert!(
             (49.0..=51.0).contains(&window.p50_ms.unwrap()),
@@ -110,12 +111,23 @@ mod tests {
             "{window:?}"
         );
         latencies.observe(Duration::from_secs(600));
-        let window = reader.next(&latencies);
+        let window = reader.take();
         assert_eq!(window.count, 1);
         assert!(
             (59_000.0..=61_000.0).contains(&window.p50_ms.unwrap()),
             "{window:?}"
         );
-        assert_eq!(reader.next(&latencies).count, 0);
+        assert_eq!(reader.take().count, 0);
+    }
+
+    #[test]
+    fn readers_have_separate_intervals() {
+        let latencies = Latencies::new(::metrics::Histogram::noop());
+        let [mut first, mut second] = [(); 2].map(|()| IntervalReader::new(&latencies));
+        latencies.observe(Duration::ZERO);
+        assert_eq!(first.take().count, 1);
+        drop(first);
+        latencies.observe(Duration::from_millis(1));
+        assert_eq!(second.take().count, 2);
     }
 }

@@ -5,14 +5,17 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use ::metrics::{
-    Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, counter,
-    describe_counter, describe_gauge, describe_histogram, gauge, histogram, set_global_recorder,
-    with_local_recorder,
+    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+    counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+    set_global_recorder, with_local_recorder,
 };
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use metrics_util::layers::FanoutBuilder;
+use metrics_exporter_prometheus::{
+    Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
+};
+use raft_rocks::metrics::METRICS;
 use raft_rocks_driver::NodeStatus;
 
 use crate::telemetry::latency::Latencies;
@@ -68,11 +71,14 @@ fn install() -> ProcessMetrics {
         histogram!(SYNC)
     });
     let syncs = Arc::new(Latencies::new(exported));
-    let both = FanoutBuilder::default()
-        .add_recorder(recorder)
-        .add_recorder(SyncRecorder(Arc::clone(&syncs)))
-        .build();
-    let store = match set_global_recorder(both) {
+    let recorder = ProcessRecorder {
+        exporter: recorder,
+        syncs: Arc::clone(&syncs),
+        counters: StoreHandles::default(),
+        gauges: StoreHandles::default(),
+        histograms: StoreHandles::default(),
+    };
+    let store = match set_global_recorder(recorder) {
         Ok(()) => Some(handle),
         Err(_) => {
             tracing::warn!("/metrics lacks store metrics: the process has another recorder");
@@ -91,27 +97,85 @@ fn builder() -> PrometheusBuilder {
     builder.unwrap_or_default()
 }
 
-/// Observes the store's sync latencies.
-struct SyncRecorder(Arc<Latencies>);
+/// Passes all metrics to the exporter, and observes the stores' sync latencies.
+struct ProcessRecorder {
+    exporter: PrometheusRecorder,
+    syncs: Arc<Latencies>,
+    counters: StoreHandles<Counter>,
+    gauges: StoreHandles<Gauge>,
+    histograms: StoreHandles<Histogram>,
+}
 
-impl Recorder for SyncRecorder {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
-
-    fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
-        Counter::noop()
+impl Recorder for ProcessRecorder {
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_counter(name, unit, help);
     }
 
-    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::noop()
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_gauge(name, unit, help);
     }
 
-    fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
-        match key.name() {
-            STORE_SYNC => Histogram::from_arc(Arc::clone(&self.0)),
-            _ => Histogram::noop(),
+    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_histogram(name, unit, help);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        let register = || self.exporter.register_counter(key, metadata);
+        self.counters.get(key, register)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        let register = || self.exporter.register_gauge(key, metadata);
+        self.gauges.get(key, register)
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        self.histograms.get(key, || {
+            let exported = self.exporter.register_histogram(key, metadata);
+            if key.name() != STORE_SYNC {
+                return exported;
+            }
+            let latencies = Arc::clone(&self.syncs);
+            Histogram::from_arc(Arc::new(SyncHistogram {
+                exported,
+                latencies,
+            }))
+        })
+    }
+}
+
+/// The handles of the stores' metrics, which have no labels. A put asks for sixteen of them, and a lookup in the
+/// exporter takes much longer than the update.
+struct StoreHandles<T>([OnceLock<T>; METRICS.len()]);
+
+impl<T> Default for StoreHandles<T> {
+    fn default() -> Self {
+        StoreHandles([const { OnceLock::new() }; METRICS.len()])
+    }
+}
+
+impl<T: Clone> StoreHandles<T> {
+    /// Returns the result of `register`, which runs only once for a metric of the stores.
+    fn get(&self, key: &Key, register: impl FnOnce() -> T) -> T {
+        let (name, mut handles) = (key.name(), METRICS.iter().zip(&self.0));
+        match handles.find(|(metric, _)| metric.name == name) {
+            Some((_, handle)) => handle.get_or_init(register).clone(),
+            None => register(),
         }
+    }
+}
+
+/// Records the stores' sync latencies under their own name, and as those of the server.
+struct SyncHistogram {
+    exported: Histogram,
+    latencies: Arc<Latencies>,
+}
+
+impl HistogramFn for SyncHistogram {
+    fn record(&self, seconds: f64) {
+        self.exported.record(seconds);
+        let latency = Duration::try_from_secs_f64(seconds).unwrap_or_default();
+        self.latencies.observe(latency);
     }
 }
 
