@@ -4,12 +4,12 @@ use std::cell::Cell;
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raft_rocks_driver::{
     Command, Durability, Preprocessor, RequestError, SnapshotSource, StateMachine, Writes,
 };
+use tokio::sync::watch;
 
 use super::clock::ClusterClock;
 use super::command::{CommandError, decode, encode_results, stamp};
@@ -28,12 +28,18 @@ const SWEPT_MAX: usize = 1_000;
 
 /// The time of the next purge, readable outside of the machine.
 #[derive(Clone, Debug)]
-pub struct NextPurge(Arc<AtomicU64>);
+pub struct NextPurge(watch::Sender<u64>);
 
 impl NextPurge {
     /// Whether there are expired keys or obsolete rows at `now`, in milliseconds since the epoch.
     pub fn is_due(&self, now: u64) -> bool {
-        self.0.load(Ordering::Relaxed) <= now
+        *self.0.borrow() <= now
+    }
+
+    /// Returns once a key has an expiry or a row is obsolete.
+    pub async fn wait_until_scheduled(&self) {
+        // Cannot fail, because `self` is a sender.
+        let _ = self.0.subscribe().wait_for(|at| *at < u64::MAX).await;
     }
 }
 
@@ -88,7 +94,7 @@ impl Machine {
             meta: Meta::default(),
             next_due: u64::MAX,
             leftovers: Vec::new(),
-            next_purge: NextPurge(Arc::new(AtomicU64::new(u64::MAX))),
+            next_purge: NextPurge(watch::Sender::new(u64::MAX)),
             read_checksum: 0,
             watches: Arc::default(),
             query_view: Cell::default(),
@@ -213,7 +219,9 @@ impl Machine {
         } else {
             0
         };
-        self.next_purge.0.store(next, Ordering::Relaxed);
+        self.next_purge
+            .0
+            .send_if_modified(|at| std::mem::replace(at, next) != next);
     }
 
     fn remove_rows(&mut self, mut low: Vec<u8>, high: &[u8]) -> io::Result<()> {

@@ -20,6 +20,7 @@ pub async fn purge_periodically(
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let purge = encode(&[Operation::Purge]);
     loop {
+        next_purge.wait_until_scheduled().await;
         period.tick().await;
         let may_purge = node.leader().leader == Some(node.id()) && clock.is_compared();
         if !may_purge || !next_purge.is_due(clock.now()) {
