@@ -372,8 +372,8 @@ impl RaftLog {
         self.commits.check_thread()?;
         let mut writer = self.writer.lock();
         let staged = self.stage(&mut writer, write)?;
-        let (sender, outcome) = mpsc::channel();
-        // The caller may have dropped the receiver.
+        // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
+        let (sender, outcome) = mpsc::sync_channel(1);
         let on_durable = move |result| drop(sender.send(result));
         let ticket = self.enqueue(writer, staged, true, on_durable)?;
         Ok((self.commits.wait_written(ticket), outcome))
