@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::format::keys::{self, Meta};
 
 /// The length of sequence number and count, in bytes.
-const HEADER_LEN: usize = 12;
+pub(crate) const HEADER_LEN: usize = 12;
 
 /// The bytes before the key length of a put to one column family. They are taken from a batch that
 /// RocksDB encoded, so that this module needs to know neither tags nor ids of column families.

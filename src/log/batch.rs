@@ -27,6 +27,7 @@ use crate::format::write_batch::{BatchEncoder, EncodedBatch};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
+use crate::rocks::db::application::ApplicationPut;
 use crate::rocks::db::{Db, check_len};
 use crate::rocks::format_record::random_id;
 
@@ -86,13 +87,6 @@ impl IncomingSnapshot {
             file: Some(file),
         }
     }
-}
-
-/// A change of the application's data; without a value, the key is deleted.
-pub(crate) struct ApplicationPut {
-    pub family: String,
-    pub key: Vec<u8>,
-    pub value: Option<Vec<u8>>,
 }
 
 /// The contents of one write; empty by default. It is small, because each append moves it several times.
@@ -266,11 +260,12 @@ pub(crate) fn stage(
     let bytes = entries.map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES);
     let changes_states = write.hard_state.is_some() || write.commit.is_some();
     let metas = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
+    let application: usize = rest.application.iter().map(ApplicationPut::len_max).sum();
     let mut draft = Draft {
         db,
         group,
         next: state.clone(),
-        changes: BatchEncoder::with_capacity(bytes.sum::<usize>() + metas),
+        changes: BatchEncoder::with_capacity(bytes.sum::<usize>() + metas + application),
         appended: SmallVec::new(),
         installed: false,
         kept_last: state.last_index(),
@@ -425,12 +420,8 @@ impl Draft<'_> {
             let value = value.as_deref();
             metadata::stage(self.db, &mut self.changes, self.group, &name, value)?;
         }
-        for put in rest.application {
-            let value = put.value.as_deref();
-            self.db
-                .put_application(&mut self.changes, &put.family, &put.key, value)?;
-        }
-        Ok(())
+        self.db
+            .put_application(&mut self.changes, &rest.application)
     }
 
     fn initialize(&mut self, conf_state: ConfState) -> Result<()> {

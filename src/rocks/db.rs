@@ -13,6 +13,7 @@
 //!
 //! The raft records are in one column family, except for the [`states`] of a store's own database.
 
+pub(crate) mod application;
 mod backup;
 mod close;
 pub(crate) mod compaction;
@@ -334,30 +335,6 @@ impl Db {
             switch.add_range_deletion();
         }
         self.delete_states_in(changes, low, high)
-    }
-
-    /// Adds a change of the application's data to `changes`; `None` deletes the key.
-    pub(crate) fn put_application(
-        &self,
-        changes: &mut BatchEncoder,
-        family: &str,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Result<()> {
-        if self.is_raft_family(family) {
-            let family = family.to_owned();
-            return Err(Error::ColumnFamily { family });
-        }
-        let handle = self.application_family(family)?;
-        let len = key.len().max(value.map_or(0, <[u8]>::len));
-        check_len("key or value", len)?;
-        let mut batch = WriteBatch::default();
-        match value {
-            Some(value) => batch.put_cf(&handle, key, value),
-            None => batch.delete_cf(&handle, key),
-        }
-        changes.append(batch.data());
-        Ok(())
     }
 
     /// Writes all `batches` in order, atomically and without a sync.

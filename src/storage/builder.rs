@@ -10,8 +10,9 @@ use crate::config::SnapshotPayload;
 use crate::error::{Error, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;
-use crate::log::batch::{ApplicationPut, Compact, IncomingSnapshot, Write};
+use crate::log::batch::{Compact, IncomingSnapshot, Write};
 use crate::log::raft_log::RaftLog;
+use crate::rocks::db::application::ApplicationPut;
 
 /// One atomic write of several parts. Nothing is checked or written before
 /// [`write`](Batch::write). The parts take effect in this order, independent of the order of the

@@ -1,0 +1,53 @@
+//! Encodes changes of the application's column families.
+
+use rocksdb::WriteBatch;
+
+use super::{Db, check_len};
+use crate::error::{Error, Result};
+use crate::format::write_batch::{self, BatchEncoder};
+
+/// A change of the application's data; without a value, the key is deleted.
+pub(crate) struct ApplicationPut {
+    pub family: String,
+    pub key: Vec<u8>,
+    pub value: Option<Vec<u8>>,
+}
+
+impl ApplicationPut {
+    /// Returns the most bytes that the change takes in a batch, where it also has a tag and three varints.
+    pub(crate) fn len_max(&self) -> usize {
+        16 + self.key.len() + self.value.as_ref().map_or(0, Vec::len)
+    }
+}
+
+impl Db {
+    /// Adds changes of the application's data to `changes`.
+    pub(crate) fn put_application(
+        &self,
+        changes: &mut BatchEncoder,
+        puts: &[ApplicationPut],
+    ) -> Result<()> {
+        if puts.is_empty() {
+            return Ok(());
+        }
+        let bytes: usize = puts.iter().map(ApplicationPut::len_max).sum();
+        let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
+        for ApplicationPut { family, key, value } in puts {
+            if self.is_raft_family(family) {
+                let family = family.clone();
+                return Err(Error::ColumnFamily { family });
+            }
+            let handle = self.application_family(family)?;
+            check_len(
+                "key or value",
+                key.len().max(value.as_ref().map_or(0, Vec::len)),
+            )?;
+            match value {
+                Some(value) => batch.put_cf(&handle, key, value),
+                None => batch.delete_cf(&handle, key),
+            }
+        }
+        changes.append(batch.data());
+        Ok(())
+    }
+}
