@@ -10,6 +10,7 @@
 //! stop, because it would diverge from the others.
 
 use bytes::Bytes;
+use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
 use super::entry::Version;
@@ -295,7 +296,9 @@ pub fn encode_transaction(
 }
 
 fn encode_version<T: Serialize>(version: u8, content: &T) -> Vec<u8> {
-    let mut command = vec![version];
+    let len = postcard::serialize_with_flavor(content, Size::default()).unwrap_or(0);
+    let mut command = Vec::with_capacity(HEADER_BYTES + len);
+    command.push(version);
     command.extend_from_slice(&0_u64.to_le_bytes());
     extend(&mut command, content);
     command

@@ -92,11 +92,8 @@ impl Meta {
     }
 
     pub(crate) fn to_row(self) -> Vec<u8> {
-        let mut row = vec![FORMAT];
-        for number in [self.time, self.generation, self.count] {
-            row.extend_from_slice(&number.to_be_bytes());
-        }
-        row
+        let numbers = [self.time, self.generation, self.count].map(u64::to_be_bytes);
+        [&[FORMAT], numbers.as_flattened()].concat()
     }
 }
 

@@ -70,6 +70,8 @@ struct Undo {
 pub(crate) struct Transaction<'a> {
     rows: &'a dyn Rows,
     changes: RowChanges,
+    /// The last row that was read from `rows`: most operations read a key, and read it again to replace it.
+    last_read: Cell<Option<(Vec<u8>, RowChange)>>,
     pub meta: Meta,
     /// Lower bound of all expiries.
     next_due: u64,
@@ -95,6 +97,7 @@ impl<'a> Transaction<'a> {
         Transaction {
             rows,
             changes: RowChanges::new(),
+            last_read: Cell::new(None),
             meta,
             next_due,
             is_next_due_stale: false,
@@ -496,15 +499,20 @@ impl<'a> Transaction<'a> {
         Ok(found.into_iter().take(max).collect())
     }
 
-    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        match self.changes.get(row) {
-            Some(value) => Ok(value.clone()),
-            None => self.rows.get(row),
+    fn get(&self, row: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
+        if let Some(value) = self.changes.get(&row) {
+            return Ok(value.clone());
         }
+        if let Some((_, value)) = self.last_read.take().filter(|(last, _)| *last == row) {
+            return Ok(value);
+        }
+        let value = self.rows.get(&row)?;
+        self.last_read.set(Some((row, value.clone())));
+        Ok(value)
     }
 
     fn stored(&self, key: &[u8]) -> io::Result<Option<Value>> {
-        let row = self.get(&value_row(self.meta.generation, key))?;
+        let row = self.get(value_row(self.meta.generation, key))?;
         // No value is empty, because it begins with the expiry.
         let read = row.as_deref().unwrap_or(&[0]);
         self.read_checksum
