@@ -98,16 +98,16 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         let mut outgoing = Outgoing::new(self.store.clone(), message)?;
         let patience = self.place.options.snapshot_timeout;
         let silence = (patience / 10).min(Duration::from_secs(1));
-        let (mut frame, mut deadline) = (Some(outgoing.offer()), Instant::now() + patience);
-        while Instant::now() < deadline {
-            if frame.is_none() {
+        let (mut frame, mut progress_at) = (Some(outgoing.offer()), Instant::now());
+        while progress_at.elapsed() < patience {
+            if let Some(offset) = outgoing.next_offset().filter(|_| frame.is_none()) {
                 let begun = Instant::now();
-                let read = move || outgoing.next_chunk().map(|chunk| (outgoing, chunk));
+                let read = move || outgoing.read(offset).map(|chunk| (outgoing, Some(chunk)));
                 let read = host.0.snapshot_pool.run(read).await;
                 let read = read.and_then(|read| read.map_err(Error::machine("read a snapshot")));
                 let read = read.inspect_err(|e| self.snapshot_failed("send a snapshot", e));
                 (outgoing, frame) = read.map_err(io::Error::other)?;
-                deadline += begun.elapsed();
+                progress_at += begun.elapsed();
             }
             let send = |frame| host.send(envelope.with_body(Body::Snapshot(stream, frame)));
             let pause = match frame.clone().map(send) {
@@ -124,9 +124,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 Ok(None) => return Err(stopped()),
                 Ok(Some(SnapshotFrame::Done(true))) => return Ok(()),
                 Ok(Some(SnapshotFrame::Done(false))) => return Err(io::Error::other("refused")),
-                Ok(Some(response)) if outgoing.on_frame(&response) => {
-                    deadline = Instant::now() + patience
-                }
+                Ok(Some(response)) if outgoing.on_frame(&response) => progress_at = Instant::now(),
                 Ok(Some(_)) => {}
             }
         }

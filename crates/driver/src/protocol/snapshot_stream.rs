@@ -62,14 +62,15 @@ impl<S: LogStore> Outgoing<S> {
         SnapshotFrame::Begin(self.message.clone())
     }
 
-    /// Reads the next chunk, if the window has room for one.
-    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<SnapshotFrame>> {
-        let total = self.reference.data_bytes;
-        let has_room = |sent: &&mut Range<u64>| sent.end < total.min(sent.start + WINDOW_BYTES);
-        let Some(sent) = self.window.as_mut().filter(has_room) else {
-            return Ok(None);
-        };
-        let (offset, end) = (sent.end, total.min(sent.end + CHUNK_BYTES));
+    /// Returns the offset of the next chunk, if the window has room for one.
+    pub(crate) fn next_offset(&self) -> Option<u64> {
+        let Range { start, end } = self.window.clone()?;
+        (end < self.reference.data_bytes.min(start + WINDOW_BYTES)).then_some(end)
+    }
+
+    /// Reads the chunk at that offset, and counts it as sent.
+    pub(crate) fn read(&mut self, offset: u64) -> io::Result<SnapshotFrame> {
+        let end = self.reference.data_bytes.min(offset + CHUNK_BYTES);
         let (mut reader, at) = match self.source.take().filter(|(_, at)| *at <= offset) {
             Some(source) => source,
             None => match self.store.open_snapshot().map_err(io::Error::other)? {
@@ -80,13 +81,14 @@ impl<S: LogStore> Outgoing<S> {
         io::copy(&mut (&mut reader).take(offset - at), &mut io::sink())?;
         let mut data = vec![0; (end - offset) as usize];
         reader.read_exact(&mut data)?;
-        if end == total {
+        if end == self.reference.data_bytes {
             // The reader verifies the checksum at the end of the data.
             io::copy(&mut reader, &mut io::sink())?;
         }
-        (sent.end, self.source, self.has_offered) = (end, Some((reader, end)), false);
+        self.window = self.window.take().map(|sent| sent.start..end);
+        (self.source, self.has_offered) = (Some((reader, end)), false);
         let crc = crc32c::crc32c(&data);
-        Ok(Some(SnapshotFrame::Chunk(Chunk { offset, crc, data })))
+        Ok(SnapshotFrame::Chunk(Chunk { offset, crc, data }))
     }
 
     /// Handles a response of the receiver. Returns whether it shows progress.
@@ -285,6 +287,10 @@ mod tests {
         Outgoing::new(scratch.store.clone(), &offer(data, 5)).unwrap()
     }
 
+    fn next_chunk(outgoing: &mut Outgoing<RaftMachineStorage>) -> Option<SnapshotFrame> {
+        Some(outgoing.read(outgoing.next_offset()?).unwrap())
+    }
+
     /// Runs a stream through a network that may change or lose frames, until 30 offers in a row have no effect.
     fn stream(
         incoming: &mut Receiver,
@@ -295,7 +301,7 @@ mod tests {
         let scratch = Scratch::new();
         let (mut outgoing, mut offers) = (sender(&scratch, data), 0);
         while offers < 30 {
-            let frame = outgoing.next_chunk().unwrap().unwrap_or_else(|| {
+            let frame = next_chunk(&mut outgoing).unwrap_or_else(|| {
                 offers += 1;
                 outgoing.offer()
             });
@@ -359,7 +365,7 @@ mod tests {
             SnapshotFrame::Chunk(chunk) => chunk.offset / CHUNK_BYTES,
             other => panic!("{other:?}"),
         };
-        std::iter::from_fn(|| outgoing.next_chunk().unwrap())
+        std::iter::from_fn(|| next_chunk(outgoing))
             .map(number)
             .collect()
     }
