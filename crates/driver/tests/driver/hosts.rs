@@ -73,6 +73,8 @@ struct Gated {
     journal: Journal,
     gate: Gate,
     threads: Arc<Mutex<HashSet<ThreadId>>>,
+    /// The number of commands in each batch.
+    batches: Arc<Mutex<Vec<usize>>>,
 }
 
 impl StateMachine for Gated {
@@ -82,6 +84,7 @@ impl StateMachine for Gated {
         writes: &mut Writes,
     ) -> io::Result<Vec<Vec<u8>>> {
         self.threads.lock().insert(std::thread::current().id());
+        self.batches.lock().push(commands.len());
         if commands.iter().any(|command| command.data == b"block") {
             self.gate.pass();
         }
@@ -560,6 +563,27 @@ async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
         .await
         .unwrap()
         .unwrap();
+}
+
+/// A follower with syncs of 20 to 200 ms fell thousands of entries behind: it applied each small batch with a
+/// separate write, which waited for a sync.
+#[tokio::test]
+async fn waiting_entries_are_applied_together() {
+    let mut hosts = Hosts::new(1, |_, _| {});
+    hosts.options.peer.request_ticks = 100_000;
+    hosts.found(0, &[1]);
+    hosts.propose(1, 0, "first").await;
+    hosts.machine.gate.close();
+    let (node, mut committed) = (hosts.node(1, 0), JoinSet::new());
+    for command in ["block", "a", "b", "c"] {
+        let (before, proposer) = (node.status().await.unwrap().raft.commit, node.clone());
+        committed.spawn(async move { proposer.propose(command).await });
+        status_when(&node, "the commit", |status| status.raft.commit > before).await;
+        hosts.machine.gate.holds(1).await;
+    }
+    hosts.machine.gate.open();
+    within_deadline("the proposals", committed.join_all()).await;
+    assert_eq!(*hosts.machine.batches.lock(), [1, 1, 3]);
 }
 
 /// The request was dropped, and its client had an unknown outcome after ten seconds.

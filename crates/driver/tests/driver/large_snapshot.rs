@@ -157,7 +157,7 @@ impl MemoryMachine for Count {
 /// The memory grew by the size of the log.
 #[tokio::test]
 #[ignore = "measures the memory of the process; `make large` runs it"]
-async fn restart_with_250_mib_of_unapplied_entries_stays_near_the_apply_limit() {
+async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
     const COMMANDS: u64 = 1000;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut options = Options::new("a");

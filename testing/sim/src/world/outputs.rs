@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
-use raft::{GetEntriesContext, StorageError};
 
 use super::event::{Event, Then};
 use super::{DAY, Step, World};
@@ -243,7 +243,7 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    /// Returns the entries, or none if a snapshot has replaced them; its sender has output them before.
+    /// Returns the entries that no snapshot has replaced. Its sender has output the others before.
     pub(super) fn read_committed(
         &self,
         id: u64,
@@ -253,12 +253,11 @@ impl<S: SimStore> World<S> {
             return Ok(Vec::new());
         };
         let Range { start, end } = committed.indexes;
-        match log.entries(start, end, None, GetEntriesContext::empty(false)) {
-            Err(raft::Error::Store(StorageError::Compacted)) => Ok(Vec::new()),
-            entries => {
-                entries.map_err(|e| ("committed entries are in the log", format!("{id}: {e}")))
-            }
-        }
+        let entries = log.first_index().and_then(|first| match start.max(first) {
+            start if start < end => log.entries(start, end, None, GetEntriesContext::empty(false)),
+            _ => Ok(Vec::new()),
+        });
+        entries.map_err(|e| ("committed entries are in the log", format!("{id}: {e}")))
     }
 
     /// Checks and adopts what a node has learned about itself.

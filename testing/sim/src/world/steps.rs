@@ -40,7 +40,7 @@ impl<S: SimStore> World<S> {
         // A sync covers the writes before its start: between one and all.
         let unsynced = running.replica.peer().store().unsynced();
         let covered = self.rng.usize(1..=unsynced.max(1));
-        let may_wait = self.rng.bool();
+        let is_late = self.rng.bool();
         let Some(running) = self.running(id, start) else {
             return Ok(());
         };
@@ -48,7 +48,7 @@ impl<S: SimStore> World<S> {
             running.replica.peer().store().sync_one();
         }
         let succeeded = running.persisted.lock().iter().all(|(_, of)| of.is_ok());
-        let waits = may_wait && succeeded;
+        let waits = is_late && succeeded;
         self.note(|| format!("node {id} syncs {covered} of {unsynced} writes"));
         if waits {
             // The report reaches the replica with its next turn.
