@@ -327,3 +327,17 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     second.halt().await;
     first.halt().await;
 }
+
+/// Their deadlines overflowed: the join failed, and the follower never got a snapshot.
+#[tokio::test]
+async fn node_joins_with_endless_timeouts() {
+    let mut cluster = Cluster::empty();
+    cluster.adapt = Box::new(|options| {
+        options.join_timeout = std::time::Duration::MAX;
+        options.snapshot_timeout = std::time::Duration::MAX;
+    });
+    let mut cluster = cluster.start(&[1]).await;
+    cluster.propose("before").await;
+    cluster.join(2, 1).await;
+    assert_eq!(cluster.agreed(1).await.len(), 1);
+}

@@ -65,13 +65,10 @@ impl Registration {
         }
         (node.id, node.promote) = (join.id.unwrap_or(0), join.promote);
         node.replaces = join.replaces.filter(|_| join.id.is_none()).unwrap_or(0);
-        let deadline = Instant::now() + self.options.join_timeout;
+        let begun = Instant::now();
+        let has_time = |_: &_| begun.elapsed() < self.options.join_timeout;
         let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
-        for seed in seeds
-            .iter()
-            .cycle()
-            .take_while(|_| Instant::now() < deadline)
-        {
+        for seed in seeds.iter().cycle().take_while(has_time) {
             let address = leader.take().unwrap_or_else(|| seed.clone());
             match self.ask(address, &node).await {
                 Ok(Response::Joined { id, membership }) => {
