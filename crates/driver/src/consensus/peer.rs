@@ -43,8 +43,8 @@ pub struct Peer<S: LogStore> {
     conf_state: ConfState,
     unpersisted: VecDeque<Unpersisted>,
     durable_term: u64,
-    /// The commit of the last Ready; not stored yet if that had nothing to sync.
-    ready_commit: u64,
+    /// The commit in the last write.
+    submitted_commit: u64,
     /// The highest commit that a message has carried, by receiver.
     shared_commits: HashMap<u64, u64>,
     compaction: Compaction,
@@ -132,7 +132,7 @@ impl<S: LogStore> Peer<S> {
             conf_state: initial.conf_state,
             unpersisted: VecDeque::new(),
             durable_term: initial.hard_state.term,
-            ready_commit: initial.hard_state.commit,
+            submitted_commit: initial.hard_state.commit,
             shared_commits: HashMap::new(),
             compaction: Compaction::default(),
             incarnation,

@@ -71,7 +71,7 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         usize::MAX
     }
 
-    /// Submits the content of a `Ready` as one atomic write, with `staged` if it contains a
+    /// Submits the content of a `Ready` as one atomic, synced write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
     /// unsubmitted `Ready` may have raised. Unless this returns an error, `on_durable` is called
     /// once, in order of submission, and never with `Ok` after a failure. The callback must not
@@ -176,7 +176,11 @@ impl LogStore for RaftMachineStorage {
         staged: Option<StagedSnapshot>,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
-        let mut batch = self.batch().ready(ready).commit_index(commit);
+        let mut batch = self
+            .batch()
+            .ready(ready)
+            .commit_index(commit)
+            .must_sync(true);
         if let Some(staged) = staged {
             batch = batch.staged_snapshot(staged);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use goldenscript::{Command, Context, Runner};
 use raft_rocks_driver::core::{
-    Body, Envelope, Input, Proposal, Request, RequestKey, Response, save_identity,
+    Body, Envelope, Input, Proposal, Request, RequestKey, Response, load_identity, save_identity,
 };
 use raft_rocks_driver::{Consistency, Identity, MemberChange, NodeInfo, RequestError};
 use raft_rocks_testkit::MemoryLog;
@@ -101,6 +101,8 @@ pub enum Step {
     Backup(u64),
     /// Crashes a node and puts the copy in the place of its store.
     Revert(u64),
+    /// Stores in the identity of a stopped node that it was removed, as a notice does.
+    MarkRemoved(u64),
 
     /// Shows the state of these nodes, or of all running ones.
     Status(#[arg(optional)] Vec<u64>),
@@ -360,6 +362,12 @@ impl Runner for Script {
             Step::Revert(n) => {
                 cluster.crash(n);
                 cluster.node(n).store = self.backup.take().ok_or("no backup")?;
+            }
+            Step::MarkRemoved(n) => {
+                let store = &cluster.node(n).store;
+                let mut identity = load_identity(store)?.ok_or("no identity")?;
+                identity.removed = true;
+                save_identity(store, &identity)?;
             }
             Step::Status(ref nodes) => {
                 for n in cluster.or_running(nodes) {

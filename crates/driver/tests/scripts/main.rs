@@ -70,6 +70,7 @@ scripts! {
         waiting_proposal_is_released_when_the_leadership_ends
     }
     membership {
+        committed_change_survives_a_crash_of_all_nodes
         demoted_node_stays_a_learner
         downgraded_node_stops_and_can_be_upgraded_again
         id_of_removed_node_is_refused

@@ -14,18 +14,20 @@
 //!    elected it; but a single voter elects itself without any. So no message leaves in a term
 //!    that is not durable: after a crash that term could have another leader and other entries.
 //! 2. The whole content of a Ready is submitted before raft continues. Only a commit without
-//!    entries waits for the next write.
+//!    entries or changes waits for the next write.
 //! 3. Configuration changes reach raft in log order when they are committed. Their configuration
 //!    and membership are output with the entries, so that the applier records those of its index.
 //! 4. After a failed write no message leaves, and every output is an error.
 //! 5. No entry is durable before the commits that raft output earlier. In raft-rs a configuration
 //!    counts once it is committed. Nodes that keep the entries of two changes but forget the commits
 //!    would elect a leader with the old voters, without the entries committed by the new ones.
+//! 6. The commit of a configuration change is synced at once. In an idle group, a node would otherwise restart
+//!    in the former configuration, whose majority may be gone.
 
 use std::collections::BTreeMap;
 
 use raft::Ready;
-use raft::eraftpb::{Entry, Message, MessageType, SnapshotMetadata};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType, SnapshotMetadata};
 
 use super::output::{Acknowledge, Committed, Output};
 use super::{Peer, Unpersisted};
@@ -90,7 +92,11 @@ impl<S: LogStore> Peer<S> {
         }
         let read_states = ready.take_read_states();
         let committed = ready.take_committed_entries();
-        self.submit(&ready, held, acknowledge)?;
+        let is_new_change = |entry: &Entry| {
+            entry.get_entry_type() != EntryType::EntryNormal && entry.index > self.submitted_commit
+        };
+        let must_sync = ready.must_sync() || committed.iter().any(is_new_change);
+        self.submit(&ready, must_sync, held, acknowledge)?;
         self.raw.advance_append_async(ready);
         // raft must not change before this point.
         self.send(messages);
@@ -103,6 +109,7 @@ impl<S: LogStore> Peer<S> {
     fn submit(
         &mut self,
         ready: &Ready,
+        must_sync: bool,
         mut messages: Vec<Message>,
         acknowledge: Acknowledge<'_>,
     ) -> Result<()> {
@@ -110,7 +117,6 @@ impl<S: LogStore> Peer<S> {
         let snapshot = ready.snapshot().get_metadata().clone();
         let staged = self.staged.take_if(|(index, _)| *index == snapshot.index);
         let staged = staged.map(|(_, staged)| staged);
-        let must_sync = ready.must_sync();
         // These leave from the thread that syncs; the others need their order.
         let is_acknowledgement =
             |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse;
@@ -119,13 +125,11 @@ impl<S: LogStore> Peer<S> {
         } else {
             Vec::new()
         };
-        if let Some(hard_state) = ready.hs() {
-            self.ready_commit = hard_state.commit;
-        }
         // A commit alone is written with the next entries, or with an applied index.
         if must_sync {
             let on_durable = acknowledge(number, acknowledgements);
-            let commit = self.ready_commit;
+            let commit = self.commit();
+            self.submitted_commit = commit;
             self.store()
                 .submit_ready(ready, commit, staged, on_durable)?;
         }

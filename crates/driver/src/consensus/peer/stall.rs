@@ -18,13 +18,9 @@ impl<S: LogStore> Peer<S> {
     /// Returns for how many whole ticks the oldest write that is not durable has been waiting.
     pub(crate) fn stalled_ticks(&self) -> u64 {
         let waited = |ready: &Unpersisted| self.ticks - ready.tick;
+        let oldest = self.unpersisted.iter().find(|ready| !ready.is_durable);
         // It began during a tick.
-        self.oldest_write().map_or(0, waited).saturating_sub(1)
-    }
-
-    /// Returns the oldest write that is not durable.
-    fn oldest_write(&self) -> Option<&Unpersisted> {
-        self.unpersisted.iter().find(|ready| !ready.is_durable)
+        oldest.map_or(0, waited).saturating_sub(1)
     }
 
     /// Returns whether this node has handed over so recently that it would not do so again.
@@ -49,8 +45,9 @@ impl<S: LogStore> Peer<S> {
         if is_recent || self.raw.raft.lead_transferee.is_some() {
             return;
         }
-        let last = self.oldest_write().map_or(0, |ready| ready.last);
-        if !(1..=self.commit()).contains(&last) {
+        let has_entries = |ready: &&Unpersisted| !ready.is_durable && ready.last > 0;
+        let oldest = self.unpersisted.iter().find(has_entries);
+        if oldest.is_none_or(|ready| ready.last > self.commit()) {
             return;
         }
         let ticks = self.stalled_ticks();
