@@ -93,16 +93,20 @@ impl<M: StateMachine> Node<M> {
     /// Removes this node from the cluster. Shut it down afterwards.
     ///
     /// # Errors
-    /// As [`change_membership`](Node::change_membership); a single voter cannot leave.
+    /// As [`change_membership`](Node::change_membership), so repeat it after a retryable one. A
+    /// single voter cannot leave.
     pub async fn leave(&self) -> Result<(), RequestError> {
         if let Some(successor) = self.status().await?.raft.successor() {
             // Without a transfer the others would wait for an election timeout.
             self.transfer_leader(successor).await?;
         }
-        let removed = self.remove(self.id()).await;
-        if removed == Err(RequestError::OutcomeUnknown) {
-            // The response may be lost. A read ends when this node knows of the removal.
+        let mut removed = self.remove(self.id()).await;
+        if let Err(RequestError::Dropped | RequestError::OutcomeUnknown) = removed {
+            // A read ends when a new leader accepts changes, or when this node knows of its removal.
             let _ = self.read(Consistency::Linearizable).await;
+        }
+        if removed == Err(RequestError::Dropped) {
+            removed = self.remove(self.id()).await;
         }
         match removed {
             Err(_) if self.membership().is_retired(self.id()) => Ok(()),

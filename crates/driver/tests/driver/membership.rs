@@ -142,6 +142,17 @@ async fn leader_transfers_leadership_at_shutdown() {
     drop(cluster.store(cluster.nodes.keys().fold(6, |rest, id| rest - id)));
 }
 
+/// The successor dropped the removal, because it had not committed an entry of its term yet.
+#[tokio::test]
+async fn leader_leaves_at_the_first_attempt() {
+    let mut cluster = Cluster::empty();
+    // A busy machine must not cause another election.
+    cluster.adapt = Box::new(|options| options.peer.election_ticks = 150);
+    let cluster = cluster.start(&[1, 2]).await;
+    cluster.propose("before").await;
+    cluster.leader().await.leave().await.unwrap();
+}
+
 #[tokio::test]
 async fn node_leaves_even_as_leader() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
