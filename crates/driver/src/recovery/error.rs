@@ -51,6 +51,11 @@ pub enum RecoveryError {
         /// The defect.
         cause: String,
     },
+    /// The directory is a store itself. Nothing in the store has changed.
+    #[error(
+        "{0} is a store; move its content to the subdirectory store, which the supervisor opens"
+    )]
+    UnsupervisedStore(PathBuf),
     /// A file outside of the store could not be changed.
     #[error("cannot {operation} {}: {source}", path.display())]
     Io {

@@ -193,7 +193,8 @@ impl Store {
     }
 
     /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and removes the group
-    /// from the record. First let the node [`leave`](Node::leave).
+    /// from the record. First let the node [`leave`](Node::leave). The group is then new to this host:
+    /// [`Origin::Bootstrap`] would create a second cluster.
     ///
     /// # Errors
     /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call.
@@ -306,6 +307,10 @@ impl Store {
         }
         let site = Arc::clone(&self.site);
         let store = blocking(move || {
+            // A new store next to it would start empty groups, and a founder would create its clusters again.
+            if site.dir.join("db").join("CURRENT").exists() && !site.store_dir().exists() {
+                return Err(RecoveryError::UnsupervisedStore(site.dir.clone()));
+            }
             let store =
                 RaftStore::open(site.store_dir(), store_options(site.options.store.clone()))?;
             let is_unknown =

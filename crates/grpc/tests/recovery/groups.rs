@@ -213,3 +213,24 @@ async fn removed_node_gets_no_entries() {
     damage_entry(third.dir.path(), 1, 3);
     assert_eq!(obstacle(&mut third).await, Obstacle::NotMember { group: 1 });
 }
+
+/// An application that turned recovery on got an empty store, and created its cluster again.
+#[tokio::test(flavor = "multi_thread")]
+async fn directory_of_a_store_is_refused() {
+    let [mut host] = start_hosts(&[(1, &[1])]).await;
+    host.stop().await;
+    let (dir, plain) = (host.dir.path().to_owned(), tempfile::tempdir().unwrap());
+    fs::rename(dir.join("store"), plain.path()).unwrap();
+    let supervised = std::mem::replace(&mut host.dir, plain);
+    host.start();
+    let failure = host.failure().await;
+    assert!(
+        matches!(failure, RecoveryError::UnsupervisedStore(_)),
+        "{failure}"
+    );
+
+    fs::rename(host.dir.path(), dir.join("store")).unwrap();
+    host.dir = supervised;
+    host.start();
+    host.assert_complete(1).await;
+}
