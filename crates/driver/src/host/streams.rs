@@ -102,11 +102,14 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         while progress_at.elapsed() < patience {
             if let Some(offset) = outgoing.next_offset().filter(|_| frame.is_none()) {
                 let begun = Instant::now();
-                let read = move || outgoing.read(offset).map(|chunk| (outgoing, Some(chunk)));
+                let read = move || outgoing.read(offset).map(|chunk| (outgoing, chunk));
                 let read = host.0.snapshot_pool.run(read).await;
                 let read = read.and_then(|read| read.map_err(Error::machine("read a snapshot")));
                 let read = read.inspect_err(|e| self.snapshot_failed("send a snapshot", e));
                 (outgoing, frame) = read.map_err(io::Error::other)?;
+                if frame.is_none() {
+                    return Err(io::Error::other("a newer snapshot has replaced it"));
+                }
                 progress_at += begun.elapsed();
             }
             let send = |frame| host.send(envelope.with_body(Body::Snapshot(stream, frame)));

@@ -68,14 +68,14 @@ impl<S: LogStore> Outgoing<S> {
         (end < self.reference.data_bytes.min(start + WINDOW_BYTES)).then_some(end)
     }
 
-    /// Reads the chunk at that offset, and counts it as sent.
-    pub(crate) fn read(&mut self, offset: u64) -> io::Result<SnapshotFrame> {
+    /// Reads the chunk at that offset, and counts it as sent. Returns `None` if a newer snapshot is stored.
+    pub(crate) fn read(&mut self, offset: u64) -> io::Result<Option<SnapshotFrame>> {
         let end = self.reference.data_bytes.min(offset + CHUNK_BYTES);
         let (mut reader, at) = match self.source.take().filter(|(_, at)| *at <= offset) {
             Some(source) => source,
             None => match self.store.open_snapshot().map_err(io::Error::other)? {
                 Some((index, reader)) if index == self.reference.index => (reader, 0),
-                _ => return Err(io::Error::other("a newer snapshot has replaced it")),
+                _ => return Ok(None),
             },
         };
         io::copy(&mut (&mut reader).take(offset - at), &mut io::sink())?;
@@ -88,7 +88,7 @@ impl<S: LogStore> Outgoing<S> {
         self.window = self.window.take().map(|sent| sent.start..end);
         (self.source, self.has_offered) = (Some((reader, end)), false);
         let crc = crc32c::crc32c(&data);
-        Ok(SnapshotFrame::Chunk(Chunk { offset, crc, data }))
+        Ok(Some(SnapshotFrame::Chunk(Chunk { offset, crc, data })))
     }
 
     /// Handles a response of the receiver. Returns whether it shows progress.
@@ -288,7 +288,7 @@ mod tests {
     }
 
     fn next_chunk(outgoing: &mut Outgoing<RaftMachineStorage>) -> Option<SnapshotFrame> {
-        Some(outgoing.read(outgoing.next_offset()?).unwrap())
+        outgoing.read(outgoing.next_offset()?).unwrap()
     }
 
     /// Runs a stream through a network that may change or lose frames, until 30 offers in a row have no effect.
