@@ -1,8 +1,9 @@
 //! Replicates a [`StateMachine`] with raft-rs and a `raft-rocks` store. The driver runs the
 //! `RawNode`, and manages membership, reads, snapshots and restarts.
 //!
-//! Implement [`StateMachine`] and [`Transport`], and create one [`Host`] per store. Its [`Builder`] starts a
-//! [`Node`] for each group. The crate `raft-rocks-grpc` contains a transport.
+//! Implement [`MemoryMachine`] or [`StateMachine`], and create one [`Host`] per store: with `raft_rocks_grpc::listen`,
+//! or on your own [`Transport`]. Its [`Builder`] starts a [`Node`] for each group. With the feature `recovery`,
+//! `recovery::supervise` opens the store, and repairs or replaces it after damage.
 //!
 //! # Later revisions of raft-rs
 //!

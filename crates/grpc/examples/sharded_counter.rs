@@ -1,5 +1,5 @@
 //! A host of replicated counters. Each counter is a shard with its own group; all groups of a host
-//! share one store and one port. The host repairs or replaces a damaged store by itself.
+//! share one store and one port. With the driver's feature `recovery`, it repairs or replaces a damaged store.
 //!
 //! `cargo run --example sharded_counter -- one --clients 127.0.0.1:7001 --peers 127.0.0.1:8001`
 //!

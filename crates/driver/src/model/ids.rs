@@ -3,8 +3,8 @@
 /// Identifies a group within a store, and in packets. A group has the same id on all its hosts.
 pub type GroupId = u64;
 
-/// Identifies a member of one group and its store, forever. It is never 0, which raft-rs and the
-/// stored records use for none.
+/// Identifies a member of one group and its store, forever; a host may have another id in each group. It is
+/// never 0, which raft-rs and the stored records use for none.
 ///
 /// A node that returns with a new store keeps its [number](node_number) and gets a later generation:
 /// the id is `generation * 1_000_000_000 + number`, so that operators can read both.

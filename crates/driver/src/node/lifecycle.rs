@@ -77,8 +77,17 @@ pub enum StartError {
     #[error("store has no state of its cluster yet; start the node while the cluster is running")]
     NoState,
     /// No member accepted the request to join.
-    #[error("join failed: {0}")]
+    #[error("join failed: {}", join_advice(.0))]
     Join(RequestError),
+}
+
+fn join_advice(error: &RequestError) -> String {
+    match error {
+        RequestError::OutcomeUnknown | RequestError::Dropped => {
+            "no response; check that the seeds are addresses of running members".to_owned()
+        }
+        error => error.to_string(),
+    }
 }
 
 impl From<raft_rocks::Error> for StartError {

@@ -58,7 +58,7 @@ impl<S: LogStore, R> Replica<S, R> {
         } else if ticks == ELECTIONS_LOGGED * self.election_ticks() {
             log::warn!(
                 "the new address of node {id} in group {group} is not stored yet; if the other members have moved \
-                 too, start the node with one of their new addresses as a seed"
+                 too, start the node with one of their new addresses as a seed (NodeOptions::seeds)"
             );
         }
         let mut own = node_at(id, address.clone());
