@@ -80,7 +80,11 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                     identity::save(&group.store, &new)
                 }),
                 Action::Leadership(leadership) => drop(mailbox.leadership.send_replace(leadership)),
-                Action::Membership(membership) => *mailbox.membership.lock() = membership,
+                Action::Membership(new) => {
+                    // A stream to a removed member would keep its place until its timeout.
+                    self.outgoing.lock().retain(|id, _| !new.is_retired(*id));
+                    *mailbox.membership.lock() = new;
+                }
                 Action::Respond((sender, permit), result) => {
                     // First the place: the caller may need it at once. It may also have given up.
                     drop(permit);

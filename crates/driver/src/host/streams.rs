@@ -88,9 +88,8 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         envelope: &Envelope,
         mut frames: mpsc::Receiver<SnapshotFrame>,
     ) -> io::Result<()> {
-        let (host, stopped) = (&self.place.host, || {
-            io::Error::other("the node has stopped")
-        });
+        let host = &self.place.host;
+        let stopped = || io::Error::other("the sender has stopped, or the receiver was removed");
         let _place = tokio::select! {
             place = host.streams_to(&envelope.address).acquire_owned() => place,
             _ = frames.recv() => return Err(stopped()),

@@ -438,6 +438,42 @@ async fn snapshot_streams_are_limited_per_receiving_host() {
     }
 }
 
+/// The streams kept their places until their timeout, so no other group could send a snapshot to that host.
+#[tokio::test]
+async fn snapshot_streams_to_removed_members_end() {
+    const STREAMS_MAX: u64 = 8;
+    let mut hosts = Hosts::new(2, |_, _| {});
+    hosts.options.snapshot_timeout = 2 * DEADLINE;
+    hosts
+        .network
+        .cut_lane(&address(1), &address(2), Lane::Snapshots);
+    for group in 0..=STREAMS_MAX {
+        hosts.found(group, &[1]);
+        hosts.propose(1, group, "first").await;
+    }
+    for group in 0..STREAMS_MAX {
+        hosts.add_learner(2, group).await;
+        let streams = Arc::clone(&hosts.streams);
+        let has_begun = || {
+            streams
+                .lock()
+                .get(&address(2))?
+                .contains(&group)
+                .then_some(())
+        };
+        until("the stream", || async { has_begun() }).await;
+        let (node, learner) = (
+            hosts.node(1, group),
+            hosts.nodes.remove(&(2, group)).unwrap(),
+        );
+        learner.halt().await;
+        retried("the removal", || node.remove(learner.id())).await;
+    }
+    hosts.network.heal();
+    hosts.add_learner(2, STREAMS_MAX).await;
+    assert_eq!(hosts.commands(2, STREAMS_MAX).await, ["first"]);
+}
+
 #[tokio::test]
 async fn replica_moves_to_another_host_and_back_as_a_new_member() {
     let mut hosts = Hosts::new(4, |_, _| {});
