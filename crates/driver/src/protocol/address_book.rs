@@ -1,5 +1,7 @@
 //! The members of a group as one node knows them: where its packets go, and whose packets it accepts.
 
+mod moving;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use raft::eraftpb::Message;
@@ -72,11 +74,6 @@ impl AddressBook {
         others.filter_map(|node| self.node(node.id))
     }
 
-    /// Returns the nodes with learned addresses, members or not.
-    pub(crate) fn learned(&self) -> impl Iterator<Item = &NodeInfo> {
-        self.learned.values()
-    }
-
     /// Returns the highest level that all members support.
     pub(crate) fn common_level(&self) -> u32 {
         let level = |node: &NodeInfo| self.levels.get(&node.id).copied().unwrap_or(0);
@@ -112,22 +109,6 @@ impl AddressBook {
         node.store_id.clone_from(&packet.from_store);
         self.learned.insert(id, node);
         self.unconfirmed.remove(&id);
-    }
-
-    /// Remembers a member's address that another one has reported, unless the member itself has. The member may
-    /// have joined while this node was down, and may be the leader.
-    pub(crate) fn learn_indirectly(&mut self, node: NodeInfo) {
-        let known = self.member(node.id).map(|known| &known.address);
-        if known != Some(&node.address) && self.learned.len() < LEARNED_MAX {
-            self.learned.entry(node.id).or_insert(node);
-        }
-    }
-
-    /// Forgets the learned addresses from which nothing has arrived since the last call. A late packet or a
-    /// lagging member may have named a former address, and its node may not know where to correct that.
-    pub(crate) fn age(&mut self) {
-        self.learned.retain(|id, _| !self.unconfirmed.contains(id));
-        self.unconfirmed = self.learned.keys().copied().collect();
     }
 
     pub(crate) fn envelope(&self, to: &NodeInfo, body: Body) -> Envelope {
