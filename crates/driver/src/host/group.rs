@@ -41,8 +41,10 @@ pub(super) enum Queue {
 
 pub(super) enum Job<G> {
     Apply(Committed),
-    Call(Box<dyn FnOnce(&Arc<G>) -> Result<()> + Send>),
+    Call(Call<G>),
 }
+
+type Call<G> = Box<dyn FnOnce(&Arc<G>) -> Result<()> + Send>;
 
 /// The jobs of a queue; `None` unless a thread has been asked to run them.
 pub(super) type Jobs<G> = Mutex<Option<VecDeque<Job<G>>>>;
