@@ -20,7 +20,8 @@ pub struct RecoveryOptions {
     pub repairs_max: usize,
     /// Replacements within 24 hours. Default: 2.
     pub replacements_max: usize,
-    /// How long a closed store waits for entries, and again for an intact majority. Default: 60 s.
+    /// How long a closed store waits for entries, and again for an intact majority, after its first request for
+    /// them. Default: 60 s.
     pub members_timeout: Duration,
 }
 

@@ -310,11 +310,14 @@ impl<'a> Supervisor<'a> {
     async fn await_majority(&self, damage: Damage, tried: Tried) -> Result<Remedy> {
         // The store may know groups that the record lacks, and other damaged hosts may need its entries.
         let editor = repair::edit(self.site).await.ok();
-        let deadline = Instant::now() + self.site.options.members_timeout;
+        let mut deadline = None;
         let is_open = |decision: &Remedy| matches!(decision, Remedy::Refuse(obstacle) if obstacle.awaited_group().is_some());
         let mut decision = self.decide(damage, false, tried, &reports::unasked(self.site));
         while is_open(&decision) {
             decision = self.decide(damage, false, tried, &reports::gather(self.site).await);
+            // The first round can take longer than the timeout, while the members elect a leader and connect.
+            let deadline =
+                *deadline.get_or_insert(Instant::now() + self.site.options.members_timeout);
             if !is_open(&decision) || Instant::now() >= deadline {
                 break;
             }
