@@ -3,7 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::common::{copy_live, copy_store, database_dir, entries, entry, hard_state, wal_files};
+use crate::common::{
+    copy_live, copy_store, database_dir, entries, entry, hard_state, wal_files, witness_file,
+};
 use raft::Storage;
 use raft_rocks::rocksdb;
 use raft_rocks::{
@@ -195,46 +197,63 @@ fn open_ignores_an_overwritten_log_with_its_old_name() {
     }
 }
 
-/// Each switch of logs must follow a sync of the old one, so that damage before the newest log is
-/// never a torn write. RocksDB's text log names the reason of each flush.
+/// The old log must be synced before the new one gets a record, so that damage before the newest log is
+/// never a torn write.
 #[test]
-fn rocksdb_starts_no_log_on_its_own() {
+fn new_log_follows_a_sync_of_the_old_one() {
     for recycle_wal in [false, true] {
-        write_and_read_the_reasons_of_flushes(recycle_wal);
+        let events = write_and_check_switches(recycle_wal, |_| {});
+        assert_eq!(events.contains("reusing log"), recycle_wal);
     }
 }
 
-fn write_and_read_the_reasons_of_flushes(recycle_wal: bool) {
+/// The store then requests no flush, and RocksDB switches by itself.
+#[test]
+fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
+    for recycle_wal in [false, true] {
+        let events = write_and_check_switches(recycle_wal, |store| {
+            let (db, lag) = (store.raw_database(), [("disable_auto_compactions", "true")]);
+            db.set_options_cf(&db.cf_handle("kv").unwrap(), &lag)
+                .unwrap();
+        });
+        let own = r#""flush_reason": "Write Buffer Full""#;
+        assert!(events.matches(own).count() > 5);
+    }
+}
+
+/// Returns the last sequence number that a sync has covered; docs/format.md has the layout.
+fn synced_sequence(store: &Path) -> u64 {
+    let marker = std::fs::read(witness_file(store)).unwrap();
+    let sequence = |slot: &[u8]| u64::from_be_bytes(slot[32..40].try_into().unwrap());
+    marker.chunks(4096).map(sequence).max().unwrap()
+}
+
+/// Writes without asking for a sync, and returns RocksDB's text log.
+fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore)) -> String {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options();
     options.recycle_wal = recycle_wal;
     options.column_families = vec!["kv".to_owned()];
     let store = RaftStore::open(dir.path(), options).unwrap();
-    std::thread::scope(|threads| {
-        for group in 1..=4 {
-            let storage = store.group(group).unwrap();
-            threads.spawn(move || {
-                for index in 1..500 {
-                    // Most writes are small; some exceed the memtable.
-                    let len = if index % 50 == 0 { 200_000 } else { 600 };
-                    let entries = [entry(index, 1, vec![7; len])];
-                    let batch = storage.batch().entries(&entries).put("kv", "key", "value");
-                    batch.submit(|result| result.unwrap()).unwrap();
-                }
-            });
+    prepare(&store);
+    let groups = [1, 2, 3, 4].map(|group| store.group(group).unwrap());
+    let (mut newest, mut switches) = (wal_files(dir.path()).pop(), 0);
+    for (count, storage) in groups.iter().cycle().take(2000).enumerate() {
+        let index = storage.log_range().end;
+        let earlier = store.raw_database().latest_sequence_number();
+        // Most writes are small; some exceed the memtable.
+        let len = if count % 49 == 48 { 200_000 } else { 600 };
+        let entries = [entry(index, 1, vec![7; len])];
+        let batch = storage.batch().entries(&entries).put("kv", "key", "value");
+        batch.write().unwrap();
+        let log = wal_files(dir.path()).pop();
+        if std::mem::replace(&mut newest, log) != newest {
+            switches += 1;
+            assert_eq!(synced_sequence(dir.path()), earlier, "write {count}");
         }
-    });
-    store.sync().unwrap();
-    let events = std::fs::read_to_string(database_dir(dir.path()).join("LOG")).unwrap();
-    let reasons: Vec<&str> = events
-        .lines()
-        .filter_map(|line| line.split(r#""flush_reason": "#).nth(1))
-        .collect();
-    assert!(reasons.len() > 5, "{} flushes", reasons.len());
-    for reason in reasons {
-        assert!(reason.starts_with(r#""Manual Flush""#), "{reason}");
     }
-    assert_eq!(events.contains("reusing log"), recycle_wal);
+    assert!(switches > 30, "{switches} switches");
+    std::fs::read_to_string(database_dir(dir.path()).join("LOG")).unwrap()
 }
 
 /// One family still needs the older log, which ends in stale bytes. The other was flushed, and the
