@@ -19,9 +19,7 @@ use std::time::{Duration, Instant};
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raft::Storage;
 use raft_rocks::raft::eraftpb::Entry;
-use raft_rocks::{
-    FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest, StoreOptions,
-};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use tempfile::TempDir;
 
 const POLICIES: [(&str, FsyncPolicy); 3] = [
@@ -86,7 +84,8 @@ struct Appender {
 
 impl Appender {
     fn new(storage: RaftMachineStorage, batch: usize, bytes: usize) -> Self {
-        storage.set_snapshot_producer(Some(Arc::new(NoSnapshots)));
+        // Allows compactions without a snapshot; it gets no requests.
+        storage.set_snapshot_producer(Some(Arc::new(drop)));
         let batch = support::entries(1, batch, 1, &support::noise(bytes));
         Appender { storage, batch }
     }
@@ -110,13 +109,6 @@ impl Appender {
         self.storage.set_applied(last).unwrap();
         self.storage.compact(last + 1 - KEPT).unwrap();
     }
-}
-
-/// Allows compactions without a snapshot; it gets no requests.
-struct NoSnapshots;
-
-impl SnapshotProducer for NoSnapshots {
-    fn request(&self, _request: SnapshotRequest) {}
 }
 
 fn append(criterion: &mut Criterion) {

@@ -675,11 +675,17 @@ impl fmt::Debug for RaftMachineStorage {
 }
 
 /// Makes the snapshots that raft asks for and that are not stored; registered with
-/// [`RaftMachineStorage::set_snapshot_producer`].
+/// [`RaftMachineStorage::set_snapshot_producer`]. A function of the request is one, too.
 pub trait SnapshotProducer: Send + Sync {
     /// Starts making a snapshot on another thread: this runs on raft's and must not block. Raft
     /// asks again until a snapshot is stored; the next request comes after this one is dropped.
     fn request(&self, request: SnapshotRequest);
+}
+
+impl<F: Fn(SnapshotRequest) + Send + Sync> SnapshotProducer for F {
+    fn request(&self, request: SnapshotRequest) {
+        self(request);
+    }
 }
 
 /// A request for a snapshot. Call [`create_snapshot`](RaftMachineStorage::create_snapshot) on

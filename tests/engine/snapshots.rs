@@ -246,14 +246,6 @@ fn staged_file_of_another_group_is_refused() {
     );
 }
 
-struct Channel(mpsc::Sender<SnapshotRequest>);
-
-impl SnapshotProducer for Channel {
-    fn request(&self, request: SnapshotRequest) {
-        self.0.send(request).unwrap();
-    }
-}
-
 /// Rule 15: until the snapshot exists, raft gets "temporarily unavailable" only.
 #[test]
 fn producer_gets_one_request_at_a_time() {
@@ -272,7 +264,7 @@ fn producer_gets_one_request_at_a_time() {
     ));
 
     let (sender, requests) = mpsc::channel();
-    storage.set_snapshot_producer(Some(Arc::new(Channel(sender))));
+    storage.set_snapshot_producer(Some(Arc::new(move |request| sender.send(request).unwrap())));
     storage.compact(6).unwrap();
     assert_unavailable(&storage, 0);
     assert_unavailable(&storage, 0);
@@ -318,7 +310,7 @@ fn snapshot_older_than_the_log_is_not_sent() {
         .unwrap();
     storage.set_applied(8).unwrap();
     let (sender, _requests) = mpsc::channel();
-    storage.set_snapshot_producer(Some(Arc::new(Channel(sender))));
+    storage.set_snapshot_producer(Some(Arc::new(move |request| sender.send(request).unwrap())));
     storage.compact(7).unwrap();
     assert_unavailable(&storage, 0);
 }

@@ -7,8 +7,7 @@ use raft::eraftpb::{ConfState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, Ready};
 use raft_rocks::rocksdb::PrefixRange;
 use raft_rocks::{
-    Batch, Error, RaftMachineStorage, Result, SnapshotProducer, SnapshotReader, SnapshotRequest,
-    SnapshotWriter, StagedSnapshot,
+    Batch, Error, RaftMachineStorage, Result, SnapshotReader, SnapshotWriter, StagedSnapshot,
 };
 
 /// Stands for a column family in the driver's own records, which are metadata of their group.
@@ -290,7 +289,8 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn compact_without_snapshots(&self) {
-        self.set_snapshot_producer(Some(Arc::new(DriverProducer)));
+        // The driver notices by itself that a follower needs a snapshot.
+        self.set_snapshot_producer(Some(Arc::new(drop)));
     }
 
     fn set_async_fetch(&self, on_fetched: OnFetched) -> Result<()> {
@@ -319,13 +319,6 @@ impl LogStore for RaftMachineStorage {
         self.store().destroy_group(self.group_id())?;
         self.store().group(self.group_id())
     }
-}
-
-/// The driver notices by itself that a follower needs a snapshot.
-struct DriverProducer;
-
-impl SnapshotProducer for DriverProducer {
-    fn request(&self, _request: SnapshotRequest) {}
 }
 
 fn with_writes<'a>(batch: Batch<'a>, storage: &RaftMachineStorage, writes: &Writes) -> Batch<'a> {

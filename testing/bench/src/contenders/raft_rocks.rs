@@ -5,22 +5,13 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use raft_rocks::raft::eraftpb::{Entry, HardState};
-use raft_rocks::{
-    FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest, StoreOptions,
-};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 
 use super::contender::{Append, Contender, Done, Setup};
 
 /// A store and its open groups.
 pub struct RaftRocks {
     groups: Vec<RaftMachineStorage>,
-}
-
-/// Allows compaction without a snapshot. No snapshot is requested here.
-struct NoSnapshots;
-
-impl SnapshotProducer for NoSnapshots {
-    fn request(&self, _request: SnapshotRequest) {}
 }
 
 /// Size of RocksDB's default block cache.
@@ -48,7 +39,8 @@ impl RaftRocks {
             groups.collect::<Result<_, _>>()?
         };
         for group in &groups {
-            group.set_snapshot_producer(Some(Arc::new(NoSnapshots)));
+            // Allows compaction without a snapshot. No snapshot is requested here.
+            group.set_snapshot_producer(Some(Arc::new(drop)));
         }
         Ok(RaftRocks { groups })
     }

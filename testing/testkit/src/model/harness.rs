@@ -20,7 +20,7 @@ use super::script::{Image, Op, Parts, Script, Step};
 use super::settings::{Settings, Stop};
 use raft_rocks::{
     Batch, Error, FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer,
-    SnapshotRequest, StagedSnapshot, StoreOptions,
+    StagedSnapshot, StoreOptions,
 };
 
 /// The end of a script without a difference between store and model.
@@ -321,7 +321,7 @@ impl Play {
             }
             Op::SetProducer { present } => {
                 self.log(format!("group {id}: set_snapshot_producer {present}"));
-                let producer = present.then(|| Arc::new(Silent) as Arc<dyn SnapshotProducer>);
+                let producer = present.then(|| Arc::new(drop) as Arc<dyn SnapshotProducer>);
                 self.storage(id)?.set_snapshot_producer(producer);
                 self.groups.entry(id).or_default().has_producer = *present;
             }
@@ -653,11 +653,4 @@ fn resolve(parts: &Parts, group: &Group, number: usize) -> (Write, String) {
 
 fn removes(value: u8) -> bool {
     value.is_multiple_of(2)
-}
-
-/// A producer without snapshots. It allows compactions past the stored one.
-struct Silent;
-
-impl SnapshotProducer for Silent {
-    fn request(&self, _request: SnapshotRequest) {}
 }
