@@ -18,5 +18,5 @@ pub(crate) mod worker;
 
 pub(crate) use self::mailbox::{Event, Mailbox, Permit, Responder};
 pub(crate) use self::state::{Host, Registration};
-pub(crate) use self::task::Machine;
+pub(crate) use self::task::Queries;
 pub(crate) use self::worker::IS_HOST_THREAD;

@@ -4,14 +4,14 @@ pub(crate) mod lifecycle;
 mod members;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{TryAcquireError, oneshot, watch};
 
 use crate::consensus::peer::Consistency;
-use crate::host::{Event, Host, IS_HOST_THREAD, Machine, Mailbox, Permit, Responder};
+use crate::host::{Event, Host, IS_HOST_THREAD, Mailbox, Permit, Queries, Responder};
 use crate::model::{
     Applied, Error, GroupId, Membership, NodeId, Proposal, Request, RequestError, Response,
     Session, StateMachine,
@@ -29,7 +29,7 @@ struct Running<M> {
     incarnation: u64,
     host: Host,
     mailbox: Arc<Mailbox>,
-    machine: Weak<dyn Machine<M>>,
+    queries: Queries<M>,
 }
 
 impl<M> Drop for Running<M> {
@@ -232,7 +232,7 @@ impl<M: StateMachine> Node<M> {
         let permit = self.admit().await?;
         self.read_with(consistency, permit.clone()).await?;
         let (sender, result) = oneshot::channel();
-        let query = Box::new(move |machine: &M| {
+        (self.0.queries)(Box::new(move |machine| {
             let _place = permit;
             if sender.is_closed() {
                 // The caller has given up.
@@ -241,9 +241,7 @@ impl<M: StateMachine> Node<M> {
             let result = catch_unwind(AssertUnwindSafe(|| query(machine)));
             // The future may have been dropped.
             drop(sender.send(result));
-        });
-        let machine = self.0.machine.upgrade();
-        machine.ok_or_else(|| self.stopped_error())?.query(query);
+        }));
         match result.await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(panic)) => resume_unwind(panic),

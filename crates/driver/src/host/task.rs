@@ -3,8 +3,8 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -21,29 +21,17 @@ use crate::protocol::{Envelope, Incoming};
 use crate::replica::{Input, NodeStatus, Replica, ReplicaConfig};
 
 /// Reads the machine.
-pub(crate) type Query<M> = Box<dyn FnOnce(&M) + Send>;
+type Query<M> = Box<dyn FnOnce(&M) + Send>;
 
-/// A group as its handles know it, without the type of its store.
-pub(crate) trait Machine<M>: Send + Sync {
-    fn query(self: Arc<Self>, query: Query<M>);
-}
-
-impl<S: LogStore, M: StateMachine> Machine<M> for Group<S, M> {
-    fn query(self: Arc<Self>, query: Query<M>) {
-        self.call(Queue::Machine, |group| {
-            query(group.applier.lock().machine());
-            Ok(())
-        });
-        self.release();
-    }
-}
+/// Passes a query to a machine, or drops it if the group has ended. It hides the type of the store.
+pub(crate) type Queries<M> = Box<dyn Fn(Query<M>) + Send + Sync>;
 
 /// Starts the task of a node whose machine has the state in the store.
 pub(crate) fn start<S: LogStore, M: StateMachine>(
     mut applier: Applier<S, M>,
     identity: Identity,
     place: Registration,
-) -> Result<Weak<dyn Machine<M>>> {
+) -> Result<Queries<M>> {
     let (host, mailbox) = (place.host.clone(), Arc::clone(&place.mailbox));
     mailbox
         .cluster_id
@@ -83,10 +71,17 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         store,
         place,
     });
-    let (machine, runtime) = (Arc::downgrade(&group), group.place.host.0.runtime.clone());
+    let (weak, runtime) = (Arc::downgrade(&group), group.place.host.0.runtime.clone());
     let task = Task(Some(group));
     runtime.spawn(async move { task.run().await });
-    Ok(machine)
+    Ok(Box::new(move |query| {
+        let Some(group) = weak.upgrade() else { return };
+        group.call(Queue::Machine, |group| {
+            query(group.applier.lock().machine());
+            Ok(())
+        });
+        group.release();
+    }))
 }
 
 /// Stops its group when it is dropped, which also happens if the runtime ends first.

@@ -199,7 +199,7 @@ fn launch<M: StateMachine>(
         incarnation: place.incarnation,
         host: place.host.clone(),
         mailbox: Arc::clone(&place.mailbox),
-        machine: task::start(applier, identity, place)?,
+        queries: task::start(applier, identity, place)?,
     })))
 }
 
