@@ -6,7 +6,7 @@ pub(crate) mod snapshot_stream;
 pub(crate) mod transport;
 pub(crate) mod wire;
 
-pub(crate) use self::address_book::{AddressBook, node_at};
+pub(crate) use self::address_book::{AddressBook, Rejection, node_at};
 pub(crate) use self::received_requests::{REMEMBERED, ReceivedRequests};
 pub(crate) use self::snapshot_stream::{Incoming, Outgoing};
 pub(crate) use self::transport::{

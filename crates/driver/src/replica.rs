@@ -36,7 +36,7 @@ use crate::model::{
     StateMachine, contains, has_machine_data,
 };
 use crate::options::NodeOptions;
-use crate::protocol::{AddressBook, Body, ReceiveError, ReceivedRequests};
+use crate::protocol::{AddressBook, Body, ReceivedRequests, Rejection};
 
 /// How long a commit waits for entries that carry it to the followers.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
@@ -82,7 +82,7 @@ pub struct Replica<S: LogStore, R> {
     /// Whether the shutdown is complete.
     has_ended: bool,
     /// Logged refusals of packets, by sender.
-    refusals: HashSet<(NodeId, ReceiveError)>,
+    refusals: HashSet<(NodeId, Rejection)>,
     packets_refused: u64,
     messages_dropped: u64,
     actions: Vec<Action<R>>,

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use raft::eraftpb::Message;
 
-use super::transport::{Body, Envelope, Packet, ReceiveError, bytes_of};
+use super::transport::{Body, Envelope, Packet, bytes_of};
 use crate::model::{GroupId, Identity, Membership, NodeId, NodeInfo, Request};
 
 /// Messages in one packet.
@@ -16,6 +16,15 @@ const PACKET_BYTES: usize = 2 << 20;
 
 /// Maximum length of `learned`.
 const LEARNED_MAX: usize = 64;
+
+/// The reason why a node ignores a packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub(crate) enum Rejection {
+    #[error("sender was removed from the cluster")]
+    Removed,
+    #[error("{0}")]
+    Other(&'static str),
+}
 
 #[derive(Default)]
 pub(crate) struct AddressBook {
@@ -143,7 +152,7 @@ impl AddressBook {
     }
 
     /// Checks whether a packet, other than a response, is for this node and of a member.
-    pub(crate) fn check(&self, packet: &Packet) -> Result<(), ReceiveError> {
+    pub(crate) fn check(&self, packet: &Packet) -> Result<(), Rejection> {
         let (identity, membership) = (&self.identity, &self.membership);
         let is_retired = membership.is_removed(packet.from);
         let is_join = matches!(packet.body, Body::Request(_, Request::Join(_)));
@@ -152,20 +161,23 @@ impl AddressBook {
         }
         // First the reason for most packets of another cluster.
         if packet.cluster_id != identity.cluster_id {
-            return Err(ReceiveError::ForeignCluster);
+            return Err(Rejection::Other("packet from another cluster"));
         }
         if packet.to != identity.node_id && (packet.to != 0 || packet.body != Body::Moved) {
-            return Err(ReceiveError::WrongNode);
+            return Err(Rejection::Other("packet for another node"));
         }
+        // The sender counts on entries that this store may lack.
         if !packet.to_store.is_empty() && packet.to_store != identity.store_id {
-            return Err(ReceiveError::WrongStore);
+            return Err(Rejection::Other("packet for another store of this node"));
         }
         if is_retired {
-            return Err(ReceiveError::RemovedSender);
+            return Err(Rejection::Removed);
         }
         match membership.node(packet.from) {
             Some(known) if !known.store_id.is_empty() && known.store_id != packet.from_store => {
-                Err(ReceiveError::ReplacedStore)
+                Err(Rejection::Other(
+                    "sender has a new store; join with a new id after the loss of a disk",
+                ))
             }
             _ => Ok(()),
         }

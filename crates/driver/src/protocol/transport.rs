@@ -203,31 +203,13 @@ pub enum SendError {
     Unreachable,
 }
 
-/// The reason why a host or its node refused a packet.
+/// The reason why a host refused a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReceiveError {
     /// No node of this group runs on the host.
     #[error("packet for a group that does not run here")]
     UnknownGroup,
-    /// The response belongs to no request of this start.
-    #[error("response to an unknown request")]
-    UnknownRequest,
-    /// The address belonged to another node before.
-    #[error("packet for another node")]
-    WrongNode,
-    /// The sender expects another store, with entries that this one may lack.
-    #[error("packet for another store of this node")]
-    WrongStore,
-    /// The sender is in another cluster.
-    #[error("packet from another cluster")]
-    ForeignCluster,
-    /// The sender was removed from the cluster.
-    #[error("sender was removed from the cluster")]
-    RemovedSender,
-    /// The sender's id belongs to another store.
-    #[error("sender has a new store; join with a new id after the loss of a disk")]
-    ReplacedStore,
     /// The host no longer exists.
     #[error("this host has stopped")]
     Stopped,

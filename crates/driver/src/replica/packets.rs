@@ -11,7 +11,7 @@ use crate::apply::{Digest, DigestReport};
 use crate::model::{
     Error, LogStore, MembershipError, NodeId, NodeInfo, Request, RequestError, RequestKey,
 };
-use crate::protocol::{Body, Packet, ReceiveError, bytes_of, has_entries, node_at};
+use crate::protocol::{Body, Packet, Rejection, bytes_of, has_entries, node_at};
 
 /// Refusals that are logged once.
 const REFUSALS_MAX: usize = 100;
@@ -21,7 +21,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let checked = match &packet.body {
             // The key proves the origin.
             Body::Response(key, _) if key.incarnation == self.forwarded.incarnation => Ok(()),
-            Body::Response(..) => Err(ReceiveError::UnknownRequest),
+            Body::Response(..) => Err(Rejection::Other("response to an unknown request")),
             _ => self.book.check(&packet),
         };
         if let Err(error) = checked {
@@ -73,7 +73,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
-    fn refuse(&mut self, packet: Packet, error: ReceiveError) {
+    fn refuse(&mut self, packet: Packet, error: Rejection) {
         let (from, group) = (packet.from, self.book.group);
         self.packets_refused += 1;
         if self.refusals.len() >= REFUSALS_MAX {
@@ -82,7 +82,7 @@ impl<S: LogStore, R> Replica<S, R> {
         if self.refusals.insert((from, error)) {
             log::warn!("packets of node {from} for group {group} are refused: {error}");
         }
-        if error == ReceiveError::RemovedSender && !matches!(packet.body, Body::Removed(_)) {
+        if error == Rejection::Removed && !matches!(packet.body, Body::Removed(_)) {
             // A removed node does not learn of it from the log. A lost notice is repeated with the next packet.
             let successor = self.peer.membership().successor(from).cloned();
             self.send(

@@ -119,16 +119,7 @@ fn error_texts_match_the_golden_file() {
             MembershipError::Raft("removed all voters".to_owned()),
         ]),
         texts([SendError::Full, SendError::Unreachable]),
-        texts([
-            ReceiveError::UnknownGroup,
-            ReceiveError::UnknownRequest,
-            ReceiveError::WrongNode,
-            ReceiveError::WrongStore,
-            ReceiveError::ForeignCluster,
-            ReceiveError::RemovedSender,
-            ReceiveError::ReplacedStore,
-            ReceiveError::Stopped,
-        ]),
+        texts([ReceiveError::UnknownGroup, ReceiveError::Stopped]),
         texts([Packet::decode(&[]).unwrap_err()]),
     ];
     expect_file!["errors.txt"].assert_eq(&found.join("\n"));
