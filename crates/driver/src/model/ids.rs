@@ -1,5 +1,7 @@
 //! The ids of groups and nodes.
 
+use std::collections::BTreeMap;
+
 /// Identifies a group within a store, and in packets. A group has the same id on all its hosts.
 pub type GroupId = u64;
 
@@ -16,4 +18,9 @@ pub(crate) const GENERATION: u64 = 1_000_000_000;
 /// Returns the number that a node keeps when it replaces a lost store. Certificates contain it.
 pub fn node_number(id: NodeId) -> u64 {
     id % GENERATION
+}
+
+/// Returns the commit zone of a node. A replacement has that of its number.
+pub(crate) fn zone_of(zones: &BTreeMap<u64, u64>, id: NodeId) -> Option<&u64> {
+    zones.get(&id).or_else(|| zones.get(&node_number(id)))
 }

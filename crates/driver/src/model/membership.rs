@@ -219,11 +219,8 @@ impl Membership {
     /// # Errors
     /// The reason why not.
     pub fn check(&self, change: &ConfChangeV2, added: &[NodeInfo]) -> Result<(), MembershipError> {
-        let is_added = |id: NodeId| {
-            let mut singles = change.get_changes().iter();
-            singles
-                .any(|one| one.node_id == id && one.get_change_type() != ConfChangeType::RemoveNode)
-        };
+        let additions = [ConfChangeType::AddNode, ConfChangeType::AddLearnerNode];
+        let is_added = |id| additions.iter().any(|kind| changes(change, id, *kind));
         let fits = |node: &NodeInfo| {
             node.address.len() <= ADDRESS_BYTES_MAX
                 && node.context.len() <= CONTEXT_BYTES_MAX
@@ -311,20 +308,23 @@ impl Membership {
     }
 }
 
-/// Returns the nodes in each part of a configuration.
-pub(crate) fn roles(conf_state: &ConfState) -> Roles {
-    let parts = [
+fn parts(conf_state: &ConfState) -> [&[NodeId]; 4] {
+    [
         conf_state.get_voters(),
         conf_state.get_learners(),
         conf_state.get_voters_outgoing(),
         conf_state.get_learners_next(),
-    ];
-    parts.map(|part| part.iter().copied().collect())
+    ]
+}
+
+/// Returns the nodes in each part of a configuration.
+pub(crate) fn roles(conf_state: &ConfState) -> Roles {
+    parts(conf_state).map(|part| part.iter().copied().collect())
 }
 
 /// Returns whether a node is in any part of a configuration.
 pub(crate) fn contains(conf_state: &ConfState, id: NodeId) -> bool {
-    roles(conf_state).iter().any(|part| part.contains(&id))
+    parts(conf_state).iter().any(|part| part.contains(&id))
 }
 
 /// Returns whether a change has a part of this kind for a node.

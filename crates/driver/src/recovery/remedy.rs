@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::eraftpb::ConfState;
 
 use crate::consensus::peer::RaftStatus;
-use crate::model::ids::{GroupId, NodeId, node_number};
+use crate::model::ids::{GroupId, NodeId, node_number, zone_of};
 use crate::model::membership::contains;
 
 /// How the damage has shown. Later variants are worse.
@@ -316,7 +316,7 @@ fn check_zones(
     intact: &BTreeSet<u64>,
     zones: &BTreeMap<u64, u64>,
 ) -> Result<(), Obstacle> {
-    let zone = |id: &u64| zones.get(id).or_else(|| zones.get(&node_number(*id)));
+    let zone = |id: &u64| zone_of(zones, *id);
     let all_zones: BTreeSet<_> = voters.iter().map(zone).collect();
     let is_one_zone = all_zones.len() == 1 && !all_zones.contains(&None);
     let is_complete = voters.iter().all(|id| intact.contains(id));

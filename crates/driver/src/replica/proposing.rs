@@ -213,7 +213,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// the applier's thread can call it and respond without a thread switch. Call it only after a
     /// [`drain`](Self::drain), not between one and its inputs.
     pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
-        self.peer.applied = progress.applied;
+        self.peer.applied = self.peer.applied.max(progress.applied);
         match progress.entries {
             Some(entries) => entries.into_iter().for_each(|entry| self.settle(entry)),
             None => {

@@ -11,7 +11,7 @@ use super::Peer;
 use super::output::ChangeResult;
 use crate::model::{
     ChangeContext, LogStore, MemberChange, MembershipError, NodeInfo, RequestError, Roles,
-    encode_changes, membership, node_number, roles,
+    encode_changes, membership, node_number, roles, zone_of,
 };
 
 /// Election timeouts without a message after which a node counts as lost, if another one claims to
@@ -114,11 +114,8 @@ impl<S: LogStore> Peer<S> {
         let zones = &self.options.commit_zones;
         let raft = &mut self.raw.raft;
         let nodes = raft.prs().iter().map(|(id, _)| *id);
-        let assigned = nodes.filter_map(|id| {
-            let zone = zones.get(&id).or_else(|| zones.get(&node_number(id)))?;
-            // raft-rs has no zone 0.
-            Some((id, zone.saturating_add(1)))
-        });
+        // raft-rs has no zone 0.
+        let assigned = nodes.filter_map(|id| Some((id, zone_of(zones, id)?.saturating_add(1))));
         let assigned: Vec<(u64, u64)> = assigned.collect();
         raft.clear_commit_group();
         raft.assign_commit_groups(&assigned);
