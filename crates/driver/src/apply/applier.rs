@@ -161,7 +161,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
     /// Adopts the interval of digests and the limits of the log. Returns the last checkpoint, whose
     /// compaction a crash may have prevented.
     pub(crate) fn configure(&mut self, options: &NodeOptions) -> Checkpoint {
-        (self.digester, self.limits) = (Digester::new(options.digest_entries), options.log);
+        (self.digester.len, self.limits) = (options.digest_entries, options.log);
         if self.usage.is_due(self.applied, &self.limits) {
             self.usage.advance(self.applied, 0);
         }
@@ -516,7 +516,7 @@ mod tests {
         let digests = |batches: &[usize]| {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
-            applier.digester = Digester::new(10);
+            applier.digester.len = 10;
             let (mut rest, mut reports) = (&entries[..], Vec::new());
             for batch in batches.iter().cycle() {
                 let (next, later) = rest.split_at(rest.len().min(*batch));
@@ -547,7 +547,7 @@ mod tests {
             change(&mut entries);
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(count)).unwrap();
-            applier.digester = Digester::new(10);
+            applier.digester.len = 10;
             apply_all(&mut applier, &entries)
                 .remove(0)
                 .digest

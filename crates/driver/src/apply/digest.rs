@@ -25,7 +25,7 @@ pub struct Digest {
 #[derive(Debug, Default)]
 pub(crate) struct Digester {
     /// Entries per interval; 0: no digests.
-    len: u64,
+    pub len: u64,
     /// The first index of the current interval, unless an entry of it is missing.
     first: Option<u64>,
     entries: u32,
@@ -33,13 +33,6 @@ pub(crate) struct Digester {
 }
 
 impl Digester {
-    pub(crate) fn new(len: u64) -> Self {
-        Digester {
-            len,
-            ..Digester::default()
-        }
-    }
-
     /// Returns whether an interval ends with this index.
     pub(crate) fn is_end(&self, index: u64) -> bool {
         self.len > 0 && index.is_multiple_of(self.len)
@@ -47,8 +40,7 @@ impl Digester {
 
     pub(crate) fn add_entry(&mut self, entry: &Entry) {
         if self.is_end(entry.index - 1) {
-            *self = Digester::new(self.len);
-            self.first = Some(entry.index);
+            (self.first, self.entries, self.outputs) = (Some(entry.index), 0, 0);
         }
         if self.first.is_none() {
             return;

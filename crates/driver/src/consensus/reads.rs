@@ -21,12 +21,6 @@ struct Round {
     asked_tick: u64,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Lease {
-    term: u64,
-    until: Duration,
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     /// The number of rounds that have begun.
@@ -35,7 +29,8 @@ pub(crate) struct Reads {
     /// Whether a read waits for the next round.
     is_wanted: bool,
     questions: u64,
-    lease: Option<Lease>,
+    /// The term of the lease, and its end.
+    lease: Option<(u64, Duration)>,
     /// The last term with an attempt to transfer leadership.
     transfer_term: u64,
 }
@@ -80,15 +75,14 @@ impl Reads {
             && round.term == term
             && self.transfer_term != term
         {
-            let until = round.begun + lasts;
-            self.lease = Some(Lease { term, until });
+            self.lease = Some((term, round.begun + lasts));
         }
         Some(self.rounds)
     }
 
     pub(crate) fn has_lease(&self, now: Duration, term: u64) -> bool {
         self.lease
-            .is_some_and(|lease| lease.term == term && now < lease.until)
+            .is_some_and(|(granted, end)| granted == term && now < end)
     }
 
     /// Ends the lease: leadership is to be transferred in this term.

@@ -61,14 +61,6 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    pub(crate) fn from_records(records: impl IntoIterator<Item = SessionRecord>) -> Self {
-        let mut sessions = Sessions::default();
-        for record in records {
-            sessions.record(record);
-        }
-        sessions
-    }
-
     /// Returns the sessions by age, so that equal states have equal bytes.
     pub(crate) fn records(&self) -> Vec<SessionRecord> {
         let by_age = self.by_age.values();
@@ -154,7 +146,10 @@ mod tests {
         sessions.record(record(0, 2, 20_000));
         assert_eq!(sessions.record(record(77_777, 1, 20_001)), Some(1));
         assert_eq!(sessions.records().len(), SESSIONS_MAX);
-        let again = Sessions::from_records(sessions.records());
+        let mut again = Sessions::default();
+        for record in sessions.records() {
+            again.record(record);
+        }
         assert_eq!(again, sessions);
     }
 }

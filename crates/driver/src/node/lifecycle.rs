@@ -344,12 +344,8 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 
     fn start(self, identity: Identity) -> Result<Node<M>, StartError> {
-        let applier = load(
-            self.store,
-            self.machine,
-            &identity,
-            self.place.options.level,
-        )?;
+        let level = self.place.options.level;
+        let applier = load(self.store, self.machine, &identity, level)?;
         launch(applier, identity, self.place)
     }
 

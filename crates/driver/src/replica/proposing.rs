@@ -241,21 +241,14 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Ends the request of an applied entry, and those that can never be applied after it.
     fn settle(&mut self, entry: AppliedEntry) {
-        let AppliedEntry {
-            index,
-            term,
-            key,
-            result,
-        } = entry;
+        let (index, term, key) = (entry.index, entry.term, entry.key);
         let own = match key.filter(|key| key.incarnation == self.forwarded.incarnation) {
             Some(key) => Wait::Response(key.counter),
             None => Wait::Entry(index, term),
         };
         if let Some((_, waiting)) = self.requests.pop(own..=own) {
-            self.finish(
-                waiting,
-                result.map(|output| Response::Applied(Applied { index, output })),
-            );
+            let applied = |output| Response::Applied(Applied { index, output });
+            self.finish(waiting, entry.result.map(applied));
         }
         while let Some((_, other)) = self
             .requests

@@ -8,8 +8,8 @@ use raft_rocks::RaftMessage;
 
 use super::{Applier, Progress, put_session, session_key};
 use crate::model::{
-    Error, LogStore, METADATA, Membership, Result, Sessions, SnapshotHeader, SnapshotSource,
-    StateMachine, Writes, destruction, snapshot_data,
+    Error, LogStore, METADATA, Membership, Result, SnapshotHeader, SnapshotSource, StateMachine,
+    Writes, destruction, snapshot_data,
 };
 
 /// A snapshot that is to be written on another thread.
@@ -85,8 +85,10 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         let conf_state = ConfState::from_bytes(&header.conf_state);
         let conf_state = conf_state.map_err(|e| Error::format("configuration in a snapshot", e))?;
         let restored = (conf_state, header.membership);
-        let sessions = Sessions::from_records(sessions);
-        let old = std::mem::replace(&mut self.sessions, sessions);
+        let old = std::mem::take(&mut self.sessions);
+        for record in sessions {
+            self.sessions.record(record);
+        }
         if self.is_shared() {
             let mut writes = Writes::default();
             for record in old.records() {

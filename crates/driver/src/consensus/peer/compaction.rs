@@ -177,11 +177,8 @@ impl<S: LogStore> Peer<S> {
     /// bytes does not hold for the receiver of a snapshot until it has caught up: otherwise it would
     /// need another snapshot each time.
     fn compact_to(&mut self, stored: u64) -> u64 {
-        let Checkpoint {
-            mut first_kept,
-            limits,
-            ..
-        } = self.compaction.checkpoint;
+        let checkpoint = self.compaction.checkpoint;
+        let (mut first_kept, limits) = (checkpoint.first_kept, checkpoint.limits);
         let log = &self.raw.raft.raft_log;
         let (first, last) = (log.first_index(), log.last_index());
         let mut to = (stored + 1).saturating_sub(limits.keep_entries);

@@ -119,12 +119,8 @@ impl Registration {
             store_id: node.store_id.clone(),
             ..Identity::default()
         };
-        let book = AddressBook::new(
-            self.group,
-            node.address.clone(),
-            self.options.level,
-            identity,
-        );
+        let level = self.options.level;
+        let book = AddressBook::new(self.group, node.address.clone(), level, identity);
         let key = RequestKey {
             incarnation: self.incarnation,
             counter: 0,
@@ -135,12 +131,7 @@ impl Registration {
         let (begun, tick) = (Instant::now(), host.options().tick);
         loop {
             // At most one request per tick.
-            let deadline = begun
-                + if error.is_some() {
-                    tick
-                } else {
-                    tick * RESPONSE_TICKS
-                };
+            let deadline = begun + tick * error.as_ref().map_or(RESPONSE_TICKS, |_| 1);
             if timeout_at(deadline.into(), mailbox.wait()).await.is_err() {
                 return Err(error.unwrap_or(RequestError::OutcomeUnknown));
             }
