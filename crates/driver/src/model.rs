@@ -20,8 +20,8 @@ pub(crate) use self::identity::Identity;
 pub(crate) use self::ids::{GroupId, NodeId, node_number, zone_of};
 pub(crate) use self::log_store::{DRIVER_FAMILY, LogStore, METADATA, Writes};
 pub(crate) use self::membership::{
-    ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX, ChangeContext, MemberChange, Membership, MembershipError,
-    NodeInfo, Roles, contains, decode_change, encode_changes, roles,
+    ADDRESS_BYTES_MAX, CHANGES_MAX, CONTEXT_BYTES_MAX, ChangeContext, MemberChange, Membership,
+    MembershipError, NodeInfo, Roles, bounded, contains, decode_change, encode_changes, roles,
 };
 pub(crate) use self::request::{
     Applied, Proposal, Request, RequestError, RequestKey, RequestResult, Response, Session,

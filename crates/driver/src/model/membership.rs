@@ -13,10 +13,11 @@
 use std::collections::BTreeSet;
 use std::iter::successors;
 
+use arrayvec::ArrayVec;
 use prost::Message;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType};
 use raft_rocks::RaftMessage;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::error::{Error, Result, decode};
 use crate::model::ids::{GENERATION, NodeId, node_number};
@@ -52,7 +53,14 @@ const ID_MAX: u64 = u64::MAX / 2;
 const NODES_MAX: usize = 256;
 pub(crate) const ADDRESS_BYTES_MAX: usize = 1 << 10;
 pub(crate) const CONTEXT_BYTES_MAX: usize = 16 << 10;
-const CHANGES_MAX: usize = 64;
+pub(crate) const CHANGES_MAX: usize = 64;
+
+/// Reads at most [`NODES_MAX`] nodes or changes: in memory, one can take fifty times its encoded size.
+pub(crate) fn bounded<'a, D: Deserializer<'a>, T: Deserialize<'a>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    ArrayVec::<T, NODES_MAX>::deserialize(from).map(Vec::from_iter)
+}
 
 /// The members of a cluster.
 #[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
@@ -62,6 +70,7 @@ pub struct Membership {
     pub cluster_id: Vec<u8>,
     /// The nodes of the configuration, by ascending id.
     #[prost(message, repeated, tag = "2")]
+    #[serde(deserialize_with = "bounded")]
     pub nodes: Vec<NodeInfo>,
     /// The ids of removed nodes, ascending.
     #[prost(uint64, repeated, tag = "3")]

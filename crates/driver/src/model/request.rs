@@ -5,7 +5,9 @@ use std::sync::Arc;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use crate::model::membership::{MemberChange, Membership, MembershipError, NodeInfo, Roles};
+use crate::model::membership::{
+    MemberChange, Membership, MembershipError, NodeInfo, Roles, bounded,
+};
 
 /// Identifies a command, so that a repetition of it is applied once. Get the first one from
 /// [`Node::open_session`](crate::Node::open_session).
@@ -68,7 +70,10 @@ pub enum Request {
     /// Replicates a command.
     Propose(Proposal),
     /// Changes the membership; with roles, only if the members still have these.
-    ChangeMembership(Vec<MemberChange>, Option<Roles>),
+    ChangeMembership(
+        #[serde(deserialize_with = "bounded")] Vec<MemberChange>,
+        Option<Roles>,
+    ),
     /// Adds this node as a learner. The leader assigns an id if that is 0, or if the node replaces a member.
     Join(NodeInfo),
     /// Transfers leadership to this voter.

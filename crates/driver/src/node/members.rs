@@ -7,8 +7,8 @@ use raft::eraftpb::ConfState;
 use super::Node;
 use crate::consensus::peer::Consistency;
 use crate::model::{
-    MemberChange, MembershipError, NodeId, NodeInfo, Request, RequestError, Roles, StateMachine,
-    roles,
+    CHANGES_MAX, MemberChange, MembershipError, NodeId, NodeInfo, Request, RequestError, Roles,
+    StateMachine, roles,
 };
 use crate::replica::Input;
 
@@ -68,10 +68,12 @@ impl<M: StateMachine> Node<M> {
         seen: Option<Roles>,
         changes: Vec<MemberChange>,
     ) -> Result<(), RequestError> {
-        if changes.is_empty() {
-            return Ok(());
-        }
-        let request = Request::ChangeMembership(changes, seen);
+        let request = match changes.len() {
+            0 => return Ok(()),
+            1..=CHANGES_MAX => Request::ChangeMembership(changes, seen),
+            // The leader might not even decode it.
+            _ => return Err(MembershipError::TooLarge.into()),
+        };
         self.request(request).await.map(drop)
     }
 

@@ -12,7 +12,8 @@ use serde_bytes::{ByteBuf, Bytes};
 
 use crate::apply::DigestReport;
 use crate::model::{
-    GroupId, NodeId, NodeInfo, Request, RequestKey, RequestResult, bytes_of_entries, node_number,
+    GroupId, NodeId, NodeInfo, Request, RequestKey, RequestResult, bounded, bytes_of_entries,
+    node_number,
 };
 
 /// The limit of raft messages in a received packet.
@@ -58,7 +59,7 @@ pub enum Body {
     /// The sender has moved, and looks for the members of its cluster.
     Moved,
     /// The response to that.
-    Members(Vec<NodeInfo>),
+    Members(#[serde(deserialize_with = "bounded")] Vec<NodeInfo>),
     /// A message between the recoveries of two hosts, whose groups need not run.
     Recovery(#[serde(with = "serde_bytes")] Vec<u8>),
     /// A received request that the host had no memory for. It is never sent.

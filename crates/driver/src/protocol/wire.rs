@@ -292,6 +292,25 @@ mod tests {
         assert!(decode(4096).is_ok() && decode(4097).is_err());
     }
 
+    /// A packet of 8 MiB from any cluster took 400 MB.
+    #[test]
+    fn packet_with_too_many_nodes_or_changes_is_refused() {
+        for (count, is_valid) in [(256, true), (257, false)] {
+            let (key, nodes) = (RequestKey::default(), vec![NodeInfo::default(); count]);
+            let changes = Request::ChangeMembership(vec![MemberChange::Remove(1); count], None);
+            let mut membership = Membership::default();
+            membership.nodes.clone_from(&nodes);
+            for body in [
+                Body::Members(nodes),
+                Body::Request(key, changes),
+                Body::Response(key, Ok(Response::Joined { id: 1, membership })),
+            ] {
+                let decoded = Packet::decode(&packet(body).encode().unwrap());
+                assert_eq!(decoded.is_ok(), is_valid, "{count}");
+            }
+        }
+    }
+
     #[test]
     fn decode_never_panics() {
         for body in bodies() {

@@ -383,3 +383,12 @@ async fn older_copy_of_a_store_is_recognised() {
     let refused = cluster.builder(id).open().map(drop).unwrap_err();
     assert!(refused.is_damage(), "{refused}");
 }
+
+/// The leader would refuse its packet, and the outcome would be unknown.
+#[tokio::test]
+async fn follower_refuses_change_with_too_many_parts() {
+    let cluster = Cluster::of(&[1, 2]).await;
+    let changes = vec![MemberChange::Remove(9); 257];
+    let refused = cluster.follower().await.change_membership(changes).await;
+    assert_eq!(refused, Err(MembershipError::TooLarge.into()));
+}
