@@ -250,7 +250,9 @@ fn reader_of_a_snapshot_reports_damage_and_records_io_errors() {
     std::fs::rename(&aside, &file).unwrap();
     flip_bit(&file, |len| len - 100);
     let mut reader = group.open_snapshot().unwrap().unwrap();
-    std::io::copy(&mut reader, &mut std::io::sink()).unwrap_err();
+    let error = std::io::copy(&mut reader, &mut std::io::sink()).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
+    assert!(error.downcast::<Error>().unwrap().is_damage());
     assert_eq!(reports.try_recv().unwrap().group, Some(1));
 }
 

@@ -13,7 +13,7 @@ use crate::error::{CorruptionKind, Error, Result};
 use crate::format::record;
 
 /// Reads a stored snapshot's data and verifies each chunk before returning its bytes. Reports
-/// damage as an [`io::Error`] of kind `InvalidData`.
+/// damage as an [`io::Error`] of kind `InvalidData`. Each error wraps an [`Error`].
 #[derive(Debug)]
 pub struct SnapshotReader {
     source: Source,
@@ -98,10 +98,12 @@ impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match &mut self.source {
             Source::Record(data) => data.read(out),
-            Source::File(chunks, path) => chunks.read(out).inspect_err(|e| {
+            Source::File(chunks, path) => chunks.read(out).map_err(|e| {
+                let error = read_error(path, &e);
                 if let Some(Observer(observe)) = &self.observer {
-                    observe(&read_error(path, e));
+                    observe(&error);
                 }
+                io::Error::new(e.kind(), error)
             }),
         }
     }
@@ -119,7 +121,10 @@ pub(crate) fn read_all(
     let mut data = Vec::new();
     SnapshotReader::open(dir, group, record)?
         .read_to_end(&mut data)
-        .map_err(|e| read_error(&dir.file_path(file), &e))?;
+        .map_err(|e| {
+            e.downcast()
+                .unwrap_or_else(|e| read_error(&dir.file_path(file), &e))
+        })?;
     Ok(data)
 }
 

@@ -54,8 +54,7 @@ pub(crate) fn encode(header: &SnapshotHeader, sessions: Vec<SessionRecord>) -> R
 /// Reads the header. The sessions follow it.
 pub(crate) fn read_header(reader: &mut impl Read) -> Result<SnapshotHeader> {
     let mut magic = [0; 8];
-    let read = reader.read_exact(&mut magic);
-    read.map_err(|e| Error::format(HEADER, e))?;
+    reader.read_exact(&mut magic).map_err(failed)?;
     if magic != *MAGIC {
         return Err(Error::format(HEADER, format!("magic {magic:02x?}")));
     }
@@ -69,14 +68,19 @@ pub(crate) fn read_sessions(reader: &mut impl Read) -> Result<Vec<SessionRecord>
 
 fn read_part<T: Message + Default>(reader: &mut impl Read) -> Result<T> {
     let mut len = [0; 4];
-    let read = reader.read_exact(&mut len);
-    read.map_err(|e| Error::format(HEADER, e))?;
+    reader.read_exact(&mut len).map_err(failed)?;
     let len = u32::from_be_bytes(len);
     if len > PART_BYTES_MAX {
         return Err(Error::format(HEADER, format!("length {len}")));
     }
     let mut part = Vec::new();
-    let read = reader.take(u64::from(len)).read_to_end(&mut part);
-    read.map_err(|e| Error::format(HEADER, e))?;
+    let read = reader.take(len.into()).read_to_end(&mut part);
+    read.map_err(failed)?;
     decode(HEADER, &part)
+}
+
+fn failed(error: std::io::Error) -> Error {
+    error
+        .downcast()
+        .map_or_else(|e| Error::format(HEADER, e), Error::Store)
 }

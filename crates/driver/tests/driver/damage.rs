@@ -44,6 +44,18 @@ fn lose_entry(store: &RaftMachineStorage, index: u64) {
     database.delete(keys::entry(0, index)).unwrap();
 }
 
+fn damage_snapshots(cluster: &Cluster, id: u64) {
+    for file in std::fs::read_dir(cluster.dir(id).join("snapshots")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|of| of == "snap") {
+            let mut bytes = std::fs::read(&path).unwrap();
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+}
+
 /// Restarts node 1, and deletes an entry once it has applied it again.
 async fn restart_without_old_entry(cluster: &mut Cluster) {
     let store = restart(cluster, |_| {}).await;
@@ -92,15 +104,7 @@ async fn leader_without_successor_replaces_its_damaged_snapshot() {
     cluster.propose("after the snapshot").await;
     let commands = cluster.agreed(COMMANDS + 2).await.len();
     cluster.halt(2).await;
-    for file in std::fs::read_dir(cluster.dir(1).join("snapshots")).unwrap() {
-        let path = file.unwrap().path();
-        if path.extension().is_some_and(|of| of == "snap") {
-            let mut bytes = std::fs::read(&path).unwrap();
-            let middle = bytes.len() / 2;
-            bytes[middle] ^= 1;
-            std::fs::write(path, bytes).unwrap();
-        }
-    }
+    damage_snapshots(&cluster, 1);
     cluster.reopen(3);
     cluster.agreed(commands).await;
 }
@@ -221,4 +225,18 @@ async fn snapshot_of_a_damaged_table_starts_the_scrub_after_a_raw_read() {
         })
     })
     .await;
+}
+
+/// The error said that another program had written the store, and did not count as damage.
+#[tokio::test]
+async fn snapshot_that_is_damaged_after_the_open_is_reported_as_damage() {
+    let mut cluster = Cluster::empty();
+    cluster.store_options.scrub_bytes_per_second = Some(0);
+    cluster.store_options.snapshot_inline_bytes_max = 0;
+    let mut cluster = cluster.start(&[1]).await;
+    cluster.halt(1).await;
+    let builder = cluster.builder(1);
+    damage_snapshots(&cluster, 1);
+    let error = builder.open().err().unwrap();
+    assert!(error.is_damage(), "{error}");
 }
