@@ -318,7 +318,7 @@ mod tests {
     fn snapshot_arrives_over_network_that_loses_and_changes_chunks() {
         let scratch = Scratch::new();
         let data = data(5 * CHUNK_BYTES + 17);
-        for seed in 0..10 {
+        for seed in 0..20 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut incoming = Incoming::new(scratch.store.clone());
             let ok = stream(&mut incoming, 1, &data, |mut frame| {

@@ -32,6 +32,7 @@ scripts! {
         all_nodes_move_and_meet_through_a_seed
         members_exchange_their_addresses
         moved_follower_publishes_its_address
+        repeated_report_causes_no_second_change
         moved_node_finds_a_leader_that_has_joined_meanwhile
         moved_sole_voter_publishes_its_address
         node_that_moves_before_its_first_snapshot_publishes_its_address
@@ -85,6 +86,7 @@ scripts! {
         removed_leader_steps_down
         removed_node_campaigns_for_a_member_that_cannot_win
         removed_node_is_found_at_its_new_address
+        removed_node_with_a_longer_log_passes_on_the_commit
         removed_node_learns_of_it_by_a_notice
         removed_node_votes_for_a_member_that_forgot_the_removal
         repeated_join_gets_the_same_id

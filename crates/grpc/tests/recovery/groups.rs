@@ -1,5 +1,6 @@
 //! Hosts with several groups.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
@@ -132,32 +133,30 @@ async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
         host.commit_zones = [(1, 7), (2, 7), (3, 8)].into();
         host.start();
     }
-    // A leader serves reads only after a commit in its term, which needs the third host.
-    let node = first.voter(1).await;
-    until("the leadership", async || {
-        let _ = node.transfer_leader(1).await;
-        (node.leader().leader == Some(1)).then_some(())
-    })
-    .await;
-    drop(node);
     first.assert_complete(1).await;
     third.stop().await;
     damage_database(third.dir.path());
     let (group, intact) = (1, vec![1, 2]);
     let expected = Obstacle::NoSecondZone { group, intact };
-    // On a slow machine, reports may be late, or impossible after an election.
-    let found = obstacle(&mut third).await;
-    assert!(
-        found == expected
-            || matches!(
-                found,
-                Obstacle::NoLeader { .. } | Obstacle::NoMajority { .. }
-            ),
-        "{found}"
-    );
-    for host in [&first, &second] {
-        host.voter(1).await.set_commit_zones(Default::default());
+    let nodes = [first.voter(1).await, second.voter(1).await];
+    let set_zones = |zones: &BTreeMap<u64, u64>| {
+        for node in &nodes {
+            node.set_commit_zones(zones.clone());
+        }
+    };
+    let mut found = None;
+    for _ in 0..10 {
+        // A new leader reports only after a commit in its term, which the zones prevent.
+        set_zones(&BTreeMap::new());
+        first.assert_complete(1).await;
+        set_zones(&first.commit_zones);
+        // On a slow machine, reports may be late.
+        if *found.insert(obstacle(&mut third).await) == expected {
+            break;
+        }
     }
+    assert_eq!(found, Some(expected));
+    set_zones(&BTreeMap::new());
     third.start();
     third.assert_complete(REPLACED + 3).await;
 }
