@@ -89,11 +89,6 @@ impl<M: StateMachine> Node<M> {
         self.0.mailbox.cluster_id.get().cloned().unwrap_or_default()
     }
 
-    /// Returns the address that this node reports to the others.
-    pub fn address(&self) -> &str {
-        &self.0.host.options().address
-    }
-
     /// Returns the membership, as far as this node knows it to be committed.
     pub fn membership(&self) -> Membership {
         self.0.mailbox.membership.lock().clone()

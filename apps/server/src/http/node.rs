@@ -139,7 +139,7 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
     }
     // Otherwise a rolling move goes on until no member is at the address in the log.
     let known = status.raft.membership.node(node.id());
-    if known.is_some_and(|known| known.address != node.address()) {
+    if known.is_some_and(|known| known.address != node.host().options().address) {
         return Some("moved: the cluster has not stored the new address yet".to_owned());
     }
     let leader = served

@@ -48,7 +48,7 @@ pub struct Compared {
 }
 
 /// The digests of one node, compared with those of the other members.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Comparison {
     version: u64,
     own: VecDeque<Interval>,
@@ -88,9 +88,7 @@ impl Comparison {
         let application = crc32c::crc32c(application_version.as_bytes());
         Comparison {
             version: u64::from(driver) << 32 | u64::from(application),
-            own: VecDeque::new(),
-            objected: None,
-            differing: BTreeSet::new(),
+            ..Comparison::default()
         }
     }
 

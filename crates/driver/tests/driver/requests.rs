@@ -60,7 +60,7 @@ async fn request_ends_when_its_node_is_unreachable() {
     follower
         .host()
         .transport_handle()
-        .unreachable(leader.address(), None);
+        .unreachable(&leader.host().options().address, None);
     let ended = tokio::time::timeout(DEADLINE, asked).await;
     assert!(ended.unwrap().unwrap().is_err());
     drop(leader);
