@@ -16,8 +16,9 @@ use raft_rocks_driver::{
 };
 use raft_rocks_testkit::{DEADLINE, free_address, until};
 use tempfile::TempDir;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::{JoinHandle, JoinSet, block_in_place};
 
 /// The commands of every group.
 pub const COMMANDS: u8 = 20;
@@ -179,6 +180,24 @@ impl TestHost {
                 "group {group}"
             );
         }
+    }
+}
+
+impl Drop for TestHost {
+    /// Waits for the close of the store: RocksDB aborts a process that exits meanwhile.
+    fn drop(&mut self) {
+        let Some((_stop, task)) = self.supervisor.take() else {
+            return;
+        };
+        task.abort();
+        let close = async {
+            let _ = task.await;
+            let run = std::mem::take(&mut *self.run.lock());
+            for node in run.nodes.values() {
+                node.halt().await;
+            }
+        };
+        block_in_place(|| Handle::current().block_on(close));
     }
 }
 
