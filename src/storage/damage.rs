@@ -36,7 +36,7 @@ impl RaftStore {
         self.inner.scrubber.as_ref().map(Scrubber::status)
     }
 
-    /// Reports damage that the store may not have seen, such as that of a read of [`raw_database`](Self::raw_database).
+    /// Reports damage that the store may not have seen, such as that of a read through RocksDB's own handle.
     /// The background scrub then confirms it. Unlike a request, a report does not restart a pass without pauses.
     pub fn suspect_damage(&self) {
         self.inner.db.found_damage(None, None);
