@@ -23,7 +23,7 @@ mod table;
 
 /// Steps that every value runs before the random ones; `script.rs` of the model explains the bytes.
 #[rustfmt::skip]
-const LIFE_CYCLE: [[u8; STEP_BYTES]; 27] = {
+const LIFE_CYCLE: [[u8; STEP_BYTES]; 40] = {
     const APPEND_85: [u8; STEP_BYTES] = [0, 0, 0, 0, 255, 0, 120, 0, 0, 0, 0, 0];
     const APPEND_6: [u8; STEP_BYTES] = [0, 0, 0, 0, 5, 0, 9, 0, 0, 0, 0, 0];
     const REPLACE_68: [u8; STEP_BYTES] = [0, 0, 0, 240, 0, 150, 9, 0, 0, 0, 0, 0];
@@ -39,6 +39,8 @@ const LIFE_CYCLE: [[u8; STEP_BYTES]; 27] = {
     const KILL: [u8; STEP_BYTES] = [244, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     const DESTROY: [u8; STEP_BYTES] = [254, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     [
+        // The newest log is empty at these opens, and may be a recycled one.
+        FLUSH, APPEND_6, FLUSH, CLOSE, CLOSE, APPEND_6, FLUSH, APPEND_6, FLUSH, KILL, APPEND_6, KILL, DESTROY,
         FILL_MEMTABLE, FILL_MEMTABLE, FILL_MEMTABLE, DESTROY, VOTE, CLOSE, DESTROY,
         VOTE, APPEND_85, REPLACE_68, APPEND_6, KILL, REPLACE_4, APPEND_6, FLUSH, SNAPSHOT, COMPACT,
         COMPACT_TABLES, INSTALL, APPEND_6, FLUSH, VOTE, KILL, DESTROY, APPEND_6, VOTE, KILL,
@@ -196,6 +198,15 @@ fn tested_values_match_the_model() {
     }
 }
 
+/// RocksDB's own crash tests exclude recycled logs, and they failed together with `allow_2pc`.
+#[test]
+fn tested_values_match_the_model_with_recycled_logs() {
+    let mut random = fastrand::Rng::with_seed(seed());
+    for options in ACCEPTED {
+        run_model(&format!("recycle_log_file_num=2;{options}"), &mut random);
+    }
+}
+
 #[test]
 fn defaults_and_presets_of_rocksdb_are_accepted() {
     let presets: [fn(&mut Options); 6] = [
@@ -230,6 +241,26 @@ fn unsafe_values_are_refused_even_if_accepted() {
         let db = open_database(&dir.path().join("db"), options).unwrap();
         assert_unsafe(&db, first_name(options));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{options}");
+    }
+}
+
+/// The reason why `allow_2pc` is unsafe. An empty recycled log begins with a stale record, at which recovery stops.
+/// The first open records that all families have left this log, but the second one reads it again.
+#[test]
+fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
+    for has_2pc in [false, true] {
+        let dir = scratch().unwrap();
+        let options = format!("allow_2pc={has_2pc};recycle_log_file_num=2");
+        let open = || open_database(&dir.path().join("db"), &options);
+        let db = open().unwrap();
+        for _ in 0..2 {
+            let family = db.cf_handle(LOG_FAMILY).unwrap();
+            db.put_cf(&family, "key", "value").unwrap();
+            db.flush_cf(&family).unwrap();
+        }
+        drop(db);
+        drop(open().unwrap());
+        assert_eq!(open().is_err(), has_2pc);
     }
 }
 

@@ -24,7 +24,6 @@ pub const ACCEPTED: &[&str] = &[
     "wal_recovery_mode=kTolerateCorruptedTailRecords",
     "wal_recovery_mode=kAbsoluteConsistency",
     "WAL_size_limit_MB=1;WAL_ttl_seconds=1",
-    "allow_2pc=true",
     "avoid_flush_during_shutdown=true",
     "background_close_inactive_wals=true",
     "manual_wal_flush=true",
@@ -114,6 +113,7 @@ pub const UNSAFE: &[&str] = &[
     "table.index_type=kHashSearch;prefix_extractor=fixed:20",
     "avoid_flush_during_recovery=true",
     "row_cache",
+    "allow_2pc=true",
 ];
 
 /// Opens the database at `path`. `text` has the options of the database and of [`LOG_FAMILY`], separated
