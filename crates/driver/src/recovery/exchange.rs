@@ -100,6 +100,9 @@ pub(super) struct Entries {
     pub anchor_term: u64,
     #[prost(uint64, tag = "3")]
     pub commit: u64,
+    /// The host cannot read this group before its own repair has begun, so the sender should ask again.
+    #[prost(bool, tag = "4")]
+    pub is_pending: bool,
 }
 
 /// Sends requests, and matches their responses.

@@ -149,6 +149,7 @@ async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, F
             site,
             editor,
             silent: BTreeSet::new(),
+            may_get_more: false,
         };
         let (mut incomplete, mut failure) = (Vec::new(), None);
         for group in pending {
@@ -166,7 +167,7 @@ async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, F
         };
         // The other members may start later than this one, or be between two remedies themselves.
         let deadline = *deadline.get_or_insert(Instant::now() + site.options.members_timeout);
-        if copier.silent.is_empty() || Instant::now() >= deadline {
+        if !copier.may_get_more || Instant::now() >= deadline {
             return Err(failure);
         }
         pending = incomplete;
@@ -189,6 +190,8 @@ struct Copier<'a> {
     editor: &'a Arc<Editor>,
     /// The addresses that have not responded. Other groups do not wait for them again.
     silent: BTreeSet<String>,
+    /// Whether a host was silent, or could not read a group yet.
+    may_get_more: bool,
 }
 
 impl Copier<'_> {
@@ -282,8 +285,13 @@ impl Copier<'_> {
             let Some(Content::Entries(entries)) = response else {
                 log::warn!("node at {address} has not responded to a request for entries");
                 self.silent.insert(address);
+                self.may_get_more = true;
                 continue;
             };
+            if entries.is_pending {
+                self.may_get_more = true;
+                continue;
+            }
             let supplied = SuppliedEntries {
                 first,
                 records: entries.records,

@@ -126,8 +126,7 @@ async fn report(group: u64, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Dur
     Some((report, status.disk_stall))
 }
 
-/// Returns the response to a request for entries, or `None` if the sender should ask again: while the store is not
-/// open in any way, or is open but refuses the group. The repair of that group then supplies its intact entries.
+/// Returns the response to a request for entries, or `None` while the store is not open in any way.
 fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
     let (group, indexes) = (request.group, request.first..request.end);
     let is_member = |identity: Option<Identity>| {
@@ -135,7 +134,7 @@ fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
     };
     let editor = site.editor.lock().upgrade();
     let store = site.open_store();
-    let mut is_refused = false;
+    let mut is_pending = false;
     let read = || -> Result<Option<SuppliedEntries>> {
         if let Some(editor) = &editor
             && is_member(super::repair::identity_in(editor, group)?)
@@ -156,7 +155,7 @@ fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
         };
         let storage = store
             .group(group)
-            .inspect_err(|e| is_refused = e.is_damage())?;
+            .inspect_err(|e| is_pending = e.is_damage())?;
         if !is_member(identity::load(&storage)?) {
             return Ok(None);
         }
@@ -168,9 +167,10 @@ fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
         return None;
     }
     let supplied = read().ok().flatten().unwrap_or_default();
-    (!is_refused).then_some(Entries {
+    Some(Entries {
         records: supplied.records,
         anchor_term: supplied.anchor.term,
         commit: supplied.commit,
+        is_pending,
     })
 }

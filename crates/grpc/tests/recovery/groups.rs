@@ -5,9 +5,9 @@ use std::fs;
 use std::time::Duration;
 
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
-use raft_rocks_testkit::until;
+use raft_rocks_testkit::{DEADLINE, until};
 
-use crate::hosts::{COMMANDS, TestHost, damage_database, damage_entry, start_hosts};
+use crate::hosts::{COMMANDS, LOGGED, TestHost, damage_database, damage_entry, start_hosts};
 
 const REPLACED: u64 = 1_000_000_000;
 const THREE: &[u64] = &[1, 2, 3];
@@ -66,6 +66,41 @@ async fn hosts_that_are_all_damaged_heal_each_other() {
     for host in &hosts {
         host.assert_complete(host.id).await;
         assert_eq!(host.store().repairs(), 1);
+    }
+}
+
+/// Hosts that could not open a damaged group responded that they had no entries, which was final.
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again() {
+    let [mut first, mut second, mut third] = start_hosts(&[(41, THREE), (42, THREE)]).await;
+    for host in [&mut first, &mut second, &mut third] {
+        host.stop().await;
+        damage_entry(host.dir.path(), 41, 3 * host.id);
+    }
+    damage_entry(third.dir.path(), 42, 3);
+    // A group that is not started is not repaired.
+    let origins = [&mut first, &mut second].map(|host| {
+        let origin = host.groups.remove(&41).unwrap();
+        host.start();
+        origin
+    });
+    first.assert_complete(1).await;
+    second.assert_complete(2).await;
+    third.options.members_timeout = 2 * DEADLINE;
+    third.start();
+    // Groups are repaired in the order of their ids.
+    until("the repair of the second group", async || {
+        let is_repair = |line: &String| line.contains(" of group 42 from ");
+        LOGGED.lock().iter().any(is_repair).then_some(())
+    })
+    .await;
+    for (host, origin) in [&mut first, &mut second].into_iter().zip(origins) {
+        host.stop().await;
+        host.groups.insert(41, origin);
+        host.start();
+    }
+    for host in [&first, &second, &third] {
+        host.assert_complete(host.id).await;
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,9 @@ use tokio::task::{JoinHandle, JoinSet, block_in_place};
 
 /// The commands of every group.
 pub const COMMANDS: u8 = 20;
+
+/// The warnings and errors of all tests.
+pub static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Remembers all commands.
 pub struct Journal(Vec<u8>);
@@ -237,6 +240,16 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
     let _ = env_logger::builder()
         .filter_level(log::LevelFilter::Warn)
         .is_test(true)
+        .format(|out, record| {
+            LOGGED.lock().push(record.args().to_string());
+            writeln!(
+                out,
+                "[{} {}] {}",
+                record.level(),
+                record.target(),
+                record.args()
+            )
+        })
         .try_init();
     let mut hosts: Vec<TestHost> = Vec::new();
     for id in 1..=N as u64 {
