@@ -17,8 +17,8 @@ use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
 use crate::model::{
-    Durability, Error, GroupId, Identity, LogStore, Membership, NodeId, NodeInfo, RequestError,
-    StateMachine, destruction, identity, node_number,
+    Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, NodeId, NodeInfo,
+    RequestError, StateMachine, destruction, encode_changes, identity, node_number,
 };
 use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::Transport;
@@ -250,7 +250,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// node that lost its disk from returning under its old id.
     ///
     /// # Errors
-    /// As [`bootstrap`](Builder::bootstrap); [`StartError::InvalidOption`]: the members.
+    /// As [`bootstrap`](Builder::bootstrap); [`StartError::InvalidOption`]: no single change could add the members.
     pub fn bootstrap_with(
         self,
         id: NodeId,
@@ -258,17 +258,12 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         members: Vec<NodeInfo>,
     ) -> Result<Node<M>, StartError> {
         self.check_founder()?;
-        for (at, member) in members.iter().enumerate() {
-            let mut earlier = members.iter().take(at);
-            if member.id == 0
-                || earlier.any(|other| other.id == member.id || other.address == member.address)
-            {
-                return Err(invalid(
-                    "members",
-                    "must have unique ids other than 0 and unique addresses",
-                ));
-            }
-        }
+        let rule =
+            "must be at most 64 valid nodes, with unique addresses and ids from 1 to 2^63 - 1";
+        let founders = members.iter().cloned().map(MemberChange::Voter).collect();
+        let ((change, added), empty) = (encode_changes(founders), Membership::default());
+        let checked = (empty.check(&change, &added)).and(empty.check_addresses(&change, &added));
+        checked.map_err(|_| invalid("members", rule))?;
         let Some(own) = members.iter().find(|member| member.id == id) else {
             return Err(invalid("members", "must include this node"));
         };

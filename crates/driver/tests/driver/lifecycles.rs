@@ -129,13 +129,32 @@ async fn node_joins_although_responses_take_longer_than_its_retries() {
 #[tokio::test]
 async fn bootstrap_and_join_refuse_invalid_arguments() {
     let cluster = Cluster::empty();
-    let builder = cluster.builder(1);
-    let twice = vec![builder.node_info(1).unwrap(), builder.node_info(2).unwrap()];
-    let refused = builder.bootstrap_with(1, CLUSTER_ID, twice).map(drop);
-    assert!(
-        matches!(refused, Err(StartError::InvalidOption { .. })),
-        "{refused:?}"
-    );
+    let own = cluster.builder(1).node_info(1).unwrap();
+    let other = |id: u64, address: String| NodeInfo {
+        id,
+        address,
+        ..NodeInfo::default()
+    };
+    for others in [
+        vec![other(2, own.address.clone())],
+        vec![other(1, "two".to_owned())],
+        vec![other(0, "two".to_owned())],
+        // No change could remove it.
+        vec![other(u64::MAX, "two".to_owned())],
+        // No packet could describe them.
+        vec![other(2, "a".repeat(2000))],
+        (2..300).map(|id| other(id, id.to_string())).collect(),
+    ] {
+        let members = [vec![own.clone()], others].concat();
+        let refused = cluster
+            .builder(1)
+            .bootstrap_with(1, CLUSTER_ID, members)
+            .map(drop);
+        assert!(
+            matches!(refused, Err(StartError::InvalidOption { .. })),
+            "{refused:?}"
+        );
+    }
     let nobody = cluster.builder(1).join(vec![], JoinOptions::default());
     let refused = nobody.await.map(drop);
     assert!(
