@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::sync::{TryAcquireError, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use crate::consensus::peer::Consistency;
 use crate::host::{Event, Host, IS_HOST_THREAD, Mailbox, Permit, Queries, Responder};
@@ -132,21 +132,6 @@ impl<M: StateMachine> Node<M> {
     ) -> Result<Applied, RequestError> {
         let request = Request::Propose(Proposal::new(Some(session), command.into()));
         self.request(request).await
-    }
-
-    /// Replicates a command like [`propose`](Node::propose), but fails instead of waiting.
-    ///
-    /// # Errors
-    /// As [`propose`](Node::propose). [`RequestError::Busy`]: too many requests are in progress.
-    pub async fn try_propose(&self, command: impl Into<Vec<u8>>) -> Result<Applied, RequestError> {
-        let permit = Arc::clone(&self.0.mailbox.permits).try_acquire_owned();
-        let permit = permit.map_err(|e| match e {
-            TryAcquireError::Closed => self.stopped_error(),
-            TryAcquireError::NoPermits => RequestError::Busy,
-        })?;
-        let request = Request::Propose(Proposal::new(None, command.into()));
-        let input = |caller| Input::Request(request, caller);
-        self.ask(Arc::new(permit), input).await
     }
 
     async fn request(&self, request: Request) -> Result<Applied, RequestError> {

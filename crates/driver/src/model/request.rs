@@ -134,7 +134,7 @@ pub enum RequestError {
     /// The request may have taken effect, or may still do so.
     #[error("outcome unknown: the request may still take effect; repeat it only if that is safe")]
     OutcomeUnknown,
-    /// Nothing has happened: too many requests are in progress, or the host is at its memory limit.
+    /// Nothing has happened: the leader has too many forwarded requests, or a host is at its memory limit.
     #[error("request queue full; retry later")]
     Busy,
     /// Nothing has happened: another membership change is in progress.

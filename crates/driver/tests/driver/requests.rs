@@ -120,7 +120,7 @@ async fn preprocessor_changes_or_rejects_command() {
 }
 
 #[tokio::test]
-async fn request_over_the_limit_waits_or_fails() {
+async fn request_over_the_limit_waits() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| options.requests_max = 2);
     let cluster = cluster.start(&[1]).await;
@@ -130,13 +130,13 @@ async fn request_over_the_limit_waits_or_fails() {
         let node = node.clone();
         async move { node.propose(name).await }
     };
-    let (one, two, busy, waits) = tokio::join!(
+    let (one, two, waits, status) = tokio::join!(
         propose("one"),
         propose("two"),
-        node.try_propose("busy"),
-        propose("waits")
+        propose("waits"),
+        node.status()
     );
-    assert_eq!(busy, Err(RequestError::Busy));
+    assert!(status.unwrap().requests <= 2);
     assert!(one.is_ok() && two.is_ok() && waits.is_ok());
     assert_eq!(commands(&node).await.len(), 3);
 }
