@@ -1,6 +1,7 @@
 //! Recycled write-ahead logs, whose ends hold remains of older logs. A torn last write is
 //! truncated; damage before it is refused.
 
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::common::{
@@ -219,6 +220,63 @@ fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
         let own = r#""flush_reason": "Write Buffer Full""#;
         assert!(events.matches(own).count() > 5);
     }
+}
+
+/// A switch may then lie between two shared batches, while further writes wait.
+#[test]
+fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
+    for recycle_wal in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = options();
+        options.recycle_wal = recycle_wal;
+        options.write_queue_bytes = 64 << 10;
+        options.column_families = vec!["kv".to_owned()];
+        let store = RaftStore::open(dir.path(), options).unwrap();
+        let (sender, observed) = std::sync::mpsc::channel();
+        let submit = |group| {
+            let storage = store.group(group).unwrap();
+            for index in 1..500 {
+                let len = if index % 50 == 0 { 200_000 } else { 600 };
+                let entries = [entry(index, 1, vec![7; len])];
+                let batch = storage.batch().entries(&entries).put("kv", "key", "value");
+                let (dir, sender) = (dir.path().to_owned(), sender.clone());
+                let observe = move |result: Result<_>| {
+                    let first = first_sequence(&dir, recycle_wal);
+                    let _ = sender.send((result.is_ok(), first, synced_sequence(&dir)));
+                };
+                batch.submit(observe).unwrap();
+            }
+        };
+        std::thread::scope(|threads| {
+            for group in 1..=4 {
+                threads.spawn(move || submit(group));
+            }
+        });
+        drop(sender);
+        let mut logs = std::collections::BTreeSet::new();
+        for (is_written, first, synced) in observed {
+            assert!(is_written);
+            // The open has written the first records.
+            if let Some(first) = first.filter(|first| *first > 1) {
+                assert!(synced + 1 >= first, "{first} follows a sync of {synced}");
+                logs.insert(first);
+            }
+        }
+        assert!(logs.len() > 10, "{} logs", logs.len());
+    }
+}
+
+/// Returns the sequence number of the first batch in the newest log, unless that is just being written.
+fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
+    let log = std::fs::File::open(wal_files(store).pop()?).ok()?;
+    // The header of a plain log lacks the log's number.
+    let header_len = HEADER_LEN - if is_recycled { 0 } else { 4 };
+    let read = || {
+        let mut bytes = [0; 8];
+        log.read_exact_at(&mut bytes, header_len as u64).ok()?;
+        Some(u64::from_le_bytes(bytes))
+    };
+    read().filter(|first| read() == Some(*first))
 }
 
 /// Returns the last sequence number that a sync has covered; docs/format.md has the layout.
