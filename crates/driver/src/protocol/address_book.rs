@@ -243,6 +243,42 @@ mod tests {
         assert_eq!(book.learned().count(), LEARNED_MAX);
     }
 
+    /// Operators find these texts in the log.
+    #[test]
+    fn refusals_name_their_reason() {
+        let mut own = node_at(1, "one".to_owned());
+        own.store_id = vec![1];
+        let mut book = AddressBook::default();
+        (book.identity.node_id, book.identity.store_id) = (1, vec![1]);
+        let mut membership = Membership::new([], [own.clone()]);
+        membership.retired = vec![3];
+        book.set_membership(membership);
+        let valid = book.envelope(&own, Body::Moved).packet;
+        assert_eq!(book.check(&valid), Ok(()));
+        let reason = |change: fn(&mut Packet)| {
+            let mut packet = valid.clone();
+            change(&mut packet);
+            book.check(&packet).unwrap_err().to_string()
+        };
+        assert_eq!(
+            reason(|packet| packet.cluster_id = vec![8]),
+            "packet from another cluster"
+        );
+        assert_eq!(reason(|packet| packet.to = 2), "packet for another node");
+        assert_eq!(
+            reason(|packet| packet.to_store = vec![2]),
+            "packet for another store of this node"
+        );
+        assert_eq!(
+            reason(|packet| packet.from = 3),
+            "sender was removed from the cluster"
+        );
+        assert_eq!(
+            reason(|packet| packet.from_store = vec![2]),
+            "sender has a new store; join with a new id after the loss of a disk"
+        );
+    }
+
     #[test]
     fn packets_are_bounded_and_in_order() {
         let message = |index: u64, bytes| {
