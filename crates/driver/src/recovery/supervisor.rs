@@ -73,9 +73,10 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
     let site = blocking(move || Ok(Arc::new(Site::new(host, &dir, options)))).await?;
     responder::install(&site);
     let result = tokio::select! {
-        result = run_with_remedies(&site, run) => return result,
+        result = run_with_remedies(&site, run) => result,
         result = stop => result,
     };
+    // A response to another host may still hold the store.
     site.await_threads().await;
     result
 }
