@@ -1,12 +1,12 @@
 //! The options that `with_db` accepts, and the evidence for its table.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use raft_rocks::rocksdb::statistics::Ticker;
-use raft_rocks::rocksdb::{CompactionDecision, DB, Env, Options};
+use raft_rocks::rocksdb::{self, CompactionDecision, DB, Env, ErrorKind, Options};
 use raft_rocks::{Error, RaftStore};
 use raft_rocks_testkit::model::{
     ACCEPTED, DOUBTFUL, LOG_FAMILY, Run, SETTINGS_BYTES, STEP_BYTES, Script, UNSAFE, check,
@@ -260,7 +260,9 @@ fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
         }
         drop(db);
         drop(open().unwrap());
-        assert_eq!(open().is_err(), has_2pc);
+        let kind = |e: io::Error| e.downcast::<rocksdb::Error>().unwrap().kind();
+        let expected = has_2pc.then_some(ErrorKind::Corruption);
+        assert_eq!(open().err().map(kind), expected);
     }
 }
 

@@ -236,8 +236,8 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Starts a new cluster with this node as its only member.
     ///
     /// # Errors
-    /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; [`StartError::LeftoverData`]; or
-    /// the store failed.
+    /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; [`StartError::LeftoverData`];
+    /// [`StartError::InvalidOption`]: the id is not from 1 to 2^63 - 1; or the store failed.
     pub fn bootstrap(self, id: NodeId) -> Result<Node<M>, StartError> {
         self.check_founder()?;
         let members = vec![self.node_info(id)?];

@@ -141,9 +141,9 @@ async fn bootstrap_and_join_refuse_invalid_arguments() {
         vec![other(0, "two".to_owned())],
         // No change could remove it.
         vec![other(u64::MAX, "two".to_owned())],
-        // No packet could describe them.
+        // Too large for one change.
         vec![other(2, "a".repeat(2000))],
-        (2..300).map(|id| other(id, id.to_string())).collect(),
+        (2..=65).map(|id| other(id, id.to_string())).collect(),
     ] {
         let members = [vec![own.clone()], others].concat();
         let refused = cluster
