@@ -159,7 +159,9 @@ pub struct StoreOptions {
 
     /// Size of the unacknowledged writes of all groups, in bytes, at which
     /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block.
-    /// One larger write is accepted when the queue is empty. Default: 64 MiB. Minimum: 64 KiB.
+    /// One larger write is accepted when the queue is empty. Each thread in another write than `submit` can exceed
+    /// the limit by that write, and [`submit_unbounded`](crate::Batch::submit_unbounded) ignores it.
+    /// Default: 64 MiB. Minimum: 64 KiB.
     pub write_queue_bytes: usize,
 
     /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new write-ahead log

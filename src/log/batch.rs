@@ -143,6 +143,28 @@ impl<'a> Write<'a> {
         }
     }
 
+    /// Returns whether the write changes keys of the application, and nothing of its group.
+    #[inline]
+    pub(crate) fn is_application_only(&self) -> bool {
+        let Some(Rest {
+            install: None,
+            truncate: None,
+            runs,
+            conf_state: None,
+            applied: None,
+            create: None,
+            compact: None,
+            initialize: None,
+            metadata,
+            application: _,
+        }) = self.rest.as_deref()
+        else {
+            return false;
+        };
+        let has_entries = !self.entries.is_empty() || !runs.is_empty();
+        !has_entries && metadata.is_empty() && self.hard_state.is_none() && self.commit.is_none()
+    }
+
     /// Clones the borrowed entries.
     pub(crate) fn into_owned(self) -> Write<'static> {
         let owned = |run: Cow<'_, [Entry]>| Cow::Owned(run.into_owned());

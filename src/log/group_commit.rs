@@ -192,10 +192,6 @@ impl GroupCommit {
         self.queue.backlog()
     }
 
-    pub(crate) fn bytes_max(&self) -> usize {
-        self.queue.bytes_max()
-    }
-
     /// Returns the counters since the store was opened.
     pub(crate) fn stats(&self) -> CommitStats {
         self.queue.stats()
@@ -227,8 +223,7 @@ impl GroupCommit {
         self.queue.commit(request(None, durable)).map(|_| ())
     }
 
-    /// Waits until the queue has room for `changes`; [`Reserved::submit`] then queues them.
-    /// `caller_writes` states that the caller will call [`GroupCommit::wait_written`].
+    /// Reserves room for `changes`; [`Reserved::submit`] then queues them.
     ///
     /// # Errors
     /// [`Error::Poisoned`]: nothing was or will be written.
@@ -236,14 +231,19 @@ impl GroupCommit {
         &self,
         changes: Option<Arc<EncodedBatch>>,
         sync: Sync,
-        caller_writes: bool,
+        submission: Submission,
     ) -> Result<Reserved<'_>> {
         let mut request = request(changes, self.needs_sync(sync));
-        request.caller_writes = caller_writes;
-        self.queue.reserve(request.bytes)?;
+        request.caller_writes = submission == Submission::CallerWrites;
+        let fits = if submission == Submission::Bounded {
+            self.queue.reserve(request.bytes).map(|()| true)
+        } else {
+            self.queue.reserve_unbounded(request.bytes)
+        };
         Ok(Reserved {
             commits: self,
             request,
+            fits: fits?,
         })
     }
 
@@ -290,6 +290,8 @@ impl Drop for GroupCommit {
 pub(crate) struct Reserved<'a> {
     commits: &'a GroupCommit,
     request: Request<DatabaseJournal>,
+    /// Whether the write is within the limit of the queue.
+    pub fits: bool,
 }
 
 impl Reserved<'_> {
@@ -310,6 +312,17 @@ impl Reserved<'_> {
         });
         self.commits.queue.enqueue(self.request, done)
     }
+}
+
+/// The way in which a write enters the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Submission {
+    /// The caller waits for room.
+    Bounded,
+    /// The caller has a limit of its own.
+    Unbounded,
+    /// The caller will call [`GroupCommit::wait_written`], and await the acknowledgement if the queue is full.
+    CallerWrites,
 }
 
 fn request(changes: Option<Arc<EncodedBatch>>, sync: bool) -> Request<DatabaseJournal> {

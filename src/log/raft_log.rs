@@ -9,6 +9,7 @@
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
 //!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
 //!    the disk before it reaches `memory`.
+//! 4. Only blocking writes and bounded submissions wait for the disk while they lock `writer`.
 
 pub(crate) mod damage;
 pub(crate) mod multi_group;
@@ -35,7 +36,7 @@ use crate::log::batch::extension::{self, Keys};
 use crate::log::batch::{self, Effect, IncomingSnapshot, Replacement, Staged, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::entry_cache::{Chunk, EntryCache, Places};
-use crate::log::group_commit::{Committed, GroupCommit};
+use crate::log::group_commit::{Committed, GroupCommit, Submission};
 use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
@@ -336,12 +337,14 @@ impl RaftLog {
     pub(crate) fn submit(
         &self,
         write: Write<'_>,
+        submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
         self.commits.check_thread()?;
         let mut writer = self.writer.lock();
         let staged = self.stage(&mut writer, write)?;
-        self.enqueue(writer, staged, false, on_durable).map(|_| ())
+        self.enqueue(writer, staged, submission, on_durable)
+            .map(drop)
     }
 
     /// Publishes one write in memory, and waits until it is acknowledged. Other writers of the group
@@ -355,7 +358,8 @@ impl RaftLog {
     }
 
     /// Publishes one write in memory, and waits until it and all earlier ones are in the WAL,
-    /// though not necessarily synced. Other writers of the group need not wait for it.
+    /// though not necessarily synced; in a full queue, until it is acknowledged. Other writers of the group need not
+    /// wait for it.
     ///
     /// # Errors
     /// As [`RaftLog::write`].
@@ -366,8 +370,8 @@ impl RaftLog {
         }
     }
 
-    /// Publishes one write in memory, and writes it unless another thread does. Returns whether it is in the WAL, and the
-    /// receiver of its acknowledgement.
+    /// Publishes one write in memory, and writes it unless another thread does. Returns whether it is in the WAL and
+    /// within the limit of the queue, and the receiver of its acknowledgement.
     fn write_on_this_thread(&self, write: Write<'_>) -> Result<(bool, mpsc::Receiver<Result<()>>)> {
         self.commits.check_thread()?;
         let mut writer = self.writer.lock();
@@ -375,20 +379,20 @@ impl RaftLog {
         // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
         let (sender, outcome) = mpsc::sync_channel(1);
         let on_durable = move |result| drop(sender.send(result));
-        let ticket = self.enqueue(writer, staged, true, on_durable)?;
-        Ok((self.commits.wait_written(ticket), outcome))
+        let (ticket, fits) = self.enqueue(writer, staged, Submission::CallerWrites, on_durable)?;
+        Ok((self.commits.wait_written(ticket) && fits, outcome))
     }
 
-    /// Publishes one write in memory, queues it and returns its ticket.
+    /// Publishes one write in memory and queues it. Returns its ticket, and whether it is within the limit of the queue.
     fn enqueue(
         &self,
         writer: MutexGuard<'_, Keys>,
         staged: Staged,
-        caller_writes: bool,
+        submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
-    ) -> Result<u64> {
+    ) -> Result<(u64, bool)> {
         let changes = (!staged.is_empty).then(|| Arc::clone(&staged.changes));
-        let reserved = match self.commits.reserve(changes, staged.sync, caller_writes) {
+        let reserved = match self.commits.reserve(changes, staged.sync, submission) {
             Ok(reserved) => reserved,
             Err(error) => {
                 // Before the callback, as below.
@@ -396,6 +400,7 @@ impl RaftLog {
                 return Err(error);
             }
         };
+        let fits = reserved.fits;
 
         // Locked until the state is published: the acknowledgement may run at any time after
         // `submit`, and needs the new state.
@@ -418,12 +423,12 @@ impl RaftLog {
         };
         if staged.is_empty {
             memory.pending.push(u64::MAX);
-            return Ok(ticket);
+            return Ok((ticket, fits));
         }
         self.publish_submitted(&mut memory, staged, ticket);
         drop(memory);
         self.cache_budget.trim();
-        Ok(ticket)
+        Ok((ticket, fits))
     }
 
     /// Publishes a write whose callback will [`acknowledge`] it.

@@ -11,6 +11,7 @@ use crate::error::{Error, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;
 use crate::log::batch::{Compact, IncomingSnapshot, Write};
+use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
 use crate::rocks::db::application::ApplicationPut;
 
@@ -186,7 +187,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Writes all parts, or none.
+    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless this one has only keys of the
+    /// application and needs no sync.
     ///
     /// # Errors
     /// Those of the methods of [`RaftMachineStorage`](crate::RaftMachineStorage) that write one
@@ -194,6 +196,9 @@ impl<'a> Batch<'a> {
     /// failed; the outcome is unknown until the store is reopened, so acknowledge nothing.
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
+        if self.write.is_application_only() && !self.write.must_sync {
+            return self.log.write_beside(self.write);
+        }
         self.log.write(self.write)
     }
 
@@ -208,7 +213,7 @@ impl<'a> Batch<'a> {
     /// submitted before it. Use it for data that committed entries can restore: the applied index
     /// with its configuration, the commit, the application's keys.
     ///
-    /// It still waits when the queue is full
+    /// It still waits for earlier syncs when the queue is full
     /// ([`StoreOptions::write_queue_bytes`](crate::StoreOptions::write_queue_bytes)), and once per
     /// memtable, for the switch to a new write-ahead log.
     ///
@@ -249,7 +254,25 @@ impl<'a> Batch<'a> {
     /// error nothing is written, and `on_durable` is not called.
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
-        self.log.submit(self.write, on_durable)
+        self.log.submit(self.write, Submission::Bounded, on_durable)
+    }
+
+    /// Submits like [`submit`](Batch::submit), but also when the queue is full. The caller has to limit its
+    /// unacknowledged writes, which stay in memory. Use it on a thread that sends heartbeats: other writers of the
+    /// store can fill the queue at any time.
+    ///
+    /// It still waits for a [`write`](Batch::write) or a blocked `submit` of the same group on another thread,
+    /// also for those of a [`StoreBatch`](crate::StoreBatch).
+    ///
+    /// # Errors
+    /// As [`submit`](Batch::submit).
+    pub fn submit_unbounded(
+        mut self,
+        on_durable: impl FnOnce(Result<()>) + Send + 'static,
+    ) -> Result<()> {
+        self.prepare()?;
+        self.log
+            .submit(self.write, Submission::Unbounded, on_durable)
     }
 
     pub(super) fn log(&self) -> &'a Arc<RaftLog> {

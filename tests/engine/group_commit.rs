@@ -11,6 +11,7 @@ use raft::eraftpb::Snapshot;
 use raft_rocks::{
     Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, RocksOp, StoreOptions,
 };
+use raft_rocks_testkit::until_blocking;
 
 fn counted() -> StoreOptions {
     let mut options = StoreOptions::default();
@@ -490,6 +491,81 @@ fn submitters_block_while_the_queue_is_full() {
     store.sync().unwrap();
     assert_eq!(store.backlog(), raft_rocks::Backlog::default());
     assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
+}
+
+/// Each of these writers locked its group while it waited for the disk, and so blocked the thread of raft.
+#[test]
+fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
+    let writers: [fn(&RaftMachineStorage) -> Result<()>; 4] = [
+        |storage| storage.batch().put("data", "key", "value").write(),
+        |storage| storage.batch().applied_index(2).write_unsynced(),
+        |storage| storage.create_snapshot(2, &storage.conf_state(), b"state"),
+        |storage| storage.compact(2),
+    ];
+    for write in writers {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = unsynced();
+        (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
+        let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+        let mut log = entries(1..3, 1);
+        storage.append(&log).unwrap();
+        storage
+            .create_snapshot(1, &(vec![1], vec![]).into(), b"")
+            .unwrap();
+        log.extend((3..5).map(|index| entry(index, 1, vec![7; 100 << 10])));
+        let submit = |at: usize| {
+            storage
+                .batch()
+                .entries(&log[at..=at])
+                .submit_unbounded(drop)
+        };
+        let queued = |writes| {
+            until_blocking("a queued write", || {
+                (storage.store().backlog().writes == writes).then_some(())
+            });
+        };
+        thread::scope(|scope| {
+            let _release = hold_up(&storage);
+            let held = storage.store().backlog().writes;
+            scope.spawn(|| submit(2).unwrap());
+            queued(held + 1);
+            scope.spawn(|| write(&storage).unwrap());
+            queued(held + 2);
+            scope.spawn(|| submit(3).unwrap());
+            queued(held + 3);
+        });
+        drop(storage);
+        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        assert_eq!(storage.read_entries(2..5, None).unwrap(), log[1..]);
+    }
+}
+
+#[test]
+fn unsynced_write_in_a_full_queue_returns_after_the_earlier_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = unsynced();
+    (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
+    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let write = |key| {
+        storage
+            .batch()
+            .put("data", key, vec![7; 100 << 10])
+            .write_unsynced()
+    };
+    thread::scope(|scope| {
+        let release = hold_up(&storage);
+        let (callback, earlier) = report();
+        storage.batch().submit(callback).unwrap();
+        let writer = scope.spawn(move || write("first").map(|()| earlier.try_recv().is_ok()));
+        let written =
+            |key| until_blocking(key, || storage.store().database().get("data", key).unwrap());
+        written("first");
+        // A writer that does not wait has the time of this write to return.
+        scope.spawn(move || write("second").unwrap());
+        written("second");
+        drop(release);
+        assert!(writer.join().unwrap().unwrap());
+    });
 }
 
 #[test]

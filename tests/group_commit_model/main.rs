@@ -106,6 +106,8 @@ impl Journal for Arc<Memory> {
 enum Way {
     Commit,
     Submit,
+    /// Submits the write without waiting for room.
+    Unbounded,
     /// Submits the write, and waits until it is in the journal.
     Attend,
 }
@@ -244,8 +246,13 @@ fn play(
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
-        Way::Submit | Way::Attend => {
-            if let Err(refused) = queue.reserve(write.bytes) {
+        Way::Submit | Way::Unbounded | Way::Attend => {
+            let reserved = if matches!(write.way, Way::Submit) {
+                queue.reserve(write.bytes)
+            } else {
+                queue.reserve_unbounded(write.bytes).map(drop)
+            };
+            if let Err(refused) = reserved {
                 let _ = answered(Err(refused));
                 return;
             }
@@ -319,7 +326,7 @@ fn explore(scripts: Vec<Vec<Write>>) {
     }
 }
 
-use Way::{Attend, Commit, Submit};
+use Way::{Attend, Commit, Submit, Unbounded};
 
 #[test]
 fn concurrent_blocking_writes_keep_the_invariants() {
@@ -366,5 +373,14 @@ fn unsynced_and_synced_writes_keep_the_invariants() {
         ],
         vec![write(Attend, false, 60), write(Attend, false, 60)],
         vec![write(Commit, true, 10), write(Attend, true, 10)],
+    ]);
+}
+
+#[test]
+fn writes_beyond_the_limit_keep_the_invariants() {
+    explore(vec![
+        vec![write(Unbounded, true, 90), write(Unbounded, true, 90)],
+        vec![write(Submit, true, 60), write(Submit, false, 150)],
+        vec![write(Attend, false, 150), write(Commit, true, 60)],
     ]);
 }

@@ -7,8 +7,7 @@
 //! Invariants:
 //! 1. Every request has exactly one response, from the one table in `requests.rs`.
 //! 2. Every [`Action::SendSnapshot`] and [`Action::MakeSnapshot`] is reported back once.
-//! 3. Entries are submitted only while the host's limit has room, so the store never blocks the caller.
-//!    Heartbeats and votes do not wait.
+//! 3. Entries are submitted only while the host's limit has room. Heartbeats and votes do not wait.
 //! 4. A response follows the entries that were committed before it on their way to the machine.
 
 mod forwarding;

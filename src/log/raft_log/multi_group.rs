@@ -19,7 +19,7 @@ use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::extension::Keys;
 use crate::log::batch::{self, Staged, Sync, Write};
-use crate::log::group_commit::GroupCommit;
+use crate::log::group_commit::{GroupCommit, Submission};
 use crate::rocks::db::Db;
 
 /// The change of one group.
@@ -178,7 +178,9 @@ impl<'a> MultiGroupWrite<'a> {
     /// # Errors
     /// As there. `on_durable` is then dropped while the groups are locked.
     pub(crate) fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        let reserved = self.commits.reserve(self.joined(), self.sync, false)?;
+        let reserved = self
+            .commits
+            .reserve(self.joined(), self.sync, Submission::Bounded)?;
         let (members, destroyed) = (self.members, self.destroyed);
         let changed = self.staged.iter().filter_map(|(at, _)| members.get(*at));
         let changed: Vec<_> = changed.map(|of| Arc::clone(&of.log.shared)).collect();

@@ -65,16 +65,11 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns the id of the group, which is the same on all members.
     fn group_id(&self) -> u64;
 
-    /// Returns the bytes of writes that are not durable at which the store blocks. By default it never does.
-    fn write_queue_bytes(&self) -> usize {
-        usize::MAX
-    }
-
     /// Submits the content of a `Ready` as one atomic, synced write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
     /// unsubmitted `Ready` may have raised. Unless this returns an error, `on_durable` is called
-    /// once, in order of submission, and never with `Ok` after a failure. The callback must not
-    /// block.
+    /// once, in order of submission, and never with `Ok` after a failure. Neither this call nor the
+    /// callback may wait for the disk; the host limits the submitted bytes.
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -164,10 +159,6 @@ impl LogStore for RaftMachineStorage {
         RaftMachineStorage::group_id(self)
     }
 
-    fn write_queue_bytes(&self) -> usize {
-        self.store().write_queue_bytes()
-    }
-
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -183,7 +174,7 @@ impl LogStore for RaftMachineStorage {
         if let Some(staged) = staged {
             batch = batch.staged_snapshot(staged);
         }
-        batch.submit(on_durable)
+        batch.submit_unbounded(on_durable)
     }
 
     fn record_applied(
@@ -192,10 +183,6 @@ impl LogStore for RaftMachineStorage {
         conf_state: Option<&ConfState>,
         writes: &Writes,
     ) -> Result<()> {
-        if self.store().backlog().bytes > self.write_queue_bytes() / 2 {
-            // The rest of the queue is for Readies, whose tasks must not block.
-            RaftMachineStorage::sync(self)?;
-        }
         let batch = match conf_state {
             Some(conf_state) => self.batch().conf_state(conf_state, applied),
             None => self.batch().applied_index(applied),
@@ -209,7 +196,7 @@ impl LogStore for RaftMachineStorage {
         let (sender, durable) = mpsc::channel();
         with_writes(self.batch(), self, writes)
             .must_sync(true)
-            .submit(move |result| drop(sender.send(result)))?;
+            .submit_unbounded(move |result| drop(sender.send(result)))?;
         let lost = |_| Error::Poisoned {
             cause: "the store dropped a write without a result".into(),
         };

@@ -16,8 +16,8 @@ pub enum Durability {
     Own,
     /// In column families of the store that holds the log. Commands write through the [`Writes`]
     /// of [`StateMachine::apply_batch`], in one batch with the applied index. A restore writes
-    /// through the machine's own handle, in any number of batches. Snapshots are made only for
-    /// followers whose next entries are no longer in the log.
+    /// through the machine's own handle, by [`write_unsynced`](raft_rocks::Batch::write_unsynced), which blocks no
+    /// task. Snapshots are made only for followers whose next entries are no longer in the log.
     Shared,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::ThreadId;
@@ -21,7 +22,7 @@ use tokio::task::JoinSet;
 use crate::cluster::{
     CLUSTER_ID, DEADLINE, TICK, address, retried, seed, status_when, unsynced, until,
 };
-use crate::machines::{Journal, PANIC};
+use crate::machines::{FAMILY, Journal, PANIC};
 
 /// Awaits a future, and fails after the deadline. Requests of these tests may have no timeout of their own.
 async fn within_deadline<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -270,6 +271,19 @@ impl Hosts {
         self.disk.holds(1).await;
     }
 
+    /// Waits until each of these groups has sent further heartbeats.
+    async fn heartbeats_of(&self, groups: Range<u64>) {
+        self.heartbeats.lock().clear();
+        until("heartbeats", || async {
+            let heartbeats = self.heartbeats.lock();
+            groups
+                .clone()
+                .all(|group| heartbeats.get(&group) >= Some(&20))
+                .then_some(())
+        })
+        .await;
+    }
+
     async fn commands(&self, host: u64, group: u64) -> Vec<String> {
         let node = self.node(host, group);
         let read = || {
@@ -510,13 +524,12 @@ async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
     hosts.propose(3, 0, "other").await;
 }
 
-/// Without a limit for all groups together, their writes fill the store's queue, and `submit` blocks the one
-/// thread of all groups.
+/// The host's limit holds for all groups together, also if it exceeds that of the store.
 #[tokio::test]
 async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats() {
     const GROUPS: u64 = 8;
     let mut hosts = Hosts::new(2, |options, store| {
-        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 1 << 20);
+        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 64 << 10);
         options.request_bytes_max = 2 << 20;
     });
     hosts.options.peer.request_ticks = 100_000;
@@ -536,12 +549,7 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
     let refused = refused.unwrap().unwrap().unwrap_err();
     assert_eq!(refused, RequestError::Busy);
     assert!(refused.is_retryable());
-    hosts.heartbeats.lock().clear();
-    until("heartbeats of all groups", || async {
-        let heartbeats = hosts.heartbeats.lock();
-        (heartbeats.values().filter(|count| **count >= 20).count() as u64 == GROUPS).then_some(())
-    })
-    .await;
+    hosts.heartbeats_of(0..GROUPS).await;
     let status = hosts.hosts[&1].0.status();
     assert!(
         (400_000..460_000).contains(&status.unpersisted_bytes),
@@ -555,6 +563,36 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
         results.iter().filter(|result| result.is_ok()).count(),
         (2 << 20) / 50_000
     );
+}
+
+/// The restore of a machine in the store writes like this. It filled the store's queue and locked its group, so
+/// the next Ready blocked the one thread of all groups.
+#[tokio::test]
+async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
+    let mut hosts = Hosts::new(2, |_, _| {});
+    hosts.options.peer.request_ticks = 100_000;
+    for group in 0..2 {
+        hosts.found(group, &[1]);
+        hosts.add_learner(2, group).await;
+        hosts.commands(2, group).await;
+    }
+    hosts.stall_disk(1).await;
+    let (store, bytes) = (&hosts.hosts[&1].1, unsynced().write_queue_bytes);
+    let storage = store.group(0).unwrap();
+    let restore =
+        std::thread::spawn(move || storage.batch().put(FAMILY, "key", vec![7; bytes]).write());
+    until("a full queue", || async {
+        (store.backlog().bytes > bytes).then_some(())
+    })
+    .await;
+
+    let propose = |node: Node<Gated>| async move { node.propose("stalled").await };
+    let proposals = JoinSet::from_iter([0, 1].map(|group| propose(hosts.node(1, group))));
+    hosts.heartbeats_of(0..2).await;
+    hosts.disk.open();
+    let results = within_deadline("the proposals", proposals.join_all()).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    restore.join().unwrap().unwrap();
 }
 
 /// All groups share one thread for their machines, so none of them may wait there for the store.
