@@ -631,6 +631,12 @@ impl RaftMachineStorage {
         self.group.log.state(|state| state.term(index))
     }
 
+    /// Returns whether the entries from `index` on are all in memory, or there are none. Otherwise
+    /// `RawNode::ready` may wait for the disk when it reads them. A write of any group can evict them later.
+    pub fn is_cached_from(&self, index: u64) -> bool {
+        self.group.log.is_cached_from(index)
+    }
+
     /// Returns the entries in `range`, from its start up to `max_size` bytes as raft-rs counts
     /// them (the size of the encoded entry), at least one; `None` and `u64::MAX` are no limit.
     ///

@@ -547,6 +547,13 @@ impl RaftLog {
         }
     }
 
+    /// Returns whether the log has no uncached entry from `low` on.
+    pub(crate) fn is_cached_from(&self, low: u64) -> bool {
+        let memory = self.shared.memory.read();
+        let cached = memory.cache.first_index();
+        low.max(memory.state.first_index()) >= cached.unwrap_or(memory.state.last_index() + 1)
+    }
+
     /// Returns the entries of [`RaftLog::fetch`], or `None` if some are not cached.
     pub(crate) fn fetch_cached(
         &self,

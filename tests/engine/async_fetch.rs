@@ -202,3 +202,16 @@ fn store_closes_with_pending_fetches() {
     drop((storage, fetched));
     RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
 }
+
+#[test]
+fn only_entries_since_the_open_are_cached() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    assert!(open().is_cached_from(0));
+    open().append(&entries(1..4, 1)).unwrap();
+    let storage = open();
+    let cached = || [0, 3, 4, 9].map(|index| storage.is_cached_from(index));
+    assert_eq!(cached(), [false, false, true, true]);
+    storage.append(&entries(3..6, 2)).unwrap();
+    assert_eq!(cached(), [false, true, true, true]);
+}

@@ -135,8 +135,7 @@ impl<S: LogStore, R> Replica<S, R> {
         Ok(replica)
     }
 
-    /// Returns the raft core, for checks.
-    #[cfg(feature = "core")]
+    /// Returns the raft core.
     pub fn peer(&self) -> &Peer<S> {
         &self.peer
     }
@@ -161,9 +160,9 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
-    /// Handles the leader's snapshot, whose data is complete and staged.
-    pub fn on_snapshot_received(&mut self, message: Message, staged: S::Staged) {
-        self.peer.step_snapshot(message, staged);
+    /// Handles the leader's snapshot, whose data is complete and staged. Returns the data if raft refuses it.
+    pub fn on_snapshot_received(&mut self, message: Message, data: S::Staged) -> Option<S::Staged> {
+        self.peer.step_snapshot(message, data)
     }
 
     /// Returns the work since the last call. After a shutdown it fails with its cause.

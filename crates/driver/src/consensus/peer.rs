@@ -232,6 +232,21 @@ impl<S: LogStore> Peer<S> {
         }
     }
 
+    /// Returns whether the next inputs may cause reads from the disk: of committed entries, of a received snapshot,
+    /// or of a follower's entries, which are read in place after a failure.
+    pub(crate) fn may_read_disk(&self) -> bool {
+        let mut first = self.raw.raft.raft_log.applied + 1;
+        for (id, follower) in self.raw.raft.prs().iter().filter(|_| self.is_leader()) {
+            let lags = follower.next_idx < first && follower.pending_snapshot == 0;
+            if lags && self.is_recent_active(*id) {
+                first = follower.next_idx;
+            }
+        }
+        let has_snapshot = |ready: &Unpersisted| ready.snapshot.index != 0;
+        let installs = self.staged.is_some() || self.unpersisted.iter().any(has_snapshot);
+        installs || !self.store().is_cached_from(first)
+    }
+
     /// Advances the time of a removed node, which neither campaigns nor leads. It still votes: the
     /// other one of two nodes may need its vote.
     pub(crate) fn tick_quietly(&mut self, now: Duration) {
@@ -280,21 +295,18 @@ impl<S: LogStore> Peer<S> {
         }
     }
 
-    /// Handles the leader's snapshot, whose data is complete and staged.
-    pub(crate) fn step_snapshot(&mut self, message: Message, staged: S::Staged) {
+    /// Handles the leader's snapshot, whose data is complete and staged. Returns the data if raft refuses it.
+    pub(crate) fn step_snapshot(&mut self, message: Message, data: S::Staged) -> Option<S::Staged> {
         if self.is_unwelcome(&message)
             || message.get_msg_type() != MessageType::MsgSnapshot
             // One at a time: the Ready with the other one is still to come.
             || self.raw.snap().is_some()
         {
-            return;
+            return Some(data);
         }
-        self.staged = Some((message.get_snapshot().get_metadata().index, staged));
+        self.staged = Some((message.get_snapshot().get_metadata().index, data));
         let _ = self.raw.step(message);
-        if self.raw.snap().is_none() {
-            // raft refused it.
-            self.staged = None;
-        }
+        Some(self.staged.take_if(|_| self.raw.snap().is_none())?.1)
     }
 
     /// Detects that the store is an older copy. A leader sends the commit in a heartbeat only up to

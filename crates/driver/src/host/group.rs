@@ -3,7 +3,7 @@
 //! Invariants:
 //! 1. The task, each pool thread that works for the group, and each stream hold the [`Group`]. The last one
 //!    syncs and releases the store, on a thread that may block, and then reports the end.
-//! 2. The replica is locked only while it computes. Its outputs are carried out afterwards.
+//! 2. The replica is locked only while it computes or reads. Its outputs are carried out afterwards.
 //! 3. The jobs of a queue run one at a time and in order. So a query sees every entry that was output before it.
 //! 4. Waiting entries are applied together: each batch costs a write, and a slow node would fall behind with
 //!    one write per entry.

@@ -32,7 +32,7 @@ pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 ///
 /// Invariants:
 /// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates nothing.
-/// 2. A group's task waits neither for a write, nor for a machine, nor for a snapshot.
+/// 2. A group's task blocks its thread neither for the disk, nor for a machine, nor for a snapshot.
 /// 3. An error or a panic stops only its group. A failed store stops each group at its next write.
 /// 4. All groups tick at the same instants, so that their heartbeats leave together.
 #[derive(Clone)]
@@ -49,6 +49,8 @@ pub(crate) struct HostState {
     pub snapshot_pool: Threads,
     /// Stores identities and ends groups, which must not wait for snapshots.
     pub control_pool: Threads,
+    /// Runs the turns in which a replica may read the disk.
+    pub read_pool: Threads,
     /// The places for snapshot streams, by the address of the receiver.
     streams: Mutex<HashMap<String, Arc<Semaphore>>>,
     pub memory: MemoryLimits,
@@ -88,6 +90,7 @@ impl Host {
             apply_pool: Threads::pool("raft-apply", options.apply_threads)?,
             snapshot_pool: Threads::pool("raft-snapshot", options.snapshot_threads)?,
             control_pool: Threads::pool("raft-control", 2)?,
+            read_pool: Threads::pool("raft-read", 2)?,
             streams: Mutex::default(),
             memory: MemoryLimits::new(&options),
             received: Budget::new(options.received_bytes_max),

@@ -42,7 +42,8 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 let (place, mut incoming) = (&group.place, group.incoming.lock());
                 let response = incoming.on_frame(from, stream, frame);
                 if let Some((message, staged)) = incoming.finished.take() {
-                    group.replica.lock().on_snapshot_received(message, staged);
+                    // Its file is deleted outside of the lock.
+                    let _refused = group.replica.lock().on_snapshot_received(message, staged);
                     place.mailbox.send(Event::Wake);
                 }
                 if let Some(body) = response.map(|frame| Body::Snapshot(stream, frame)) {

@@ -1,5 +1,5 @@
 //! The task of a group: it passes inputs and ticks to the replica, and carries out its outputs. It waits only
-//! for its mailbox, its timer and room in the host's limit.
+//! for its mailbox, its timer, room in the host's limit, and the turns that it passes to a pool.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -100,7 +100,14 @@ impl<S: LogStore, M: StateMachine> Task<S, M> {
             if ticks {
                 next_tick = host.tick_after(now);
             }
-            let Some((pause, is_holding)) = group.turn(mail, ticks) else {
+            let turn = if group.replica.lock().peer().may_read_disk() {
+                let group = Arc::clone(group);
+                let turn = host.0.read_pool.run(move || group.turn(mail, ticks)).await;
+                turn.map_err(|panic| mailbox.close(panic)).ok().flatten()
+            } else {
+                group.turn(mail, ticks)
+            };
+            let Some((pause, is_holding)) = turn else {
                 return;
             };
             let wake_at = now + pause.min(next_tick - now);
@@ -159,6 +166,9 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
     /// ends that; or `None` if the node stops.
     fn turn(self: &Arc<Self>, mail: Mail, ticks: bool) -> Option<(Duration, bool)> {
         let (mut replica, now, mut asked) = (self.replica.lock(), clock(), Vec::new());
+        if self.place.mailbox.is_closed() {
+            return None;
+        }
         let output = catch("the raft core", || {
             for event in mail.events {
                 match event {

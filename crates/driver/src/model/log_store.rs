@@ -131,6 +131,11 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether the entries from this index on can be read without the disk. By default always.
+    fn is_cached_from(&self, _index: u64) -> bool {
+        true
+    }
+
     /// Returns whether a read has found damage that has not been repaired, without reading. By default never.
     fn is_damaged(&self) -> bool {
         false
@@ -282,6 +287,10 @@ impl LogStore for RaftMachineStorage {
 
     fn set_async_fetch(&self, on_fetched: OnFetched) -> Result<()> {
         RaftMachineStorage::set_async_fetch(self, Some(on_fetched))
+    }
+
+    fn is_cached_from(&self, index: u64) -> bool {
+        RaftMachineStorage::is_cached_from(self, index)
     }
 
     fn is_damaged(&self) -> bool {

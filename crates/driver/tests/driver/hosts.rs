@@ -23,6 +23,7 @@ use crate::cluster::{
     CLUSTER_ID, DEADLINE, TICK, address, retried, seed, status_when, unsynced, until,
 };
 use crate::machines::{FAMILY, Journal, PANIC};
+use crate::slow_store::SlowStore;
 
 /// Awaits a future, and fails after the deadline. Requests of these tests may have no timeout of their own.
 async fn within_deadline<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -147,7 +148,7 @@ struct Hosts {
     heartbeats: Arc<Mutex<BTreeMap<u64, u64>>>,
     streams: Streams,
     machine: Gated,
-    /// Blocks the writing thread of a store.
+    /// Blocks the writing thread of a store, or reads.
     disk: Gate,
     options: NodeOptions,
     _dir: TempDir,
@@ -212,6 +213,15 @@ impl Hosts {
             self.machine.clone(),
             self.options.clone(),
         )
+    }
+
+    /// Prepares a node whose reads from the disk wait while `disk` is closed.
+    fn builder_with_gated_reads(&self, host: u64, group: u64) -> Builder<SlowStore, Gated> {
+        let ((host, store), gate) = (&self.hosts[&host], self.disk.clone());
+        let mut store = SlowStore::new(store.group(group).unwrap());
+        store.before_read = Arc::new(move || gate.pass());
+        host.builder(store, self.machine.clone(), self.options.clone())
+            .unwrap()
     }
 
     /// Founds a group on these hosts. All groups have the same cluster id and node ids, so that only the group
@@ -593,6 +603,74 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     let results = within_deadline("the proposals", proposals.join_all()).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     restore.join().unwrap().unwrap();
+}
+
+/// raft-rs reads committed entries in `ready`, which ran on the one thread of all groups.
+#[tokio::test]
+async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
+    hosts.found(0, &[1]);
+    hosts.add_learner(2, 0).await;
+    let node = hosts.builder_with_gated_reads(1, 1).bootstrap(1).unwrap();
+    hosts.nodes.insert((1, 1), node);
+    hosts.propose(1, 1, "first").await;
+    hosts.disk.close();
+    tokio::join!(hosts.propose(1, 1, "stalled"), async {
+        hosts.disk.holds(1).await;
+        hosts.heartbeats_of(0..1).await;
+        hosts.propose(1, 0, "other").await;
+        hosts.disk.open();
+    });
+    assert_eq!(hosts.commands(1, 1).await, ["first", "stalled"]);
+}
+
+/// The store reads these in place after a failure in the background, as at a bad sector.
+#[tokio::test]
+async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
+    hosts.found(0, &[1]);
+    // The learner stays live without responses.
+    hosts.options.peer.election_ticks = 100_000;
+    let node = hosts.builder_with_gated_reads(1, 1).bootstrap(1).unwrap();
+    node.campaign();
+    hosts.nodes.insert((1, 1), node.clone());
+    hosts.add_learner(2, 1).await;
+    hosts.commands(2, 1).await;
+    hosts
+        .network
+        .cut_lane(&address(1), &address(2), Lane::Messages);
+    hosts.propose(1, 1, "missed").await;
+    node.host()
+        .transport_handle()
+        .unreachable(&address(2), None);
+    node.status().await.unwrap();
+    hosts.disk.close();
+    hosts.network.heal();
+    hosts.disk.holds(1).await;
+    hosts.propose(1, 0, "other").await;
+    hosts.disk.open();
+    assert_eq!(hosts.commands(2, 1).await, ["missed"]);
+}
+
+#[tokio::test]
+async fn stalled_read_of_a_received_snapshot_does_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, _| {});
+    hosts.found(0, &[2]);
+    hosts.found(1, &[1]);
+    hosts.propose(1, 1, "first").await;
+    hosts
+        .network
+        .cut_lane(&address(1), &address(2), Lane::Snapshots);
+    let joining = hosts
+        .builder_with_gated_reads(2, 1)
+        .join(vec![address(1)], JoinOptions::default());
+    hosts.nodes.insert((2, 1), joining.await.unwrap());
+    hosts.disk.close();
+    hosts.network.heal();
+    hosts.disk.holds(1).await;
+    hosts.propose(2, 0, "other").await;
+    hosts.disk.open();
+    assert_eq!(hosts.commands(2, 1).await, ["first"]);
 }
 
 /// All groups share one thread for their machines, so none of them may wait there for the store.

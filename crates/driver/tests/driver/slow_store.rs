@@ -19,6 +19,8 @@ pub struct SlowStore {
     pub delay_ms: Arc<AtomicU64>,
     /// The number of reads that another thread continued.
     pub deferred: Arc<AtomicU64>,
+    /// Runs before each read of uncached entries or of a snapshot.
+    pub before_read: Arc<dyn Fn() + Send + Sync>,
     late: mpsc::Sender<Box<dyn FnOnce() + Send>>,
 }
 
@@ -39,6 +41,7 @@ impl SlowStore {
             inner,
             delay_ms,
             deferred: Arc::default(),
+            before_read: Arc::new(|| {}),
             late,
         }
     }
@@ -56,6 +59,9 @@ impl Storage for SlowStore {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
+        if !self.is_cached_from(low) {
+            (self.before_read)();
+        }
         let entries = Storage::entries(&self.inner, low, high, max_size, context);
         if let Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)) = &entries {
             self.deferred.fetch_add(1, Ordering::SeqCst);
@@ -157,6 +163,7 @@ impl LogStore for SlowStore {
     }
 
     fn open_snapshot(&self) -> Result<Option<(u64, Self::Reader)>> {
+        (self.before_read)();
         LogStore::open_snapshot(&self.inner)
     }
 
@@ -166,6 +173,10 @@ impl LogStore for SlowStore {
 
     fn set_async_fetch(&self, on_fetched: OnFetched) -> Result<()> {
         LogStore::set_async_fetch(&self.inner, on_fetched)
+    }
+
+    fn is_cached_from(&self, index: u64) -> bool {
+        LogStore::is_cached_from(&self.inner, index)
     }
 
     fn compact(&self, to: u64) -> Result<()> {
