@@ -198,7 +198,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let output = self.peer.drain(&acknowledge);
         if let Err(Error::AcknowledgedEntriesLost { acknowledged, .. }) = output {
             // The store is not opened again, whatever happens next.
-            self.book.identity.lost = acknowledged;
+            self.book.identity.lost = Some(acknowledged);
             self.save_identity();
         }
         output

@@ -16,7 +16,7 @@ pub(crate) fn member(node: NodeInfo) -> Member {
         store_id: node.store_id.into(),
         context: node.context.into(),
         promote: node.promote,
-        replaces: node.replaces,
+        replaces: node.replaces.unwrap_or(0),
     }
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn node_info(member: Member) -> NodeInfo {
         store_id: member.store_id.to_vec(),
         context: member.context.to_vec(),
         promote: member.promote,
-        replaces: member.replaces,
+        replaces: Some(member.replaces).filter(|id| *id != 0),
     }
 }
 

@@ -222,7 +222,7 @@ impl<S: SimStore> Node<S> {
         store.set_async_fetch(Arc::new(move |context| contexts.lock().push(context)))?;
         let mut identity = load_identity(&store)?.unwrap_or_default();
         // An alteration leaves the stored state right.
-        identity.diverged = 0;
+        identity.diverged = None;
         let config = ReplicaConfig {
             group,
             identity,

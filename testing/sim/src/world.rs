@@ -271,7 +271,7 @@ impl<S: SimStore> World<S> {
             store_id: store_id.to_vec(),
             context: Vec::new(),
             promote: true,
-            replaces: 0,
+            replaces: None,
         })
     }
 

@@ -46,7 +46,7 @@ pub struct Peer<S: LogStore> {
     /// The commit in the last write.
     submitted_commit: u64,
     /// The highest commit that a message has carried, by receiver.
-    shared_commits: HashMap<u64, u64>,
+    shared_commits: HashMap<NodeId, u64>,
     compaction: Compaction,
     /// A random number per start. It separates reads from those of earlier starts, and seeds the election
     /// timeouts.
@@ -59,9 +59,9 @@ pub struct Peer<S: LogStore> {
     /// Since the start.
     pub(crate) ticks: u64,
     /// On a leader, the tick of the last message, by sender.
-    heard: HashMap<u64, u64>,
+    heard: HashMap<NodeId, u64>,
     /// The same, of the last response.
-    responded: HashMap<u64, u64>,
+    responded: HashMap<NodeId, u64>,
     /// The last tick at which this node was not the leader.
     followed_at: u64,
     now: Duration,
@@ -399,7 +399,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Transfers leadership to the voter `to`, if it catches up within an election timeout.
-    pub(crate) fn transfer_leader(&mut self, to: u64) {
+    pub(crate) fn transfer_leader(&mut self, to: NodeId) {
         if self.is_leader() {
             // The election ignores leases.
             self.reads.end_lease(self.raw.raft.term);
@@ -408,7 +408,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Reports that messages to a node were lost.
-    pub(crate) fn report_unreachable(&mut self, id: u64) {
+    pub(crate) fn report_unreachable(&mut self, id: NodeId) {
         self.raw.report_unreachable(id);
     }
 

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use crate::model::ids::NodeId;
+
 /// An error that stops a node. Open the node again: the outcome of its last writes is unknown.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -78,7 +80,7 @@ pub enum Error {
     )]
     StoreReplaced {
         /// The node of the later store.
-        by: u64,
+        by: NodeId,
     },
     /// A thread could not be started.
     #[error("cannot start thread {name}: {source}; raise the thread limit, then try again")]

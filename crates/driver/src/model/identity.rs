@@ -3,6 +3,7 @@
 use prost::Message;
 
 use crate::model::error::{Result, decode};
+use crate::model::ids::NodeId;
 use crate::model::log_store::{LogStore, METADATA, Writes};
 use crate::model::membership::NodeInfo;
 
@@ -13,7 +14,7 @@ pub(crate) const IDENTITY_KEY: &[u8] = b"identity";
 pub struct Identity {
     /// The node's id.
     #[prost(uint64, tag = "1")]
-    pub node_id: u64,
+    pub node_id: NodeId,
     /// The node's cluster.
     #[prost(bytes = "vec", tag = "2")]
     pub cluster_id: Vec<u8>,
@@ -34,12 +35,11 @@ pub struct Identity {
     pub forcing: bool,
     /// The last entry that a leader counted on this node, although the log ended before: the store
     /// may lack votes too, and must not be opened again.
-    #[prost(uint64, tag = "8")]
-    pub lost: u64,
-    /// The entry up to which a majority of the voters have other results, or 0: the store must not be opened
-    /// again.
-    #[prost(uint64, tag = "9")]
-    pub diverged: u64,
+    #[prost(uint64, optional, tag = "8")]
+    pub lost: Option<u64>,
+    /// The entry up to which a majority of the voters have other results: the store must not be opened again.
+    #[prost(uint64, optional, tag = "9")]
+    pub diverged: Option<u64>,
     /// The member that has taken the place of this removed node: this store is an older copy.
     #[prost(message, optional, tag = "10")]
     pub successor: Option<NodeInfo>,

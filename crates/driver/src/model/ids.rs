@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 pub type GroupId = u64;
 
 /// Identifies a member of one group and its store, forever; a host may have another id in each group. It is
-/// never 0, which raft-rs and the stored records use for none.
+/// never 0, which raft-rs, packets and `member.toml` use for none.
 ///
 /// A node that returns with a new store keeps its [number](node_number) and gets a later generation:
 /// the id is `generation * 1_000_000_000 + number`, so that operators can read both.
@@ -21,6 +21,6 @@ pub fn node_number(id: NodeId) -> u64 {
 }
 
 /// Returns the commit zone of a node. A replacement has that of its number.
-pub(crate) fn zone_of(zones: &BTreeMap<u64, u64>, id: NodeId) -> Option<&u64> {
+pub(crate) fn zone_of(zones: &BTreeMap<NodeId, u64>, id: NodeId) -> Option<&u64> {
     zones.get(&id).or_else(|| zones.get(&node_number(id)))
 }

@@ -10,6 +10,8 @@ use raft_rocks::{
     Batch, Error, RaftMachineStorage, Result, SnapshotReader, SnapshotWriter, StagedSnapshot,
 };
 
+use crate::model::ids::GroupId;
+
 /// Stands for a column family in the driver's own records, which are metadata of their group.
 pub const METADATA: &str = "raft-metadata";
 
@@ -63,7 +65,7 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     type Reader: io::Read + Send + 'static;
 
     /// Returns the id of the group, which is the same on all members.
-    fn group_id(&self) -> u64;
+    fn group_id(&self) -> GroupId;
 
     /// Submits the content of a `Ready` as one atomic, synced write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
@@ -160,7 +162,7 @@ impl LogStore for RaftMachineStorage {
     type Staged = StagedSnapshot;
     type Reader = SnapshotReader;
 
-    fn group_id(&self) -> u64 {
+    fn group_id(&self) -> GroupId {
         RaftMachineStorage::group_id(self)
     }
 

@@ -27,7 +27,7 @@ use crate::model::ids::{GENERATION, NodeId, node_number};
 pub struct NodeInfo {
     /// The node's raft id, never 0.
     #[prost(uint64, tag = "1")]
-    pub id: u64,
+    pub id: NodeId,
     /// The address for other nodes. Only the transport interprets it.
     #[prost(string, tag = "2")]
     pub address: String,
@@ -40,10 +40,10 @@ pub struct NodeInfo {
     /// Whether the leader promotes this learner to a voter once it has caught up.
     #[prost(bool, tag = "5")]
     pub promote: bool,
-    /// The id under which this node was a member before it lost its store, or 0. The leader removes
+    /// The id under which this node was a member before it lost its store. The leader removes
     /// that member once this one has caught up.
-    #[prost(uint64, tag = "6")]
-    pub replaces: u64,
+    #[prost(uint64, optional, tag = "6")]
+    pub replaces: Option<NodeId>,
 }
 
 /// Leaves room for more ids than a cluster ever assigns.
@@ -74,7 +74,7 @@ pub struct Membership {
     pub nodes: Vec<NodeInfo>,
     /// The ids of removed nodes, ascending.
     #[prost(uint64, repeated, tag = "3")]
-    pub retired: Vec<u64>,
+    pub retired: Vec<NodeId>,
     /// The [level](crate::NodeOptions::level) in force. Tag 4 had the driver's former protocol levels.
     #[prost(uint32, tag = "5")]
     pub level: u32,
@@ -178,7 +178,7 @@ impl Membership {
     /// Returns whether the node with this id was removed, under this or another of its ids. A new
     /// replacement may not be known here yet, but then the member that it replaces is.
     pub(crate) fn is_removed(&self, id: NodeId) -> bool {
-        let is_same = |other: u64| node_number(other) == node_number(id);
+        let is_same = |other: NodeId| node_number(other) == node_number(id);
         self.is_retired(id)
             || (self.retired.iter().any(|other| is_same(*other))
                 && !self.nodes.iter().any(|node| is_same(node.id)))
@@ -191,18 +191,18 @@ impl Membership {
     }
 
     /// Returns an id that no node has had.
-    pub fn next_id(&self) -> u64 {
+    pub fn next_id(&self) -> NodeId {
         let ids = self.nodes.iter().map(|node| node.id);
         let numbers = ids.chain(self.retired.iter().copied()).map(node_number);
         self.unused(numbers.max().unwrap_or(0) + 1, 1)
     }
 
     /// Returns an id that no node has had, with the [number](node_number) of `lost`.
-    pub fn next_id_of(&self, lost: NodeId) -> u64 {
+    pub fn next_id_of(&self, lost: NodeId) -> NodeId {
         self.unused(lost.saturating_add(GENERATION), GENERATION)
     }
 
-    fn unused(&self, from: u64, step: u64) -> u64 {
+    fn unused(&self, from: NodeId, step: u64) -> NodeId {
         let is_used = |id: NodeId| self.node(id).is_some() || self.is_retired(id);
         let mut id = from;
         while is_used(id) {
@@ -213,12 +213,9 @@ impl Membership {
 
     /// Returns the members that `node` replaces: its last id, and earlier ones if it has lost its
     /// store again meanwhile.
-    pub(crate) fn replaced_by(&self, node: &NodeInfo) -> Vec<u64> {
-        let earlier = |node: &NodeInfo| {
-            // Ids rise with each replacement. Without this check, invalid data could form a circle.
-            let earlier = (node.replaces < node.id).then_some(node.replaces)?;
-            self.node(earlier)
-        };
+    pub(crate) fn replaced_by(&self, node: &NodeInfo) -> Vec<NodeId> {
+        // Ids rise with each replacement. Without this check, invalid data could form a circle.
+        let earlier = |node: &NodeInfo| self.node(node.replaces.filter(|id| *id < node.id)?);
         let replaced = successors(earlier(node), |node| earlier(node));
         replaced.map(|node| node.id).collect()
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use crate::model::ids::NodeId;
 use crate::model::membership::{
     MemberChange, Membership, MembershipError, NodeInfo, Roles, bounded,
 };
@@ -77,7 +78,7 @@ pub enum Request {
     /// Adds this node as a learner. The leader assigns an id if that is 0, or if the node replaces a member.
     Join(NodeInfo),
     /// Transfers leadership to this voter.
-    TransferLeader(u64),
+    TransferLeader(NodeId),
     /// Stores the address and the context of this member.
     Publish(NodeInfo),
 }
@@ -100,7 +101,7 @@ pub enum Response {
     Applied(Applied),
     /// The node has joined with this id; the membership includes it.
     Joined {
-        id: u64,
+        id: NodeId,
         membership: Membership,
     },
 }

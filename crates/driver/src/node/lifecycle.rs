@@ -43,7 +43,7 @@ pub enum StartError {
     GroupInUse(GroupId),
     /// The store belongs to a node.
     #[error("store belongs to node {0}; open it, or use an empty directory")]
-    HasIdentity(u64),
+    HasIdentity(NodeId),
     /// The store belongs to no node.
     #[error("store belongs to no node; bootstrap a cluster, or join one")]
     NoIdentity,
@@ -51,16 +51,16 @@ pub enum StartError {
     #[error("store belongs to node {stored}, not to {requested}; start each node on its own store")]
     WrongId {
         /// The node of the store.
-        stored: u64,
+        stored: NodeId,
         /// The node to start.
-        requested: u64,
+        requested: NodeId,
     },
     /// The store is a restored copy, without the node's latest votes.
     #[error(
         "store is a restored copy of node {0}, which might vote twice; join with an empty \
          directory and a new id, or force a new cluster"
     )]
-    RestoredCopy(u64),
+    RestoredCopy(NodeId),
     /// The store has a log but no node.
     #[error("store has a log but belongs to no node; use an empty directory")]
     NotEmpty,
@@ -215,7 +215,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             store_id: self.store.store_id()?.to_vec(),
             context: self.place.options.context.clone(),
             promote: false,
-            replaces: 0,
+            replaces: None,
         })
     }
 
@@ -284,13 +284,11 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         if identity.store_id != self.store.store_id()? {
             return Err(StartError::RestoredCopy(identity.node_id));
         }
-        if identity.lost != 0 {
-            let (acknowledged, last) =
-                (identity.lost, self.store.last_index().map_err(Error::Raft)?);
+        if let Some(acknowledged) = identity.lost {
+            let last = self.store.last_index().map_err(Error::Raft)?;
             return Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into());
         }
-        if identity.diverged != 0 {
-            let index = identity.diverged;
+        if let Some(index) = identity.diverged {
             return Err(Error::StateDiverged { index }.into());
         }
         if let Some(successor) = identity
@@ -377,7 +375,7 @@ fn load<S: LogStore, M: StateMachine>(
     // A repair may have deleted a damaged snapshot, so that its absence does not mean a new log.
     if identity.is_initial_member && applier.store().last_index()? == 0 {
         let members = identity.members.iter();
-        let voters: Vec<u64> = members.clone().map(|member| member.id).collect();
+        let voters: Vec<NodeId> = members.clone().map(|member| member.id).collect();
         let mut membership = Membership::new(identity.cluster_id.clone(), members.cloned());
         membership.level = level;
         applier.begin(&ConfState::from((voters, vec![])), membership)?;

@@ -79,7 +79,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Lets this node, when it leads, commit entries only if voters of two zones have stored them
     /// ([`PeerOptions::commit_zones`](crate::PeerOptions::commit_zones)). Call it on every node.
-    pub fn set_commit_zones(&self, zones: BTreeMap<u64, u64>) {
+    pub fn set_commit_zones(&self, zones: BTreeMap<NodeId, u64>) {
         self.0.mailbox.input(Input::CommitZones(zones));
     }
 

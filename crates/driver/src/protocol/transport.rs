@@ -181,8 +181,7 @@ impl Packet {
             Body::Request(_, request) if self.from == 0 || self.cluster_id.is_empty() => {
                 let is_own = match request {
                     // Later ids are assigned by the leader alone.
-                    Request::Join(node) if node.replaces == 0 => node.id == number,
-                    Request::Join(node) => node_number(node.replaces) == number,
+                    Request::Join(node) => node.replaces.map_or(node.id, node_number) == number,
                     _ => false,
                 };
                 is_own && (self.from == 0 || node_number(self.from) == number)

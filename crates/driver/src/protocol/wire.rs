@@ -6,8 +6,8 @@
 use crate::model::{GroupId, NodeId};
 use crate::protocol::transport::Packet;
 
-/// The version of the protocol. Earlier ones used protobuf, and their packets began with a lower byte.
-const PROTOCOL: u8 = 32;
+/// The version of the protocol. The packets of earlier ones, also those in protobuf, begin with a lower byte.
+const PROTOCOL: u8 = 33;
 /// The number of the variant with raft's messages in a body.
 const RAFT: u32 = 0;
 
@@ -234,8 +234,8 @@ mod tests {
 
     #[test]
     fn packets_of_other_versions_are_refused() {
-        // Protobuf's fields 1 to 3, with which earlier packets began.
-        for first in [0x0a, 0x10, 0x1a] {
+        // Protobuf's fields 1 to 3, with which earlier packets began, and the first version in postcard.
+        for first in [0x0a, 0x10, 0x1a, 32] {
             assert_eq!(
                 Packet::decode(&[first, 0]),
                 Err(PacketError::EarlierProtocol)

@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::state::Host;
+use crate::model::ids::{GroupId, NodeId};
 use crate::protocol::transport::{Body, Envelope, Packet};
 
 /// Time for a host to respond.
@@ -41,7 +42,7 @@ pub(super) enum Content {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ReportsRequest {
     #[prost(uint64, repeated, tag = "1")]
-    pub groups: Vec<u64>,
+    pub groups: Vec<GroupId>,
 }
 
 /// The requested groups whose nodes have just served a linearizable read.
@@ -57,12 +58,12 @@ pub(super) struct Reports {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct MemberReport {
     #[prost(uint64, tag = "1")]
-    pub group: u64,
+    pub group: GroupId,
     /// The id of the cluster in hexadecimal digits.
     #[prost(string, tag = "2")]
     pub cluster: String,
     #[prost(uint64, tag = "3")]
-    pub id: u64,
+    pub id: NodeId,
     /// raft's `ConfState`.
     #[prost(bytes = "vec", tag = "4")]
     pub conf_state: Vec<u8>,
@@ -71,15 +72,15 @@ pub(super) struct MemberReport {
     pub peers: Vec<String>,
     /// The learners that the leader is about to promote.
     #[prost(uint64, repeated, tag = "6")]
-    pub promoted: Vec<u64>,
+    pub promoted: Vec<NodeId>,
     #[prost(btree_map = "uint64, uint64", tag = "7")]
-    pub commit_zones: BTreeMap<u64, u64>,
+    pub commit_zones: BTreeMap<NodeId, u64>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct EntriesRequest {
     #[prost(uint64, tag = "1")]
-    pub group: u64,
+    pub group: GroupId,
     /// Logs of other clusters can have the same indexes and terms.
     #[prost(bytes = "vec", tag = "2")]
     pub cluster_id: Vec<u8>,
@@ -118,7 +119,7 @@ impl Exchange {
     }
 
     /// Sends one packet as the node `from`, whose number the transport may compare with the certificate.
-    pub fn send(&self, from: u64, address: &str, key: u64, content: Content) {
+    pub fn send(&self, from: NodeId, address: &str, key: u64, content: Content) {
         let content = Some(content);
         let body = Body::Recovery(RecoveryMessage { key, content }.encode_to_vec());
         let packet = Packet {
@@ -138,7 +139,7 @@ impl Exchange {
     }
 
     /// Returns the response of the host at `address`, unless it is silent.
-    pub async fn request(&self, from: u64, address: &str, request: Content) -> Option<Content> {
+    pub async fn request(&self, from: NodeId, address: &str, request: Content) -> Option<Content> {
         let (key, (sender, mut response)) = (fastrand::u64(..), oneshot::channel());
         {
             let mut waiting = self.waiting.lock();

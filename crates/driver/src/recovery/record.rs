@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::error::{RecoveryError, Result, blocking};
 use crate::model::identity::Identity;
-use crate::model::ids::node_number;
+use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::membership::NodeInfo;
 
 const FILE: &str = "member.toml";
@@ -25,7 +25,7 @@ const DAY_SECONDS: u64 = 24 * 60 * 60;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GroupRecord {
     /// The node's latest id, or 0.
-    pub id: u64,
+    pub id: NodeId,
     /// The addresses of the other members.
     pub peers: Vec<String>,
     /// The id of the cluster in hexadecimal digits.
@@ -33,12 +33,12 @@ pub(super) struct GroupRecord {
     pub cluster: String,
     /// The latest id under which the node was a voter, or 0 since its store was set aside.
     #[serde(default)]
-    pub voter_id: u64,
+    pub voter_id: NodeId,
 }
 
 impl GroupRecord {
     /// Describes the node `id` among `members`.
-    pub fn new(id: u64, cluster_id: &[u8], members: &[NodeInfo]) -> Self {
+    pub fn new(id: NodeId, cluster_id: &[u8], members: &[NodeInfo]) -> Self {
         let others = members
             .iter()
             .filter(|member| node_number(member.id) != node_number(id));
@@ -79,7 +79,7 @@ impl GroupRecord {
 ///    overwritten only by one that was completed from the store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
-    pub groups: BTreeMap<u64, GroupRecord>,
+    pub groups: BTreeMap<GroupId, GroupRecord>,
     /// When stores were set aside, in seconds since 1970.
     pub replaced_at: Vec<u64>,
     /// When the store was repaired or verified.
@@ -143,7 +143,7 @@ impl Record {
     }
 
     /// Lists a group of the store. A record that knows the same node or a later one stays as it is.
-    pub fn learn(&mut self, group: u64, stored: GroupRecord) {
+    pub fn learn(&mut self, group: GroupId, stored: GroupRecord) {
         let known = self.groups.entry(group).or_default();
         if stored.id != 0 && (known.cluster != stored.cluster || known.id < stored.id) {
             *known = stored;
@@ -222,7 +222,7 @@ impl RecordFile {
         read(&self.state.lock().record)
     }
 
-    pub fn group(&self, group: u64) -> Option<GroupRecord> {
+    pub fn group(&self, group: GroupId) -> Option<GroupRecord> {
         self.get(|record| record.groups.get(&group).cloned())
     }
 
@@ -234,7 +234,7 @@ impl RecordFile {
     }
 
     /// Replaces the description of a listed node by that of the running one. Returns whether it has changed.
-    pub fn update(&self, group: u64, mut current: GroupRecord) -> bool {
+    pub fn update(&self, group: GroupId, mut current: GroupRecord) -> bool {
         let mut state = self.state.lock();
         let Some(known) = state.record.groups.get_mut(&group) else {
             return false;

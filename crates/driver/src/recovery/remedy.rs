@@ -53,7 +53,7 @@ pub struct Report {
     /// The learners that the leader promotes by itself, perhaps just after this report.
     pub promoted: Vec<NodeId>,
     /// The [zones](crate::PeerOptions::commit_zones) that apply while this member leads.
-    pub commit_zones: BTreeMap<u64, u64>,
+    pub commit_zones: BTreeMap<NodeId, u64>,
     /// Whether its host neither suspects damage in any group nor has a stalled disk.
     pub is_intact: bool,
 }
@@ -254,11 +254,11 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
         return Err(Obstacle::NoLeader { group });
     }
     let is_intact = |report: &&Report| report.is_intact && contains(&report.conf_state, report.id);
-    let intact: BTreeSet<u64> = reports()
+    let intact: BTreeSet<NodeId> = reports()
         .filter(is_intact)
         .map(|report| report.id)
         .collect();
-    let check_voters = |voters: &[u64]| {
+    let check_voters = |voters: &[NodeId]| {
         check_majority(group, voters, &intact)?;
         reports().try_for_each(|report| check_zones(group, voters, &intact, &report.commit_zones))
     };
@@ -295,9 +295,13 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
     Ok(())
 }
 
-fn check_majority(group: GroupId, voters: &[u64], intact: &BTreeSet<u64>) -> Result<(), Obstacle> {
-    let voters: BTreeSet<u64> = voters.iter().copied().collect();
-    let intact: Vec<u64> = voters.intersection(intact).copied().collect();
+fn check_majority(
+    group: GroupId,
+    voters: &[NodeId],
+    intact: &BTreeSet<NodeId>,
+) -> Result<(), Obstacle> {
+    let voters: BTreeSet<NodeId> = voters.iter().copied().collect();
+    let intact: Vec<NodeId> = voters.intersection(intact).copied().collect();
     if voters.is_empty() || 2 * intact.len() > voters.len() {
         return Ok(());
     }
@@ -312,15 +316,15 @@ fn check_majority(group: GroupId, voters: &[u64], intact: &BTreeSet<u64>) -> Res
 /// Checks that an intact majority can commit under the rule of raft-rs for zones.
 fn check_zones(
     group: GroupId,
-    voters: &[u64],
-    intact: &BTreeSet<u64>,
-    zones: &BTreeMap<u64, u64>,
+    voters: &[NodeId],
+    intact: &BTreeSet<NodeId>,
+    zones: &BTreeMap<NodeId, u64>,
 ) -> Result<(), Obstacle> {
-    let zone = |id: &u64| zone_of(zones, *id);
+    let zone = |id: &NodeId| zone_of(zones, *id);
     let all_zones: BTreeSet<_> = voters.iter().map(zone).collect();
     let is_one_zone = all_zones.len() == 1 && !all_zones.contains(&None);
     let is_complete = voters.iter().all(|id| intact.contains(id));
-    let intact: Vec<u64> = intact
+    let intact: Vec<NodeId> = intact
         .iter()
         .copied()
         .filter(|id| voters.contains(id))

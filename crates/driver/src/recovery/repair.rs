@@ -17,6 +17,7 @@ use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::error::Error;
 use crate::model::identity::{IDENTITY_KEY, Identity, parse};
+use crate::model::ids::GroupId;
 use crate::model::log_store::{DRIVER_FAMILY, METADATA_PREFIX};
 use crate::options::store_options;
 
@@ -35,7 +36,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     #[error("no member has supplied entry {index} of group {group}")]
-    NotSupplied { group: u64, index: u64 },
+    NotSupplied { group: GroupId, index: u64 },
     #[error("more than {} MiB of entries are damaged", ENTRIES_BYTES_MAX >> 20)]
     TooLarge,
     #[error("group {0} belongs to no node")]
@@ -97,7 +98,7 @@ impl Identity {
     /// # Errors
     /// The errors of these functions, or the record cannot be decoded.
     pub fn read(
-        group: u64,
+        group: GroupId,
         metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
         get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
     ) -> Result<Option<Identity>, Error> {
@@ -110,7 +111,7 @@ impl Identity {
     }
 }
 
-pub(super) fn identity_in(editor: &Editor, group: u64) -> Result<Option<Identity>> {
+pub(super) fn identity_in(editor: &Editor, group: GroupId) -> Result<Option<Identity>> {
     let metadata = |name: &[u8]| editor.metadata(group, name);
     Ok(Identity::read(group, metadata, |family, key| {
         editor.application_value(family, key)
@@ -196,7 +197,7 @@ struct Copier<'a> {
 
 impl Copier<'_> {
     /// Returns whether the group was damaged.
-    async fn repair_group(&mut self, group: u64) -> Result<bool, Failure> {
+    async fn repair_group(&mut self, group: GroupId) -> Result<bool, Failure> {
         let failure = match self.copy_entries(group).await {
             Ok(has_copied) => return Ok(has_copied),
             Err(failure) => failure,
@@ -216,7 +217,7 @@ impl Copier<'_> {
     }
 
     /// Replaces all damaged entries of a group by those of other members. Returns whether there were any.
-    async fn copy_entries(&mut self, group: u64) -> Result<bool, Failure> {
+    async fn copy_entries(&mut self, group: GroupId) -> Result<bool, Failure> {
         let damaged = with(self.site, self.editor, move |editor| {
             Ok(editor.damaged_entries(group)?)
         })

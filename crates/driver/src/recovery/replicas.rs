@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use crate::consensus::peer::Consistency;
 use crate::model::error::Error;
+use crate::model::ids::GroupId;
 use crate::model::membership::Membership;
 use crate::model::state_machine::StateMachine;
 use crate::node::Node;
@@ -51,23 +52,23 @@ impl<M: StateMachine> AnyNode for Node<M> {
 
 /// The latest node of each group, running or stopped.
 #[derive(Default)]
-pub(super) struct Replicas(Mutex<BTreeMap<u64, Arc<dyn AnyNode>>>);
+pub(super) struct Replicas(Mutex<BTreeMap<GroupId, Arc<dyn AnyNode>>>);
 
 impl Replicas {
-    pub fn insert(&self, group: u64, node: Arc<dyn AnyNode>) {
+    pub fn insert(&self, group: GroupId, node: Arc<dyn AnyNode>) {
         self.0.lock().insert(group, node);
     }
 
-    pub fn get(&self, group: u64) -> Option<Arc<dyn AnyNode>> {
+    pub fn get(&self, group: GroupId) -> Option<Arc<dyn AnyNode>> {
         self.0.lock().get(&group).cloned()
     }
 
-    pub fn remove(&self, group: u64) -> Option<Arc<dyn AnyNode>> {
+    pub fn remove(&self, group: GroupId) -> Option<Arc<dyn AnyNode>> {
         self.0.lock().remove(&group)
     }
 
     /// Returns the groups, each with the cause if its node has stopped.
-    pub fn stop_causes(&self) -> Vec<(u64, Option<Arc<Error>>)> {
+    pub fn stop_causes(&self) -> Vec<(GroupId, Option<Arc<Error>>)> {
         let nodes = self.0.lock();
         nodes
             .iter()

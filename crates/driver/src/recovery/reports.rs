@@ -12,13 +12,14 @@ use super::exchange::{Content, RESPONSE_TIMEOUT, Reports, ReportsRequest};
 use super::record::GroupRecord;
 use super::remedy::{GroupReports, Report};
 use super::site::Site;
+use crate::model::ids::GroupId;
 
 /// Groups in one request, so that the response fits a packet.
 const GROUPS_MAX: usize = 2048;
 
 /// Returns all groups of the record, without reports.
 pub(super) fn unasked(site: &Site) -> Vec<GroupReports> {
-    let describe = |(group, known): (&u64, &GroupRecord)| GroupReports {
+    let describe = |(group, known): (&GroupId, &GroupRecord)| GroupReports {
         group: *group,
         id: known.has_peers().then_some(known.id),
         conf_state: None,
@@ -41,7 +42,7 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
             .iter()
             .map(|(group, known)| (*group, known.peers.clone())),
     );
-    let mut reports: BTreeMap<u64, Vec<Report>> = BTreeMap::new();
+    let mut reports: BTreeMap<GroupId, Vec<Report>> = BTreeMap::new();
     while let Some(response) = round.requests.join_next().await {
         let Ok(Some(Content::Reports(Reports { members, is_intact }))) = response else {
             continue;
@@ -77,8 +78,8 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
 
 async fn own_configurations(
     site: &Site,
-    groups: impl Iterator<Item = u64>,
-) -> BTreeMap<u64, ConfState> {
+    groups: impl Iterator<Item = GroupId>,
+) -> BTreeMap<GroupId, ConfState> {
     let nodes = groups.filter_map(|group| Some((group, site.replicas.get(group)?)));
     let statuses = nodes.map(|(group, node)| {
         timeout(RESPONSE_TIMEOUT, async move {
@@ -92,14 +93,14 @@ async fn own_configurations(
 /// The requests of one [`gather`].
 struct Round<'a> {
     site: &'a Arc<Site>,
-    asked: BTreeSet<(u64, String)>,
+    asked: BTreeSet<(GroupId, String)>,
     requests: JoinSet<Option<Content>>,
 }
 
 impl Round<'_> {
     /// Asks each address once about each of its groups.
-    fn ask(&mut self, peers: impl IntoIterator<Item = (u64, Vec<String>)>) {
-        let mut by_address: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+    fn ask(&mut self, peers: impl IntoIterator<Item = (GroupId, Vec<String>)>) {
+        let mut by_address: BTreeMap<String, Vec<GroupId>> = BTreeMap::new();
         for (group, addresses) in peers {
             for address in addresses {
                 if address != self.site.exchange.host.options().address
@@ -110,7 +111,7 @@ impl Round<'_> {
             }
         }
         for (address, groups) in by_address {
-            for groups in groups.chunks(GROUPS_MAX).map(<[u64]>::to_vec) {
+            for groups in groups.chunks(GROUPS_MAX).map(<[GroupId]>::to_vec) {
                 let (site, address) = (Arc::clone(self.site), address.clone());
                 let request = Content::ReportsRequest(ReportsRequest { groups });
                 self.requests.spawn(async move {

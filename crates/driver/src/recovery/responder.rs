@@ -18,6 +18,7 @@ use super::remedy::Report;
 use super::replicas::AnyNode;
 use super::site::Site;
 use crate::model::identity::{self, Identity};
+use crate::model::ids::GroupId;
 use crate::protocol::transport::{Body, Packet};
 
 /// Time for a node to serve a read. It is shorter than that for the response.
@@ -89,7 +90,7 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
     }
 }
 
-async fn reports(site: &Site, groups: Vec<u64>) -> Reports {
+async fn reports(site: &Site, groups: Vec<GroupId>) -> Reports {
     let mut reads = JoinSet::new();
     for group in groups {
         if let Some(node) = site.replicas.get(group) {
@@ -104,7 +105,7 @@ async fn reports(site: &Site, groups: Vec<u64>) -> Reports {
 }
 
 /// Returns the report of a node, and for how long its disk has stalled.
-async fn report(group: u64, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Duration)> {
+async fn report(group: GroupId, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Duration)> {
     if !node.can_read().await {
         return None;
     }

@@ -20,6 +20,7 @@ use super::replicas::Replicas;
 use crate::host::state::Host;
 use crate::model::error::Error;
 use crate::model::identity::Identity;
+use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::LogStore;
 use crate::model::membership::Membership;
 
@@ -104,7 +105,7 @@ impl Site {
     }
 
     /// Returns an id of this host for the sender of a packet. With certificates, all its ids have the same number.
-    pub fn any_id(&self) -> Option<u64> {
+    pub fn any_id(&self) -> Option<NodeId> {
         self.record.get(|record| {
             record
                 .groups
@@ -176,7 +177,7 @@ impl Site {
     }
 }
 
-fn is_damaged(store: &RaftStore, group: u64) -> bool {
+fn is_damaged(store: &RaftStore, group: GroupId) -> bool {
     store.group(group).is_ok_and(|storage| storage.is_damaged())
 }
 

@@ -69,7 +69,7 @@ struct Run {
     /// Keeps the store open while no node does.
     opened: tokio::sync::Mutex<Option<RaftStore>>,
     /// The groups that are being started or destroyed.
-    busy: Mutex<BTreeSet<u64>>,
+    busy: Mutex<BTreeSet<GroupId>>,
     /// The damage for which the store closes.
     closing: watch::Sender<Option<String>>,
     is_notified: AtomicBool,
@@ -84,7 +84,8 @@ impl Store {
     pub async fn groups(&self) -> Result<Vec<GroupId>> {
         self.operate(async |this| {
             this.open().await?;
-            let known = |(group, known): (&u64, &GroupRecord)| (known.id != 0).then_some(*group);
+            let known =
+                |(group, known): (&GroupId, &GroupRecord)| (known.id != 0).then_some(*group);
             Ok(this
                 .site
                 .record
@@ -314,7 +315,7 @@ impl Store {
             let store =
                 RaftStore::open(site.store_dir(), store_options(site.options.store.clone()))?;
             let is_unknown =
-                |group: &u64| site.record.group(*group).is_none_or(|known| known.id == 0);
+                |group: &GroupId| site.record.group(*group).is_none_or(|known| known.id == 0);
             let unknown = store.groups()?.into_iter().filter(is_unknown);
             let (mut stored, mut failure) = (Vec::new(), None);
             for group in unknown {
@@ -408,7 +409,7 @@ impl Store {
 }
 
 /// The exclusive right to start or destroy a group.
-struct Busy<'a>(&'a Run, u64);
+struct Busy<'a>(&'a Run, GroupId);
 
 impl<'a> Busy<'a> {
     fn claim(run: &'a Run, group: GroupId) -> Result<Self> {

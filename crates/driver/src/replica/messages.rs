@@ -89,7 +89,7 @@ pub enum Input<R> {
     /// The application asks for an election.
     Campaign,
     /// The application replaces the [zones](crate::PeerOptions::commit_zones).
-    CommitZones(BTreeMap<u64, u64>),
+    CommitZones(BTreeMap<NodeId, u64>),
     /// The application stops the node in good order.
     Shutdown,
 }

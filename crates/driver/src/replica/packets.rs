@@ -167,9 +167,9 @@ impl<S: LogStore, R> Replica<S, R> {
         if let (Some(response), Some(to)) = (compared.response, self.book.node(from).cloned()) {
             self.send(&to, Body::Digest(response));
         }
-        if compared.has_diverged && self.book.identity.diverged == 0 {
+        if compared.has_diverged && self.book.identity.diverged.is_none() {
             // The store is not opened again, whatever happens next.
-            self.book.identity.diverged = index;
+            self.book.identity.diverged = Some(index);
             self.save_identity();
             self.begin_shutdown(Error::StateDiverged { index });
         }

@@ -146,9 +146,8 @@ impl<S: LogStore, R> Replica<S, R> {
             *joined = Some(known.id);
             return Ok(None);
         }
-        if node.replaces != 0 {
-            node = self.peer.replacement(node)?;
-        } else if node.id == 0 {
+        node = self.peer.replacement(node)?;
+        if node.id == 0 {
             node.id = membership.next_id();
         }
         *joined = Some(node.id);
@@ -178,7 +177,7 @@ impl<S: LogStore, R> Replica<S, R> {
         if self.book.identity.removed && consistency != Consistency::Stale {
             return self.finish(waiting, Err(RequestError::Removed));
         }
-        if self.has_leftover_data || self.book.identity.diverged != 0 {
+        if self.has_leftover_data || self.book.identity.diverged.is_some() {
             return self.finish(waiting, Err(RequestError::Dropped));
         }
         let wait = match consistency {

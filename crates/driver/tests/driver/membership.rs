@@ -322,7 +322,7 @@ async fn node_that_does_not_know_its_last_id_is_replaced() {
     let (leader, lost) = (cluster.leader().await, cluster.follower().await.id());
     let last = lost + 1_000_000_000;
     let mut replacement = cluster.builder(9).node_info(last).unwrap();
-    replacement.replaces = lost;
+    replacement.replaces = Some(lost);
     retried("an earlier replacement", || {
         let added = MemberChange::Voter(replacement.clone());
         leader.change_membership(vec![MemberChange::Remove(lost), added])

@@ -188,7 +188,7 @@ impl Cluster {
                 }
                 Action::SaveIdentity(identity) => {
                     save_identity(&self.node(n).store, &identity).unwrap();
-                    let (removed, lost) = (identity.removed, identity.lost);
+                    let (removed, lost) = (identity.removed, identity.lost.unwrap_or(0));
                     self.print(
                         n,
                         format!("saves its identity: removed {removed}, lost {lost}"),

@@ -58,8 +58,8 @@ pub enum Step {
         via: u64,
         #[arg(key)]
         address: Option<String>,
-        #[arg(key, optional)]
-        replaces: u64,
+        #[arg(key)]
+        replaces: Option<u64>,
         #[arg(key, optional)]
         promote: bool,
     },

@@ -57,8 +57,9 @@ fn request(request: &Request) -> String {
             (command, None) => format!("propose {command}"),
         },
         Request::ChangeMembership(..) => "change".to_owned(),
-        Request::Join(new) if new.replaces == 0 => "join".to_owned(),
-        Request::Join(new) => format!("replace {}", new.replaces),
+        Request::Join(new) => new
+            .replaces
+            .map_or("join".to_owned(), |id| format!("replace {id}")),
         Request::TransferLeader(to) => format!("transfer to {to}"),
         Request::Publish(moved) => format!("publish {}", node(moved)),
     }

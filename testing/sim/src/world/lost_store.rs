@@ -138,7 +138,7 @@ impl<S: SimStore> World<S> {
         };
         let node = NodeInfo {
             id: 0,
-            replaces: lost,
+            replaces: Some(lost),
             ..self.info(lost, store)?
         };
         let again = self.now + self.rng.u64(20 * MILLISECOND..SECOND / 2);

@@ -262,8 +262,8 @@ impl<S: SimStore> World<S> {
 
     /// Checks and adopts what a node has learned about itself.
     fn follow_identity(&mut self, id: u64, identity: &Identity) -> Step {
-        if identity.diverged != 0 {
-            self.check_diverged(id, identity.diverged)?;
+        if let Some(index) = identity.diverged {
+            self.check_diverged(id, index)?;
         }
         let node = self.group.nodes.get_mut(&id);
         let Some(node) = node.filter(|node| identity.removed && !node.removed) else {

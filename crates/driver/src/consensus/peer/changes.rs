@@ -10,7 +10,7 @@ use raft_rocks::EntryId;
 use super::Peer;
 use super::output::ChangeResult;
 use crate::model::{
-    ChangeContext, LogStore, MemberChange, MembershipError, NodeInfo, RequestError, Roles,
+    ChangeContext, LogStore, MemberChange, MembershipError, NodeId, NodeInfo, RequestError, Roles,
     encode_changes, membership, node_number, roles, zone_of,
 };
 
@@ -104,7 +104,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Replaces the zones of [`PeerOptions::commit_zones`](super::PeerOptions::commit_zones).
-    pub(crate) fn set_commit_zones(&mut self, zones: BTreeMap<u64, u64>) {
+    pub(crate) fn set_commit_zones(&mut self, zones: BTreeMap<NodeId, u64>) {
         self.options.commit_zones = zones;
         self.assign_commit_zones();
     }
@@ -136,18 +136,20 @@ impl<S: LogStore> Peer<S> {
 
     /// Completes the description of a node that has lost its store and was the member
     /// `node.replaces`: it gets a new id, because it has forgotten its votes, and the role of that
-    /// member.
+    /// member. Other nodes stay as they are.
     ///
     /// # Errors
     /// [`MembershipError::StoreMismatch`]: the member is running.
     /// [`MembershipError::RetiredId`], [`MembershipError::UnknownNode`]: it is none.
     pub fn replacement(&self, mut node: NodeInfo) -> Result<NodeInfo, MembershipError> {
-        let lost = node.replaces;
+        let Some(lost) = node.replaces else {
+            return Ok(node);
+        };
         let membership = &self.membership;
         // The node may not know that it was replaced before, and has lost that store too.
         let is_lost = |member: &&NodeInfo| {
-            let is_later = member.replaces >= lost && node_number(member.id) == node_number(lost);
-            member.id == lost || is_later
+            let has_number = node_number(member.id) == node_number(lost);
+            member.id == lost || (has_number && member.replaces >= Some(lost))
         };
         let Some(member) = membership.nodes.iter().rev().find(is_lost) else {
             return Err(match membership.is_retired(lost) {
@@ -159,14 +161,14 @@ impl<S: LogStore> Peer<S> {
             return Err(MembershipError::StoreMismatch(member.id));
         }
         node.id = membership.next_id_of(member.id);
-        node.replaces = member.id;
+        node.replaces = Some(member.id);
         node.promote = member.promote || !self.conf_state.get_learners().contains(&member.id);
         Ok(node)
     }
 
     /// Returns whether a node may be running. raft-rs's `recent_active` does not tell: it is false for a
     /// moment in every election timeout.
-    fn may_be_running(&self, id: u64) -> bool {
+    fn may_be_running(&self, id: NodeId) -> bool {
         // A new leader has heard of few others before.
         let heard = self.heard.get(&id).copied().unwrap_or(0);
         let silent_since = heard.max(self.followed_at);

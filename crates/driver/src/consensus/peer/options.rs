@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use raft::Config;
 
+use crate::model::NodeId;
+
 /// The options of the raft core.
 #[derive(Clone, Debug)]
 // A simulator must name every option.
@@ -32,7 +34,7 @@ pub struct PeerOptions {
     /// write. While only one zone has running voters, nothing is committed: remove the zones then, on each node
     /// and again after its restart ([`set_commit_zones`](crate::Node::set_commit_zones)). A voter without a zone
     /// makes commits wait for all voters if the others have the same zone. The same on all nodes. Default: none.
-    pub commit_zones: BTreeMap<u64, u64>,
+    pub commit_zones: BTreeMap<NodeId, u64>,
     /// How long the leader serves lease reads alone after a quorum has confirmed it; `None`
     /// disables leases. Must be shorter than `election_ticks - 1` ticks, by the drift of two clocks
     /// over that time, and the same on all nodes: with leases a node that knows a leader ignores
@@ -103,7 +105,7 @@ impl PeerOptions {
         Err(broken)
     }
 
-    pub(super) fn raft_config(&self, id: u64, applied: u64) -> Config {
+    pub(super) fn raft_config(&self, id: NodeId, applied: u64) -> Config {
         Config {
             id,
             applied,

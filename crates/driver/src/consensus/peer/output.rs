@@ -116,7 +116,7 @@ pub struct RaftStatus {
     /// The configuration in force.
     pub conf_state: ConfState,
     /// The [zones](crate::PeerOptions::commit_zones) that apply while this node leads.
-    pub commit_zones: BTreeMap<u64, u64>,
+    pub commit_zones: BTreeMap<NodeId, u64>,
     /// The members.
     pub membership: Membership,
     /// On the leader, the replication progress of each node.

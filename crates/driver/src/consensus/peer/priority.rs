@@ -62,7 +62,7 @@ impl<S: LogStore> Peer<S> {
         let state = &mut self.priorities;
         let earlier_commit = std::mem::replace(&mut state.commit, commit);
         state.is_healthy = self.applied >= earlier_commit && !has_stalled && !is_damaged;
-        state.led_rounds += u64::from(leader == Some(state.target));
+        state.led_rounds += u64::from(leader.is_some() && leader == state.target);
         if state.led_rounds >= HEALTHY_ELECTIONS {
             state.attempts = 0;
         }
@@ -91,7 +91,7 @@ impl<S: LogStore> Peer<S> {
         };
         state.healthy_rounds.clear();
         state.attempts = state.attempts.saturating_add(1);
-        (state.target, state.led_rounds) = (to, 0);
+        (state.target, state.led_rounds) = (Some(to), 0);
         if is_damaged {
             log::warn!("node {id} hands over to node {to}, because its store is damaged");
         } else {

@@ -2,12 +2,12 @@
 
 use super::Peer;
 use super::output::{PeerProgress, RaftStatus};
-use crate::model::LogStore;
+use crate::model::{LogStore, NodeId};
 
 impl<S: LogStore> Peer<S> {
     /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
     /// tell: it is false for a moment in every election timeout.
-    pub(super) fn is_recent_active(&self, id: u64) -> bool {
+    pub(super) fn is_recent_active(&self, id: NodeId) -> bool {
         let responded = self.responded.get(&id).copied().unwrap_or(0);
         // A new leader has no responses yet.
         let last = responded.max(self.followed_at);

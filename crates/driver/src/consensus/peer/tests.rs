@@ -272,7 +272,7 @@ fn hands_over(matched: u64, is_joint: bool, is_damaged: bool) -> bool {
         peer.priorities.reported.insert(2, 1);
         peer.prefer_priority(is_damaged);
     }
-    peer.priorities.target == 2
+    peer.priorities.target == Some(2)
 }
 
 /// Leadership returned to a preferred node whose disk was too full for the snapshot.

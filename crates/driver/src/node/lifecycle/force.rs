@@ -6,7 +6,7 @@ use super::{Builder, StartError, launch, load, random};
 use crate::apply::Applier;
 use crate::consensus::peer::Committed;
 use crate::model::{
-    Error, Identity, LogStore, Membership, NodeInfo, StateMachine, decode_change, identity,
+    Error, Identity, LogStore, Membership, NodeId, NodeInfo, StateMachine, decode_change, identity,
 };
 use crate::node::Node;
 
@@ -53,7 +53,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 }
 
 /// Applies all entries in the log. Returns the ids of the nodes that they add.
-fn apply_all<S: LogStore, M: StateMachine>(applier: &mut Applier<S, M>) -> Result<Vec<u64>, Error> {
+fn apply_all(
+    applier: &mut Applier<impl LogStore, impl StateMachine>,
+) -> Result<Vec<NodeId>, Error> {
     let (mut all, mut added) = (Committed::default(), Vec::new());
     all.indexes.end = applier.store().last_index()? + 1;
     while applier.is_behind(&all) {
@@ -78,7 +80,7 @@ fn apply_all<S: LogStore, M: StateMachine>(applier: &mut Applier<S, M>) -> Resul
 fn sole_member(
     old: &Membership,
     info: NodeInfo,
-    added: Vec<u64>,
+    added: Vec<NodeId>,
 ) -> Result<Membership, StartError> {
     let id = info.id;
     let mut membership = Membership::new(random::<16>()?, [info]);

@@ -64,7 +64,7 @@ impl Registration {
             return Err(invalid("seeds", "must contain at least one address"));
         }
         (node.id, node.promote) = (join.id.unwrap_or(0), join.promote);
-        node.replaces = join.replaces.filter(|_| join.id.is_none()).unwrap_or(0);
+        node.replaces = join.replaces.filter(|_| join.id.is_none());
         let begun = Instant::now();
         let has_time = |_: &_| begun.elapsed() < self.options.join_timeout;
         let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
@@ -84,19 +84,19 @@ impl Registration {
                 Err(RequestError::InvalidChange(
                     MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
                 )) if node.id == id && join.replaces == Some(id) => {
-                    (node.id, node.replaces) = (0, id)
+                    (node.id, node.replaces) = (0, Some(id))
                 }
                 Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
                     if !(join.replaces_by_address && join.promote && node.id == 0) {
                         return Err(StartError::Join(e));
                     }
-                    (node.replaces, last) = (id, e);
+                    (node.replaces, last) = (Some(id), e);
                 }
                 // The member at this address is running, or was removed meanwhile.
                 Err(RequestError::InvalidChange(_))
-                    if node.replaces != 0 && join.replaces.is_none() =>
+                    if node.replaces.is_some() && join.replaces.is_none() =>
                 {
-                    node.replaces = 0
+                    node.replaces = None
                 }
                 Err(e @ RequestError::InvalidChange(MembershipError::RetiredId(_))) => {
                     return Err(StartError::Join(e));
