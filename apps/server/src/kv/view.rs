@@ -41,12 +41,12 @@ pub enum View {
 impl View {
     /// Returns the result for a key at `time`, in milliseconds since the epoch.
     pub fn of(self, entry: Option<Entry>, time: u64) -> OperationResult {
-        let at = |of: &dyn Fn(u64) -> u64| match &entry {
+        let at = |convert: &dyn Fn(u64) -> u64| match &entry {
             None => -2,
             Some(Entry { expiry: None, .. }) => -1,
             Some(Entry {
                 expiry: Some(at), ..
-            }) => i64::try_from(of(*at)).unwrap_or(i64::MAX),
+            }) => i64::try_from(convert(*at)).unwrap_or(i64::MAX),
         };
         let number = match self {
             View::Value => {

@@ -39,7 +39,10 @@ pub fn check(
         return Err(Reply::Error("NOAUTH Authentication required.".to_owned()));
     }
     let mut name = command.to_owned();
-    if let Some((_, open)) = OPEN_SUBCOMMANDS.iter().find(|(of, _)| *of == command) {
+    if let Some((_, open)) = OPEN_SUBCOMMANDS
+        .iter()
+        .find(|(parent, _)| *parent == command)
+    {
         let subcommand = escape(&arguments.at(0)).to_ascii_lowercase();
         if open.contains(&&subcommand[..]) {
             return Ok(());

@@ -113,8 +113,8 @@ pub fn connected_replicas(status: &RaftStatus) -> impl Iterator<Item = (&NodeInf
     let others = status
         .progress
         .iter()
-        .filter(|of| of.id != status.id && of.recent_active);
-    others.filter_map(|of| Some((status.membership.node(of.id)?, of.matched)))
+        .filter(|member| member.id != status.id && member.recent_active);
+    others.filter_map(|member| Some((status.membership.node(member.id)?, member.matched)))
 }
 
 /// Returns the role with the replicas of the leader, or with the leader of a replica.
@@ -200,7 +200,7 @@ async fn members<'a>(frontend: &Arc<Frontend>, status: &'a RaftStatus) -> Vec<Me
     let members = members.map(|node| Member {
         node,
         is_active: [Some(status.id), status.leader].contains(&Some(node.id))
-            || view.node(node.id).is_none_or(|of| of.active),
+            || view.node(node.id).is_none_or(|member| member.active),
     });
     members.collect()
 }

@@ -18,28 +18,28 @@ pub fn write(operation: Operation) -> Parsed {
 }
 
 /// A command that reads the key in the first argument.
-pub fn view(of: &Arguments, view: View, conversion: Conversion) -> Parsed {
-    let read = ReadCommand::View(of.at(0), view, conversion);
+pub fn view(args: &Arguments, view: View, conversion: Conversion) -> Parsed {
+    let read = ReadCommand::View(args.at(0), view, conversion);
     Ok(Command::Read(read))
 }
 
 /// OBJECT, whose key is the second argument.
-pub fn object(of: &Arguments) -> Parsed {
-    let conversion = match (&of.keyword(0)[..], of.len()) {
+pub fn object(args: &Arguments) -> Parsed {
+    let conversion = match (&args.keyword(0)[..], args.len()) {
         ("ENCODING", 2) => Conversion::Encoding,
         ("REFCOUNT", 2) => Conversion::Existing,
-        _ => return Err(of.unknown_subcommand()),
+        _ => return Err(args.unknown_subcommand()),
     };
-    let read = ReadCommand::View(of.at(1), View::Exists, conversion);
+    let read = ReadCommand::View(args.at(1), View::Exists, conversion);
     Ok(Command::Read(read))
 }
 
-pub fn memory(of: &Arguments) -> Parsed {
-    let has_samples = of.len() == 4 && of.keyword(2) == "SAMPLES";
-    if of.keyword(0) != "USAGE" || !(of.len() == 2 || has_samples) {
-        return Err(of.unknown_subcommand());
+pub fn memory(args: &Arguments) -> Parsed {
+    let has_samples = args.len() == 4 && args.keyword(2) == "SAMPLES";
+    if args.keyword(0) != "USAGE" || !(args.len() == 2 || has_samples) {
+        return Err(args.unknown_subcommand());
     }
-    let read = ReadCommand::View(of.at(1), View::StoredBytes, Conversion::Existing);
+    let read = ReadCommand::View(args.at(1), View::StoredBytes, Conversion::Existing);
     Ok(Command::Read(read))
 }
 
@@ -47,10 +47,10 @@ pub fn increment(key: Bytes, by: i64) -> Parsed {
     write(Operation::Increment { key, by })
 }
 
-pub fn increment_decimal(of: &Arguments) -> Parsed {
-    let (key, by) = (of.at(0), of.at(1));
+pub fn increment_decimal(args: &Arguments) -> Parsed {
+    let (key, by) = (args.at(0), args.at(1));
     let is_infinite = matches!(
-        of.keyword(1).trim_start_matches(['+', '-']),
+        args.keyword(1).trim_start_matches(['+', '-']),
         "INF" | "INFINITY"
     );
     if is_infinite {
@@ -62,17 +62,17 @@ pub fn increment_decimal(of: &Arguments) -> Parsed {
     write(Operation::IncrementDecimal { key, by })
 }
 
-pub fn expire(of: &Arguments, expiry: Expiry) -> Parsed {
-    let key = of.at(0);
+pub fn expire(args: &Arguments, expiry: Expiry) -> Parsed {
+    let key = args.at(0);
     let (mut never, mut expires, mut later, mut earlier) = (false, false, false, false);
-    for at in 2..of.len() {
-        match &of.keyword(at)[..] {
+    for at in 2..args.len() {
+        match &args.keyword(at)[..] {
             "NX" => never = true,
             "XX" => expires = true,
             "GT" => later = true,
             "LT" => earlier = true,
             _ => {
-                let option = escape(&of.at(at));
+                let option = escape(&args.at(at));
                 return Err(Reply::error(format!("Unsupported option {option}")));
             }
         }
@@ -100,85 +100,85 @@ pub fn expire(of: &Arguments, expiry: Expiry) -> Parsed {
     })
 }
 
-pub fn flush_all(of: &Arguments) -> Parsed {
-    let is_known = matches!(&of.keyword(0)[..], "" | "SYNC" | "ASYNC");
-    if of.len() > 1 || !is_known {
+pub fn flush_all(args: &Arguments) -> Parsed {
+    let is_known = matches!(&args.keyword(0)[..], "" | "SYNC" | "ASYNC");
+    if args.len() > 1 || !is_known {
         return Err(syntax_error());
     }
     write(Operation::Clear)
 }
 
-pub fn pairs(of: &Arguments) -> Result<Vec<(Bytes, Bytes)>, Reply> {
-    let words = of.from(0);
+pub fn pairs(args: &Arguments) -> Result<Vec<(Bytes, Bytes)>, Reply> {
+    let words = args.from(0);
     let (pairs, []) = words.as_chunks::<2>() else {
-        return Err(of.wrong_number());
+        return Err(args.wrong_number());
     };
     let pairs = pairs.iter().cloned().map(|[key, value]| (key, value));
     Ok(pairs.collect())
 }
 
 /// Returns the operation that sets the value in the argument at `value`.
-pub fn plain_set(of: &Arguments, value: usize, expiry: Expiry, only_if: OnlyIf) -> Operation {
+pub fn plain_set(args: &Arguments, value: usize, expiry: Expiry, only_if: OnlyIf) -> Operation {
     Operation::Set {
-        key: of.at(0),
-        value: of.at(value),
+        key: args.at(0),
+        value: args.at(value),
         expiry,
         only_if,
         return_old: false,
     }
 }
 
-pub fn set_range(of: &Arguments) -> Parsed {
-    let offset = u64::try_from(of.integer(1)?);
+pub fn set_range(args: &Arguments) -> Parsed {
+    let offset = u64::try_from(args.integer(1)?);
     write(Operation::SetRange {
-        key: of.at(0),
+        key: args.at(0),
         offset: offset.map_err(|_| Reply::error("offset is out of range"))?,
-        value: of.at(2),
+        value: args.at(2),
     })
 }
 
-pub fn range(of: &Arguments) -> Parsed {
-    let (start, end) = (of.integer(1)?, of.integer(2)?);
-    view(of, View::Range { start, end }, Conversion::Plain)
+pub fn range(args: &Arguments) -> Parsed {
+    let (start, end) = (args.integer(1)?, args.integer(2)?);
+    view(args, View::Range { start, end }, Conversion::Plain)
 }
 
 /// Parses the position of a bit, which Redis limits to 32 bits.
-pub fn bit_offset(of: &Arguments) -> Result<u64, Reply> {
-    let offset = of.integer(1).ok().and_then(|at| u32::try_from(at).ok());
+pub fn bit_offset(args: &Arguments) -> Result<u64, Reply> {
+    let offset = args.integer(1).ok().and_then(|at| u32::try_from(at).ok());
     let error = || Reply::error("bit offset is not an integer or out of range");
     offset.map(u64::from).ok_or_else(error)
 }
 
-pub fn set_bit(of: &Arguments) -> Parsed {
-    let bit = match &of.at(2)[..] {
+pub fn set_bit(args: &Arguments) -> Parsed {
+    let bit = match &args.at(2)[..] {
         b"0" => false,
         b"1" => true,
         _ => return Err(Reply::error("bit is not an integer or out of range")),
     };
     write(Operation::SetBit {
-        key: of.at(0),
-        offset: bit_offset(of)?,
+        key: args.at(0),
+        offset: bit_offset(args)?,
         bit,
     })
 }
 
-pub fn rename(of: &Arguments, replaces: bool) -> Operation {
+pub fn rename(args: &Arguments, replaces: bool) -> Operation {
     Operation::Rename {
-        from: of.at(0),
-        to: of.at(1),
+        from: args.at(0),
+        to: args.at(1),
         replaces,
     }
 }
 
-pub fn copy(of: &Arguments) -> Parsed {
-    let (from, to) = (of.at(0), of.at(1));
+pub fn copy(args: &Arguments) -> Parsed {
+    let (from, to) = (args.at(0), args.at(1));
     let (mut replaces, mut at) = (false, 2);
-    while at < of.len() {
-        match &of.keyword(at)[..] {
+    while at < args.len() {
+        match &args.keyword(at)[..] {
             "REPLACE" => replaces = true,
-            "DB" if at + 1 < of.len() => {
+            "DB" if at + 1 < args.len() => {
                 at += 1;
-                if of.integer(at)? != 0 {
+                if args.integer(at)? != 0 {
                     return Err(Reply::error("DB index is out of range"));
                 }
             }
@@ -194,35 +194,35 @@ pub fn copy(of: &Arguments) -> Parsed {
 }
 
 /// Parses an option with a time to live, and returns `None` if it is another one.
-fn expiry_at(of: &Arguments, at: usize) -> Result<Option<Expiry>, Reply> {
-    Ok(Some(match &of.keyword(at)[..] {
-        "EX" => Expiry::In(of.time_to_live(at + 1, 1_000)?),
-        "PX" => Expiry::In(of.time_to_live(at + 1, 1)?),
-        "EXAT" => Expiry::At(of.positive_time(at + 1, 1_000)?),
-        "PXAT" => Expiry::At(of.positive_time(at + 1, 1)?),
+fn expiry_at(args: &Arguments, at: usize) -> Result<Option<Expiry>, Reply> {
+    Ok(Some(match &args.keyword(at)[..] {
+        "EX" => Expiry::In(args.time_to_live(at + 1, 1_000)?),
+        "PX" => Expiry::In(args.time_to_live(at + 1, 1)?),
+        "EXAT" => Expiry::At(args.positive_time(at + 1, 1_000)?),
+        "PXAT" => Expiry::At(args.positive_time(at + 1, 1)?),
         _ => return Ok(None),
     }))
 }
 
-pub fn get_and_expire(of: &Arguments) -> Parsed {
-    let key = of.at(0);
-    let expiry = match (of.len(), &of.keyword(1)[..]) {
-        (1, _) => return view(of, View::Value, Conversion::Plain),
+pub fn get_and_expire(args: &Arguments) -> Parsed {
+    let key = args.at(0);
+    let expiry = match (args.len(), &args.keyword(1)[..]) {
+        (1, _) => return view(args, View::Value, Conversion::Plain),
         (2, "PERSIST") => Expiry::Never,
-        (3, _) => expiry_at(of, 1)?.ok_or_else(syntax_error)?,
+        (3, _) => expiry_at(args, 1)?.ok_or_else(syntax_error)?,
         _ => return Err(syntax_error()),
     };
     write(Operation::GetAndExpire { key, expiry })
 }
 
-pub fn set(of: &Arguments) -> Parsed {
+pub fn set(args: &Arguments) -> Parsed {
     let mut expiry = None;
     let mut only_if = None;
     let mut return_old = false;
     let mut at = 2;
-    while at < of.len() {
-        let (is_new, words) = match &of.keyword(at)[..] {
-            "EX" | "PX" | "EXAT" | "PXAT" => match expiry_at(of, at)? {
+    while at < args.len() {
+        let (is_new, words) = match &args.keyword(at)[..] {
+            "EX" | "PX" | "EXAT" | "PXAT" => match expiry_at(args, at)? {
                 Some(at) => (put(&mut expiry, at), 2),
                 None => return Err(syntax_error()),
             },
@@ -233,13 +233,13 @@ pub fn set(of: &Arguments) -> Parsed {
             _ => return Err(syntax_error()),
         };
         at += words;
-        if !is_new || at > of.len() {
+        if !is_new || at > args.len() {
             return Err(syntax_error());
         }
     }
     write(Operation::Set {
-        key: of.at(0),
-        value: of.at(1),
+        key: args.at(0),
+        value: args.at(1),
         expiry: expiry.unwrap_or(Expiry::Never),
         only_if: only_if.unwrap_or(OnlyIf::Always),
         return_old,
@@ -251,19 +251,19 @@ fn put<T>(place: &mut Option<T>, value: T) -> bool {
     place.replace(value).is_none()
 }
 
-pub fn scan(of: &Arguments) -> Parsed {
-    let cursor = std::str::from_utf8(&of.at(0))
+pub fn scan(args: &Arguments) -> Parsed {
+    let cursor = std::str::from_utf8(&args.at(0))
         .ok()
         .and_then(|text| text.parse().ok());
     let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
     let (mut pattern, mut count, mut includes_strings) = (None, 10, true);
     let mut at = 1;
-    while at < of.len() {
-        let value = of.get(at + 1).ok_or_else(syntax_error)?;
-        match &of.keyword(at)[..] {
+    while at < args.len() {
+        let value = args.get(at + 1).ok_or_else(syntax_error)?;
+        match &args.keyword(at)[..] {
             "MATCH" => pattern = Some(value),
             "COUNT" => {
-                let asked = of.integer(at + 1)?;
+                let asked = args.integer(at + 1)?;
                 count = usize::try_from(asked)
                     .ok()
                     .filter(|asked| *asked > 0)
@@ -282,8 +282,8 @@ pub fn scan(of: &Arguments) -> Parsed {
     }))
 }
 
-pub fn acl(of: &Arguments) -> Parsed {
-    match (&of.keyword(0)[..], of.len()) {
+pub fn acl(args: &Arguments) -> Parsed {
+    match (&args.keyword(0)[..], args.len()) {
         ("WHOAMI", 1) => Ok(Command::Control(ControlCommand::WhoAmI)),
         _ => Err(Reply::error(
             "ACL supports only WHOAMI; the file of --auth-token-file has the users and their rights",
@@ -291,36 +291,36 @@ pub fn acl(of: &Arguments) -> Parsed {
     }
 }
 
-pub fn auth(of: &Arguments) -> Parsed {
-    let (user, token) = match of.len() {
-        1 => (None, of.at(0)),
-        2 => (of.get(0), of.at(1)),
+pub fn auth(args: &Arguments) -> Parsed {
+    let (user, token) = match args.len() {
+        1 => (None, args.at(0)),
+        2 => (args.get(0), args.at(1)),
         _ => return Err(syntax_error()),
     };
     let credentials = Credentials { user, token };
     Ok(Command::Control(ControlCommand::Auth(credentials)))
 }
 
-pub fn hello(of: &Arguments) -> Parsed {
+pub fn hello(args: &Arguments) -> Parsed {
     let (mut credentials, mut name) = (None, None);
     let mut at = 1;
-    while at < of.len() {
-        match &of.keyword(at)[..] {
-            "AUTH" if at + 2 < of.len() => {
+    while at < args.len() {
+        match &args.keyword(at)[..] {
+            "AUTH" if at + 2 < args.len() => {
                 credentials = Some(Credentials {
-                    user: of.get(at + 1),
-                    token: of.at(at + 2),
+                    user: args.get(at + 1),
+                    token: args.at(at + 2),
                 });
                 at += 3;
             }
-            "SETNAME" if at + 1 < of.len() => {
-                name = of.get(at + 1);
+            "SETNAME" if at + 1 < args.len() => {
+                name = args.get(at + 1);
                 at += 2;
             }
             _ => return Err(syntax_error()),
         }
     }
-    let version = of.get(0);
+    let version = args.get(0);
     Ok(Command::Control(ControlCommand::Hello {
         version,
         credentials,
@@ -328,77 +328,77 @@ pub fn hello(of: &Arguments) -> Parsed {
     }))
 }
 
-pub fn command(of: &Arguments) -> Parsed {
-    let about = match (&of.keyword(0)[..], of.len()) {
+pub fn command(args: &Arguments) -> Parsed {
+    let about = match (&args.keyword(0)[..], args.len()) {
         (_, 0) => ControlCommand::Commands,
         ("COUNT", 1) => ControlCommand::CommandCount,
-        ("DOCS", _) => ControlCommand::CommandDocs(of.from(1)),
+        ("DOCS", _) => ControlCommand::CommandDocs(args.from(1)),
         ("INFO", 1) => ControlCommand::Commands,
-        ("INFO", _) => ControlCommand::CommandInfo(of.from(1)),
+        ("INFO", _) => ControlCommand::CommandInfo(args.from(1)),
         ("LIST", 1) => ControlCommand::CommandList(None),
-        ("LIST", 4) if of.keyword(1) == "FILTERBY" && of.keyword(2) == "PATTERN" => {
-            ControlCommand::CommandList(of.get(3))
+        ("LIST", 4) if args.keyword(1) == "FILTERBY" && args.keyword(2) == "PATTERN" => {
+            ControlCommand::CommandList(args.get(3))
         }
-        ("GETKEYS", 2..) => ControlCommand::CommandKeys(of.from(1)),
-        _ => return Err(of.unknown_subcommand()),
+        ("GETKEYS", 2..) => ControlCommand::CommandKeys(args.from(1)),
+        _ => return Err(args.unknown_subcommand()),
     };
     Ok(Command::Control(about))
 }
 
-pub fn config(of: &Arguments) -> Parsed {
-    match (&of.keyword(0)[..], of.len()) {
-        ("GET", 2..) => Ok(Command::Control(ControlCommand::ConfigGet(of.from(1)))),
-        _ => Err(of.unknown_subcommand()),
+pub fn config(args: &Arguments) -> Parsed {
+    match (&args.keyword(0)[..], args.len()) {
+        ("GET", 2..) => Ok(Command::Control(ControlCommand::ConfigGet(args.from(1)))),
+        _ => Err(args.unknown_subcommand()),
     }
 }
 
-pub fn client(of: &Arguments) -> Parsed {
-    let about = match (&of.keyword(0)[..], of.len()) {
+pub fn client(args: &Arguments) -> Parsed {
+    let about = match (&args.keyword(0)[..], args.len()) {
         ("ID", 1) => ControlCommand::ClientId,
         ("INFO", 1) => ControlCommand::ClientInfo,
         ("GETNAME", 1) => ControlCommand::ClientGetName,
-        ("SETNAME", 2) => ControlCommand::ClientSetName(of.at(1)),
+        ("SETNAME", 2) => ControlCommand::ClientSetName(args.at(1)),
         ("SETINFO", 3) => ControlCommand::ClientSetInfo,
-        ("LIST", _) => client_list(of)?,
+        ("LIST", _) => client_list(args)?,
         ("KILL", 1) => {
             return Err(Reply::error(
                 "wrong number of arguments for 'client|kill' command",
             ));
         }
-        ("KILL", _) => client_kill(of)?,
-        ("REPLY", 2) => ControlCommand::ClientReply(match &of.keyword(1)[..] {
+        ("KILL", _) => client_kill(args)?,
+        ("REPLY", 2) => ControlCommand::ClientReply(match &args.keyword(1)[..] {
             "ON" => Silence::None,
             "OFF" => Silence::All,
             // This command and the next one.
             "SKIP" => Silence::Next(2),
             _ => return Err(syntax_error()),
         }),
-        _ => return Err(of.unknown_subcommand()),
+        _ => return Err(args.unknown_subcommand()),
     };
     Ok(Command::Control(about))
 }
 
-pub fn cluster(of: &Arguments) -> Parsed {
-    let member = match (&of.keyword(0)[..], of.len()) {
+pub fn cluster(args: &Arguments) -> Parsed {
+    let member = match (&args.keyword(0)[..], args.len()) {
         ("SLOTS", 1) => ClusterCommand::Slots,
         ("NODES", 1) => ClusterCommand::Nodes,
         ("SHARDS", 1) => ClusterCommand::Shards,
         ("INFO", 1) => ClusterCommand::Info,
         ("MYID", 1) => ClusterCommand::MyId,
-        _ => return Err(of.unknown_subcommand()),
+        _ => return Err(args.unknown_subcommand()),
     };
     Ok(Command::Cluster(member))
 }
 
-fn client_list(of: &Arguments) -> Result<ControlCommand, Reply> {
-    let wanted = match (&of.keyword(1)[..], of.len()) {
+fn client_list(args: &Arguments) -> Result<ControlCommand, Reply> {
+    let wanted = match (&args.keyword(1)[..], args.len()) {
         (_, 1) => Wanted::default(),
         ("ID", 3..) => Wanted {
-            ids: Some(ids(&of.from(2))?),
+            ids: Some(ids(&args.from(2))?),
             ..Wanted::default()
         },
         ("TYPE", 3) => Wanted {
-            is_normal: is_normal(&of.at(2))?,
+            is_normal: is_normal(&args.at(2))?,
             ..Wanted::default()
         },
         _ => return Err(syntax_error()),
@@ -407,10 +407,10 @@ fn client_list(of: &Arguments) -> Result<ControlCommand, Reply> {
 }
 
 /// The old form names an address, the new one has options.
-fn client_kill(of: &Arguments) -> Result<ControlCommand, Reply> {
+fn client_kill(args: &Arguments) -> Result<ControlCommand, Reply> {
     let mut wanted = Wanted::default();
-    if of.len() == 2 {
-        wanted.address = Some(of.at(1));
+    if args.len() == 2 {
+        wanted.address = Some(args.at(1));
         return Ok(ControlCommand::ClientKill {
             wanted,
             spares_me: false,
@@ -418,9 +418,9 @@ fn client_kill(of: &Arguments) -> Result<ControlCommand, Reply> {
         });
     }
     let (mut spares_me, mut at) = (true, 1);
-    while at < of.len() {
-        let value = of.get(at + 1).ok_or_else(syntax_error)?;
-        match &of.keyword(at)[..] {
+    while at < args.len() {
+        let value = args.get(at + 1).ok_or_else(syntax_error)?;
+        match &args.keyword(at)[..] {
             "ID" => wanted.ids = Some(ids(&[value])?),
             "ADDR" => wanted.address = Some(value),
             "TYPE" => wanted.is_normal = is_normal(&value)?,

@@ -172,11 +172,11 @@ mod tests {
     use super::*;
 
     fn all(input: &[u8]) -> Vec<Received> {
-        let mut of = Input::default();
-        of.bytes.extend_from_slice(input);
+        let mut received = Input::default();
+        received.bytes.extend_from_slice(input);
         let mut found = Vec::new();
         loop {
-            match of.next(&Limits::AUTHENTICATED).unwrap() {
+            match received.next(&Limits::AUTHENTICATED).unwrap() {
                 Received::Part { .. } => return found,
                 received => found.push(received),
             }

@@ -62,8 +62,8 @@ const fn spec(
 /// All commands, sorted by name.
 pub static TABLE: &[Spec] = &[
     spec("acl", -2, ADMIN, NONE, acl),
-    spec("append", 3, WRITE, ONE, |of| {
-        let (key, value) = (of.at(0), of.at(1));
+    spec("append", 3, WRITE, ONE, |args| {
+        let (key, value) = (args.at(0), args.at(1));
         write(Operation::Append { key, value })
     }),
     spec("auth", -2, BEFORE_AUTH, NONE, auth),
@@ -75,113 +75,113 @@ pub static TABLE: &[Spec] = &[
     spec("dbsize", 1, READ, NONE, |_| {
         Ok(Command::Read(ReadCommand::Count))
     }),
-    spec("decr", 2, WRITE, ONE, |of| increment(of.at(0), -1)),
-    spec("decrby", 3, WRITE, ONE, |of| {
-        let by = of.integer(1)?.checked_neg();
+    spec("decr", 2, WRITE, ONE, |args| increment(args.at(0), -1)),
+    spec("decrby", 3, WRITE, ONE, |args| {
+        let by = args.integer(1)?.checked_neg();
         increment(
-            of.at(0),
+            args.at(0),
             by.ok_or_else(|| Reply::error("decrement would overflow"))?,
         )
     }),
-    spec("del", -2, WRITE, ALL, |of| {
-        write(Operation::Delete(of.from(0)))
+    spec("del", -2, WRITE, ALL, |args| {
+        write(Operation::Delete(args.from(0)))
     }),
     spec("discard", 1, FAST, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Discard))
     }),
-    spec("echo", 2, FAST, NONE, |of| {
-        Ok(Command::Control(ControlCommand::Echo(of.at(0))))
+    spec("echo", 2, FAST, NONE, |args| {
+        Ok(Command::Control(ControlCommand::Echo(args.at(0))))
     }),
     spec("exec", 1, NO_FLAGS, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Execute))
     }),
-    spec("exists", -2, READ, ALL, |of| {
-        Ok(Command::Read(ReadCommand::Exists(of.from(0))))
+    spec("exists", -2, READ, ALL, |args| {
+        Ok(Command::Read(ReadCommand::Exists(args.from(0))))
     }),
-    spec("expire", -3, WRITE, ONE, |of| {
-        expire(of, Expiry::In(of.duration(1, 1_000)?))
+    spec("expire", -3, WRITE, ONE, |args| {
+        expire(args, Expiry::In(args.duration(1, 1_000)?))
     }),
-    spec("expireat", -3, WRITE, ONE, |of| {
-        expire(of, Expiry::At(of.time(1, 1_000)?))
+    spec("expireat", -3, WRITE, ONE, |args| {
+        expire(args, Expiry::At(args.time(1, 1_000)?))
     }),
-    spec("expiretime", 2, READ, ONE, |of| {
-        view(of, View::Expiry, Conversion::Time(1_000))
+    spec("expiretime", 2, READ, ONE, |args| {
+        view(args, View::Expiry, Conversion::Time(1_000))
     }),
     spec("flushall", -1, WRITE, NONE, flush_all),
     spec("flushdb", -1, WRITE, NONE, flush_all),
-    spec("get", 2, READ, ONE, |of| {
-        view(of, View::Value, Conversion::Plain)
+    spec("get", 2, READ, ONE, |args| {
+        view(args, View::Value, Conversion::Plain)
     }),
-    spec("getbit", 3, READ, ONE, |of| {
-        view(of, View::Bit(bit_offset(of)?), Conversion::Plain)
+    spec("getbit", 3, READ, ONE, |args| {
+        view(args, View::Bit(bit_offset(args)?), Conversion::Plain)
     }),
-    spec("getdel", 2, WRITE, ONE, |of| {
-        write(Operation::Take(of.at(0)))
+    spec("getdel", 2, WRITE, ONE, |args| {
+        write(Operation::Take(args.at(0)))
     }),
     spec("getex", -2, WRITE, ONE, get_and_expire),
     spec("getrange", 4, READ, ONE, range),
-    spec("getset", 3, WRITE, ONE, |of| {
+    spec("getset", 3, WRITE, ONE, |args| {
         write(Operation::Set {
-            key: of.at(0),
-            value: of.at(1),
+            key: args.at(0),
+            value: args.at(1),
             expiry: Expiry::Never,
             only_if: OnlyIf::Always,
             return_old: true,
         })
     }),
     spec("hello", -1, BEFORE_AUTH, NONE, hello),
-    spec("incr", 2, WRITE, ONE, |of| increment(of.at(0), 1)),
-    spec("incrby", 3, WRITE, ONE, |of| {
-        increment(of.at(0), of.integer(1)?)
+    spec("incr", 2, WRITE, ONE, |args| increment(args.at(0), 1)),
+    spec("incrby", 3, WRITE, ONE, |args| {
+        increment(args.at(0), args.integer(1)?)
     }),
     spec("incrbyfloat", 3, WRITE, ONE, increment_decimal),
-    spec("info", -1, READ, NONE, |of| {
-        Ok(Command::Control(ControlCommand::Info(of.from(0))))
+    spec("info", -1, READ, NONE, |args| {
+        Ok(Command::Control(ControlCommand::Info(args.from(0))))
     }),
-    spec("keys", 2, READ, NONE, |of| Ok(Command::Keys(of.at(0)))),
+    spec("keys", 2, READ, NONE, |args| Ok(Command::Keys(args.at(0)))),
     spec("memory", -2, READ, (2, 2, 1), memory),
-    spec("mget", -2, READ, ALL, |of| {
-        Ok(Command::Read(ReadCommand::GetMany(of.from(0))))
+    spec("mget", -2, READ, ALL, |args| {
+        Ok(Command::Read(ReadCommand::GetMany(args.from(0))))
     }),
-    spec("mset", -3, WRITE, PAIRS, |of| {
-        write(Operation::SetMany(pairs(of)?))
+    spec("mset", -3, WRITE, PAIRS, |args| {
+        write(Operation::SetMany(pairs(args)?))
     }),
-    spec("msetnx", -3, WRITE, PAIRS, |of| {
-        let operation = Operation::SetManyAbsent(pairs(of)?);
+    spec("msetnx", -3, WRITE, PAIRS, |args| {
+        let operation = Operation::SetManyAbsent(pairs(args)?);
         Ok(Command::Write(operation, Conversion::Flag))
     }),
     spec("multi", 1, FAST, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Begin))
     }),
     spec("object", -2, READ, (2, 2, 1), object),
-    spec("persist", 2, WRITE, ONE, |of| {
-        write(Operation::Persist(of.at(0)))
+    spec("persist", 2, WRITE, ONE, |args| {
+        write(Operation::Persist(args.at(0)))
     }),
-    spec("pexpire", -3, WRITE, ONE, |of| {
-        expire(of, Expiry::In(of.duration(1, 1)?))
+    spec("pexpire", -3, WRITE, ONE, |args| {
+        expire(args, Expiry::In(args.duration(1, 1)?))
     }),
-    spec("pexpireat", -3, WRITE, ONE, |of| {
-        expire(of, Expiry::At(of.time(1, 1)?))
+    spec("pexpireat", -3, WRITE, ONE, |args| {
+        expire(args, Expiry::At(args.time(1, 1)?))
     }),
-    spec("pexpiretime", 2, READ, ONE, |of| {
-        view(of, View::Expiry, Conversion::Time(1))
+    spec("pexpiretime", 2, READ, ONE, |args| {
+        view(args, View::Expiry, Conversion::Time(1))
     }),
-    spec("ping", -1, FAST, NONE, |of| match of.len() {
-        0 | 1 => Ok(Command::Control(ControlCommand::Ping(of.get(0)))),
-        _ => Err(of.wrong_number()),
+    spec("ping", -1, FAST, NONE, |args| match args.len() {
+        0 | 1 => Ok(Command::Control(ControlCommand::Ping(args.get(0)))),
+        _ => Err(args.wrong_number()),
     }),
-    spec("psetex", 4, WRITE, ONE, |of| {
-        let expiry = Expiry::In(of.time_to_live(1, 1)?);
-        write(plain_set(of, 2, expiry, OnlyIf::Always))
+    spec("psetex", 4, WRITE, ONE, |args| {
+        let expiry = Expiry::In(args.time_to_live(1, 1)?);
+        write(plain_set(args, 2, expiry, OnlyIf::Always))
     }),
-    spec("pttl", 2, READ, ONE, |of| {
-        view(of, View::TimeToLive, Conversion::Time(1))
+    spec("pttl", 2, READ, ONE, |args| {
+        view(args, View::TimeToLive, Conversion::Time(1))
     }),
     spec("quit", -1, BEFORE_AUTH, NONE, |_| {
         Ok(Command::Control(ControlCommand::Quit))
     }),
-    spec("raftaddpeer", 2, ADMIN, NONE, |of| {
-        Ok(Command::Cluster(ClusterCommand::Add(of.at(0))))
+    spec("raftaddpeer", 2, ADMIN, NONE, |args| {
+        Ok(Command::Cluster(ClusterCommand::Add(args.at(0))))
     }),
     spec("raftleader", 1, READ, NONE, |_| {
         Ok(Command::Cluster(ClusterCommand::Leader))
@@ -189,8 +189,8 @@ pub static TABLE: &[Spec] = &[
     spec("raftpeers", 1, READ, NONE, |_| {
         Ok(Command::Cluster(ClusterCommand::Peers))
     }),
-    spec("raftremovepeer", 2, ADMIN, NONE, |of| {
-        Ok(Command::Cluster(ClusterCommand::Remove(of.at(0))))
+    spec("raftremovepeer", 2, ADMIN, NONE, |args| {
+        Ok(Command::Cluster(ClusterCommand::Remove(args.at(0))))
     }),
     spec("raftsnapshot", 1, ADMIN, NONE, |_| {
         Ok(Command::Cluster(ClusterCommand::Snapshot))
@@ -201,8 +201,8 @@ pub static TABLE: &[Spec] = &[
     spec("raftstats", 1, READ, NONE, |_| {
         Ok(Command::Cluster(ClusterCommand::Stats))
     }),
-    spec("rafttransfer", 2, ADMIN, NONE, |of| {
-        Ok(Command::Cluster(ClusterCommand::Transfer(of.at(0))))
+    spec("rafttransfer", 2, ADMIN, NONE, |args| {
+        Ok(Command::Cluster(ClusterCommand::Transfer(args.at(0))))
     }),
     spec("randomkey", 1, READ, NONE, |_| {
         Ok(Command::Read(ReadCommand::RandomKey))
@@ -214,9 +214,9 @@ pub static TABLE: &[Spec] = &[
     spec("readwrite", 1, FAST, NONE, |_| {
         Ok(Command::Control(ControlCommand::ReadFromReplica))
     }),
-    spec("rename", 3, WRITE, TWO, |of| write(rename(of, true))),
-    spec("renamenx", 3, WRITE, TWO, |of| {
-        Ok(Command::Write(rename(of, false), Conversion::Flag))
+    spec("rename", 3, WRITE, TWO, |args| write(rename(args, true))),
+    spec("renamenx", 3, WRITE, TWO, |args| {
+        Ok(Command::Write(rename(args, false), Conversion::Flag))
     }),
     spec("reset", 1, BEFORE_AUTH, NONE, |_| {
         Ok(Command::Control(ControlCommand::Reset))
@@ -225,49 +225,51 @@ pub static TABLE: &[Spec] = &[
         Ok(Command::Cluster(ClusterCommand::Role))
     }),
     spec("scan", -2, READ, NONE, scan),
-    spec("select", 2, FAST, NONE, |of| {
-        Ok(Command::Control(ControlCommand::Select(of.at(0))))
+    spec("select", 2, FAST, NONE, |args| {
+        Ok(Command::Control(ControlCommand::Select(args.at(0))))
     }),
     spec("set", -3, WRITE, ONE, set),
     spec("setbit", 4, WRITE, ONE, set_bit),
-    spec("setex", 4, WRITE, ONE, |of| {
-        let expiry = Expiry::In(of.time_to_live(1, 1_000)?);
-        write(plain_set(of, 2, expiry, OnlyIf::Always))
+    spec("setex", 4, WRITE, ONE, |args| {
+        let expiry = Expiry::In(args.time_to_live(1, 1_000)?);
+        write(plain_set(args, 2, expiry, OnlyIf::Always))
     }),
-    spec("setnx", 3, WRITE, ONE, |of| {
-        let set = plain_set(of, 1, Expiry::Never, OnlyIf::Absent);
+    spec("setnx", 3, WRITE, ONE, |args| {
+        let set = plain_set(args, 1, Expiry::Never, OnlyIf::Absent);
         Ok(Command::Write(set, Conversion::Flag))
     }),
     spec("setrange", 4, WRITE, ONE, set_range),
-    spec("strlen", 2, READ, ONE, |of| {
-        view(of, View::Length, Conversion::Plain)
+    spec("strlen", 2, READ, ONE, |args| {
+        view(args, View::Length, Conversion::Plain)
     }),
     spec("substr", 4, READ, ONE, range),
     spec("time", 1, FAST, NONE, |_| {
         Ok(Command::Control(ControlCommand::Time))
     }),
-    spec("touch", -2, READ, ALL, |of| {
-        Ok(Command::Read(ReadCommand::Exists(of.from(0))))
+    spec("touch", -2, READ, ALL, |args| {
+        Ok(Command::Read(ReadCommand::Exists(args.from(0))))
     }),
-    spec("ttl", 2, READ, ONE, |of| {
-        view(of, View::TimeToLive, Conversion::Time(1_000))
+    spec("ttl", 2, READ, ONE, |args| {
+        view(args, View::TimeToLive, Conversion::Time(1_000))
     }),
-    spec("type", 2, READ, ONE, |of| {
-        view(of, View::Exists, Conversion::Type)
+    spec("type", 2, READ, ONE, |args| {
+        view(args, View::Exists, Conversion::Type)
     }),
-    spec("unlink", -2, WRITE, ALL, |of| {
-        write(Operation::Delete(of.from(0)))
+    spec("unlink", -2, WRITE, ALL, |args| {
+        write(Operation::Delete(args.from(0)))
     }),
     spec("unwatch", 1, FAST, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Unwatch))
     }),
-    spec("wait", 3, FAST, NONE, |of| {
+    spec("wait", 3, FAST, NONE, |args| {
         // The numbers change nothing, but must be valid.
-        of.integer(0).and(of.integer(1))?;
+        args.integer(0).and(args.integer(1))?;
         Ok(Command::Cluster(ClusterCommand::Wait))
     }),
-    spec("watch", -2, FAST, ALL, |of| {
-        Ok(Command::Transaction(TransactionCommand::Watch(of.from(0))))
+    spec("watch", -2, FAST, ALL, |args| {
+        Ok(Command::Transaction(TransactionCommand::Watch(
+            args.from(0),
+        )))
     }),
 ];
 

@@ -65,13 +65,13 @@ impl ClockComparison {
         let Ok(raft) = self.node.status().await.map(|status| status.raft) else {
             return;
         };
-        let successor = raft.progress.iter().find(|of| {
-            let is_voter = raft.conf_state.get_voters().contains(&of.id);
-            is_voter && members.contains(&of.id) && of.matched >= raft.commit
+        let successor = raft.progress.iter().find(|member| {
+            let is_voter = raft.conf_state.get_voters().contains(&member.id);
+            is_voter && members.contains(&member.id) && member.matched >= raft.commit
         });
         let Some(to) = successor
             .filter(|_| raft.leader == Some(raft.id))
-            .map(|of| of.id)
+            .map(|member| member.id)
         else {
             return;
         };

@@ -272,9 +272,9 @@ mod tests {
         let mut own = Comparison::new("1");
         own.add(digest(10, 7, &conf_state));
         own.add(digest(20, 8, &conf_state));
-        let compared = |own: &mut Comparison, version: &str, of: (Digest, ConfState)| {
+        let compared = |own: &mut Comparison, version: &str, digest: (Digest, ConfState)| {
             let mut other = Comparison::new(version);
-            own.receive(2, &other.add(of), Duration::ZERO)
+            own.receive(2, &other.add(digest), Duration::ZERO)
         };
         let mut longer = digest(20, 9, &conf_state);
         longer.0.first = 1;

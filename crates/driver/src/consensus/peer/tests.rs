@@ -54,9 +54,9 @@ fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
     let scratch = Scratch::new();
     // Its writes are never reported as durable.
     let mut peer = started(&scratch, None);
-    let message = |of: MessageType| {
+    let message = |kind: MessageType| {
         let mut message = Message::default();
-        message.set_msg_type(of);
+        message.set_msg_type(kind);
         (message.from, message.to, message.term) = (2, 1, 2);
         message
     };
@@ -162,7 +162,9 @@ fn new_members_and_replacements_get_their_commit_zones() {
         alone.settle();
     }
     let progress = alone.peer.raw.raft.prs().iter();
-    let mut zones: Vec<_> = progress.map(|(id, of)| (*id, of.commit_group_id)).collect();
+    let mut zones: Vec<_> = progress
+        .map(|(id, node)| (*id, node.commit_group_id))
+        .collect();
     zones.sort_unstable();
     assert_eq!(zones, [(1, 8), (2, 9), (3, 0), (1_000_000_002, 9)]);
 }
