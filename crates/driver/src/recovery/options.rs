@@ -8,8 +8,8 @@ use raft_rocks::StoreOptions;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RecoveryOptions {
-    /// The options of the store, before [`store_options`](crate::store_options). Its snapshot files must be in
-    /// their default directory.
+    /// The options of the store, before [`store_options`](crate::store_options). A
+    /// [`snapshot_dir`](StoreOptions::snapshot_dir) is refused.
     pub store: StoreOptions,
     /// Whether a damaged store may be changed. If not, the host still helps damaged members. Default: yes.
     pub is_enabled: bool,

@@ -69,6 +69,16 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
     run: impl FnMut(Store) -> F,
     stop: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
+    if options.store.snapshot_dir.is_some() {
+        // A repair would miss the files, and a replacement would delete those of the store that is kept.
+        let (field, reason) = (
+            "snapshot_dir",
+            "must not be set in a supervised store; move the files to store/snapshots".to_owned(),
+        );
+        return Err(
+            RecoveryError::from(raft_rocks::Error::InvalidOptions { field, reason }).into(),
+        );
+    }
     let (host, dir) = (host.clone(), dir.as_ref().to_owned());
     let site = blocking(move || Ok(Arc::new(Site::new(host, &dir, options)))).await?;
     responder::install(&site);

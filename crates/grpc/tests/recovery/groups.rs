@@ -268,3 +268,18 @@ async fn directory_of_a_store_is_refused() {
     host.start();
     host.assert_complete(1).await;
 }
+
+/// The option was accepted, although the remedies know only the default directory.
+#[tokio::test(flavor = "multi_thread")]
+async fn separate_snapshot_directory_is_refused() {
+    let [mut host] = start_hosts(&[(1, &[1])]).await;
+    host.stop().await;
+    let snapshots = host.dir.path().join("elsewhere");
+    host.options.store.snapshot_dir = Some(snapshots.clone());
+    host.start();
+    let failure = host.failure().await;
+    let RecoveryError::Store(raft_rocks::Error::InvalidOptions { field, .. }) = failure else {
+        panic!("{failure}");
+    };
+    assert_eq!((field, snapshots.exists()), ("snapshot_dir", false));
+}
