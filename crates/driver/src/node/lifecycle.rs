@@ -67,7 +67,7 @@ pub enum StartError {
     /// The log is empty, but the state machine has applied the entries of another one.
     #[error(
         "state machine has the data of an earlier replica; open the store of that replica, or \
-         delete the data with destroy_replica"
+         delete the data: in the store with destroy_replica, elsewhere by hand"
     )]
     LeftoverData,
     /// An attempt to force a new cluster is incomplete.

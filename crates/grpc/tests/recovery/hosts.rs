@@ -27,7 +27,7 @@ pub const COMMANDS: u8 = 20;
 pub static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Remembers all commands.
-pub struct Journal(Vec<u8>);
+pub struct Journal(pub Vec<u8>);
 
 impl MemoryMachine for Journal {
     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
@@ -65,7 +65,7 @@ pub struct TestHost {
     pub commit_zones: BTreeMap<u64, u64>,
     /// The groups that the application starts.
     pub groups: BTreeMap<u64, Origin>,
-    host: Host,
+    pub host: Host,
     _port: raft_rocks_grpc::Listening,
     address: String,
     run: Arc<Mutex<Run>>,

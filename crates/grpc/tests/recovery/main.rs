@@ -9,4 +9,5 @@
 mod application;
 mod groups;
 mod hosts;
+mod own_storage;
 mod processes;
