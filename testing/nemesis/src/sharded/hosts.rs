@@ -4,7 +4,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use raft_rocks_testkit::{Process, command, free_address};
+use fastrand::Rng;
+use raft_rocks::tools::{Change, Locked};
+use raft_rocks::{RaftStore, keys};
+use raft_rocks_driver::store_options;
+use raft_rocks_testkit::{Process, command, free_address, small_files};
 
 use super::client::Client;
 use crate::dialer::Dialers;
@@ -36,6 +40,25 @@ impl Host {
         let log = self.log();
         let found = REMEDIES.iter().find(|(message, _)| log.contains(message));
         found.map(|(_, name)| *name)
+    }
+
+    /// Overwrites a committed entry in up to three groups of this stopped host, and returns their number. Random
+    /// damage to files hardly ever leaves a store that can be repaired.
+    pub fn damage_entries(&self, rng: &mut Rng) -> Result<usize> {
+        let (dir, mut keys) = (self.dir.join("store"), Vec::new());
+        let store = RaftStore::open(&dir, store_options(small_files()))?;
+        for group in store.groups()? {
+            let storage = store.group(group)?;
+            let committed = Vec::from_iter(storage.log_range().start..storage.hard_state().commit);
+            keys.extend(rng.choice(committed).map(|index| keys::entry(group, index)));
+        }
+        drop(store);
+        let damage = keys
+            .into_iter()
+            .map(|key| Change::Put(key, b"damaged".to_vec()));
+        let damage = rng.choose_multiple(damage, 3);
+        Locked::take(&dir)?.edit(None)?.write(&damage)?;
+        Ok(damage.len())
     }
 
     /// Returns the output of the running process.

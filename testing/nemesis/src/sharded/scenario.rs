@@ -170,13 +170,19 @@ impl Scenario {
         Ok(())
     }
 
-    /// Damages the files of one host until it repairs or replaces its store: some parts of files
+    /// Damages entries or files of one host until it repairs or replaces its store: some parts of files
     /// contain nothing that it needs. No other host is damaged, because damage can appear late.
     async fn damage(&mut self) -> Result<()> {
         let at = self.rng.usize(..self.started);
-        for _ in 0..STRIKES_MAX {
+        for attempt in 0..STRIKES_MAX {
             self.hosts.kill(at)?;
-            let strike = strike_data(&self.hosts.get(at)?.dir, &mut self.rng)?;
+            let host = self.hosts.get(at)?;
+            // After an earlier attempt the store may not open.
+            let strike = if attempt == 0 && self.rng.bool() {
+                format!("{} entries", host.damage_entries(&mut self.rng)?)
+            } else {
+                strike_data(&host.dir, &mut self.rng)?.to_string()
+            };
             self.note("damage", format!("host {at}, {strike}"));
             self.hosts.start(at)?;
             self.settle().await?;
