@@ -55,7 +55,8 @@ pub(crate) struct RaftLog {
     writer: Mutex<Keys>,
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
-    damage: Mutex<KnownDamage>,
+    /// A change holds the upgradable lock during its I/O, so that readers do not wait for the disk.
+    damage: RwLock<KnownDamage>,
 }
 
 /// The damage that reads have found in a group. The group is marked on the disk at least while it has a cause.
@@ -268,7 +269,7 @@ impl RaftLog {
             snapshot_inline_bytes_max: options.snapshot_inline_bytes_max,
             shared,
             destroyed: AtomicBool::new(false),
-            damage: Mutex::default(),
+            damage: RwLock::default(),
         })
     }
 

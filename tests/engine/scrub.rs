@@ -8,6 +8,7 @@ use raft_rocks::rocksdb::{
     BottommostLevelCompaction, CompactOptions, DB, Options, WaitForCompactOptions,
 };
 use raft_rocks::{RaftMachineStorage, RaftStore, ScrubPosition, StoreOptions};
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 const FAMILY: &str = "application";
 const ROWS: u64 = 1_000;
@@ -243,4 +244,33 @@ fn known_damage_does_not_stop_writes_to_a_callers_database() {
             .flush_cf(&database.cf_handle(FAMILY).unwrap())
             .unwrap();
     }
+}
+
+/// A driver asks on the thread of its heartbeats, which waited for the syncs of a failing disk.
+#[test]
+fn query_of_damage_does_not_wait_for_its_record() {
+    let dir = tempfile::tempdir().unwrap();
+    make_store(dir.path());
+    damage_largest_table(dir.path());
+    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    // The creation of this file blocks until the pipe has a reader.
+    let record = dir.path().join("damaged");
+    nix::unistd::mkfifo(&record, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let latest_options = || {
+        let files = std::fs::read_dir(database_dir(dir.path())).unwrap();
+        let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+        names.filter(|name| name.starts_with("OPTIONS")).max()
+    };
+    let (before, (sender, answer)) = (latest_options(), std::sync::mpsc::channel());
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(scrub_fails(storage.store())));
+        until_blocking("the suspension", || {
+            (latest_options() != before).then_some(())
+        });
+        scope.spawn(|| sender.send(damaged(&storage)));
+        let answer = answer.recv_timeout(DEADLINE);
+        std::fs::read(&record).unwrap();
+        answer.unwrap();
+    });
+    assert_eq!(damaged(&storage), [FAMILY]);
 }

@@ -13,7 +13,7 @@ const ENTRIES_MAX: u64 = 4096;
 impl RaftLog {
     /// Returns the description of the first damage that a read has found.
     pub(crate) fn damage(&self) -> Option<String> {
-        self.damage.lock().cause.clone()
+        self.damage.read().cause.clone()
     }
 
     /// Records the error of a read if it is damage. The caller holds no lock of the group.
@@ -25,13 +25,13 @@ impl RaftLog {
         if !error.is_damage() {
             return;
         }
-        let mut damage = self.damage.lock();
-        damage.findings += 1;
+        let mut damage = self.damage.upgradable_read();
+        damage.with_upgraded(|damage| damage.findings += 1);
         let is_new = damage.cause.is_none();
         if is_new {
             log::error!("group {}: {error}", self.group);
             self.shared.snapshots.mark_damaged(self.group);
-            damage.cause = Some(error.to_string());
+            damage.with_upgraded(|damage| damage.cause = Some(error.to_string()));
         }
         drop(damage);
         self.db
@@ -55,7 +55,7 @@ impl LogCheck {
     /// Starts at index `from`, or at the first entry.
     pub(crate) fn new(log: Arc<RaftLog>, from: u64) -> Self {
         let (first, last) = log.state(|state| (state.first_index(), state.last_index()));
-        let findings = (from <= first).then(|| log.damage.lock().findings);
+        let findings = (from <= first).then(|| log.damage.read().findings);
         LogCheck {
             log,
             next: from,
@@ -128,12 +128,13 @@ impl LogCheck {
     }
 
     fn clear(&self) {
-        let mut damage = self.log.damage.lock();
+        let mut damage = self.log.damage.upgradable_read();
         // The mark of a destroyed group may be that of its successor by now.
         let is_whole = self.findings == Some(damage.findings) && self.log.check_alive().is_ok();
-        if is_whole && damage.cause.take().is_some() {
+        if is_whole && damage.cause.is_some() {
             log::warn!("group {} has no damage any more", self.log.group);
             self.log.shared.snapshots.unmark_damaged(self.log.group);
+            damage.with_upgraded(|damage| damage.cause = None);
         }
     }
 }

@@ -3,6 +3,8 @@
 
 use std::sync::atomic::Ordering;
 
+use parking_lot::RwLockWriteGuard;
+
 use super::Db;
 use super::suspensions::{Suspension, Suspensions};
 use crate::config::DamageReport;
@@ -23,7 +25,8 @@ impl Db {
     /// tool has opened the database. RocksDB does not refuse manual compactions by itself.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
         let suspensions = self.suspensions.as_ref();
-        suspensions.is_none_or(|suspensions| suspensions.families.lock().contains_key(family))
+        suspensions
+            .is_none_or(|suspensions| suspensions.families.upgradable_read().contains_key(family))
     }
 
     /// Returns the families that are known to be damaged.
@@ -31,7 +34,7 @@ impl Db {
         let Some(suspensions) = &self.suspensions else {
             return Vec::new();
         };
-        let families = suspensions.families.lock();
+        let families = suspensions.families.read();
         let damage = families.iter().map(|(family, suspension)| TableDamage {
             family: family.clone(),
             cause: suspension.cause.clone(),
@@ -68,11 +71,12 @@ impl Db {
         let Some(suspensions) = &self.suspensions else {
             return false;
         };
-        let mut families = suspensions.families.lock();
+        let mut families = suspensions.families.write();
         if let Some(known) = families.get_mut(family) {
             known.intact_below.clear();
             return false;
         }
+        let mut families = RwLockWriteGuard::downgrade_to_upgradable(families);
         self.set_compactions(family, false);
         suspensions.create_file();
         log::error!("compactions of column family {family:?} are suspended: {cause}");
@@ -80,7 +84,7 @@ impl Db {
             cause,
             intact_below: Vec::new(),
         };
-        families.insert(family.to_owned(), suspension);
+        families.with_upgraded(|families| families.insert(family.to_owned(), suspension));
         true
     }
 
@@ -90,7 +94,7 @@ impl Db {
         let Some(suspensions) = self.suspensions.as_ref().filter(|_| self.claim.is_none()) else {
             return;
         };
-        let mut families = suspensions.families.lock();
+        let mut families = suspensions.families.write();
         let known = families.get_mut(family);
         let Some(known) = known.filter(|known| low <= known.intact_below.as_slice()) else {
             return;
@@ -99,12 +103,13 @@ impl Db {
             known.intact_below = high.to_vec();
             return;
         }
-        families.remove(family);
+        let mut families = RwLockWriteGuard::downgrade_to_upgradable(families);
         self.set_compactions(family, true);
         log::warn!("column family {family:?} is intact again; its compactions continue");
-        if families.is_empty() {
+        if families.len() == 1 {
             suspensions.remove_file();
         }
+        families.with_upgraded(|families| families.remove(family));
     }
 
     /// Starts the compactions of the intact families, in a database that was opened without any.
@@ -127,7 +132,7 @@ impl Db {
         let Some(suspensions) = &self.suspensions else {
             return;
         };
-        let suspended = suspensions.families.lock();
+        let suspended = suspensions.families.upgradable_read();
         for family in self.families() {
             self.set_compactions(family, !suspended.contains_key(family));
         }

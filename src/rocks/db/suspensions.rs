@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 
 use crate::files::fs::{DAMAGE_FILE, create_empty, remove_file};
 
@@ -18,7 +18,8 @@ use crate::files::fs::{DAMAGE_FILE, create_empty, remove_file};
 pub(super) struct Suspensions {
     /// `None` for a caller's database.
     file: Option<PathBuf>,
-    pub(super) families: Mutex<BTreeMap<String, Suspension>>,
+    /// A change holds the upgradable lock during its I/O, so that readers do not wait for the disk.
+    pub(super) families: RwLock<BTreeMap<String, Suspension>>,
 }
 
 pub(super) struct Suspension {
@@ -32,7 +33,7 @@ impl Suspensions {
     pub(super) fn new(dir: Option<&Path>) -> Self {
         Suspensions {
             file: dir.map(|dir| dir.join(DAMAGE_FILE)),
-            families: Mutex::default(),
+            families: RwLock::default(),
         }
     }
 
