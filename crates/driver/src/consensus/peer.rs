@@ -344,8 +344,10 @@ impl<S: LogStore> Peer<S> {
     /// its disk has caught up, or would break an assumption of raft-rs, which panics then.
     fn must_not_campaign(&self) -> bool {
         let (is_leader, is_sole_voter) = (self.is_leader(), self.is_sole_voter());
-        if !is_leader && self.is_replaying() {
-            // raft-rs would read all these entries at once, to look for configuration changes.
+        let unsubmitted = &self.raw.raft.raft_log.unstable;
+        let has_received = unsubmitted.snapshot.is_some() || !unsubmitted.entries.is_empty();
+        if !is_leader && (has_received || self.is_replaying()) {
+            // In a replay, raft-rs would read all entries at once, to look for configuration changes.
             return true;
         }
         let mut unpersisted = self.unpersisted.iter();

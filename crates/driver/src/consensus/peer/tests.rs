@@ -49,6 +49,32 @@ fn restarted_node_does_not_campaign_against_a_lease() {
     assert_eq!(requested_votes(None, 0), 2);
 }
 
+/// Only submitted writes prevented a campaign. Found by the simulator: seed 17002554.
+#[test]
+fn node_does_not_campaign_in_the_turn_in_which_its_log_grows() {
+    for kind in [MessageType::MsgAppend, MessageType::MsgSnapshot] {
+        let scratch = Scratch::new();
+        let mut peer = started(&scratch, None);
+        let mut message = Message::default();
+        message.set_msg_type(kind);
+        (message.from, message.to, message.term) = (2, 1, 1);
+        (message.index, message.log_term) = (1, 1);
+        let mut entry = raft::eraftpb::Entry::default();
+        (entry.index, entry.term) = (2, 1);
+        message.mut_entries().push(entry);
+        let metadata = message.mut_snapshot().mut_metadata();
+        (metadata.index, metadata.term) = (2, 1);
+        metadata.set_conf_state(peer.conf_state.clone());
+        peer.raw.step(message).unwrap();
+        peer.campaign();
+        let status = peer.status();
+        assert_eq!(
+            (status.last_index, status.role),
+            (2, raft::StateRole::Follower)
+        );
+    }
+}
+
 #[test]
 fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
     let scratch = Scratch::new();
