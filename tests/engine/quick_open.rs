@@ -197,10 +197,15 @@ fn damaged_table_makes_the_next_open_full() {
     assert_eq!(reports.try_recv().unwrap().group, None);
     assert!(scrub(storage.store()).damage.unwrap().contains("checksum"));
     // Dropping the cached pages opened and closed the file, which released RocksDB's lock.
-    if let Ok(locks) = std::fs::read_to_string("/proc/locks") {
+    if Path::new("/proc/locks").exists() {
         let inode = dir.path().join("db/LOCK").metadata().unwrap().ino();
-        let mut own = locks.lines().filter(|lock| lock.contains("POSIX"));
-        assert!(own.any(|lock| lock.contains(&format!(":{inode} "))));
+        // A read can skip lines while other locks are released.
+        raft_rocks_testkit::until_blocking("the lock of RocksDB", || {
+            let locks = std::fs::read_to_string("/proc/locks").unwrap();
+            let mut own = locks.lines().filter(|lock| lock.contains("POSIX"));
+            own.any(|lock| lock.contains(&format!(":{inode} ")))
+                .then_some(())
+        });
     }
     drop(storage);
     std::fs::remove_file(damage_mark(dir.path(), 0)).unwrap();
