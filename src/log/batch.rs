@@ -165,6 +165,17 @@ impl<'a> Write<'a> {
         !has_entries && metadata.is_empty() && self.hard_state.is_none() && self.commit.is_none()
     }
 
+    /// Makes the snapshot files permanent before the commit: even after a failed write, the record on disk may
+    /// name them. A write that is dropped before this call deletes them.
+    #[inline]
+    pub(crate) fn keep_files(self) {
+        let Some(rest) = self.rest else { return };
+        let snapshots = rest.install.into_iter().chain(rest.create);
+        snapshots
+            .filter_map(|snapshot| snapshot.file)
+            .for_each(StagedSnapshot::keep);
+    }
+
     /// Clones the borrowed entries.
     pub(crate) fn into_owned(self) -> Write<'static> {
         let owned = |run: Cow<'_, [Entry]>| Cow::Owned(run.into_owned());
@@ -227,20 +238,9 @@ pub(crate) struct Replacement {
     pub appended: Appended,
     /// Whether the write installs a snapshot, which deletes all earlier entries.
     pub installed: bool,
-    /// The files of the write's snapshots.
-    new_files: Vec<StagedSnapshot>,
 }
 
 impl Staged {
-    /// Makes the snapshot files permanent before the commit: even after a failed write, the record on disk may
-    /// name them.
-    #[inline]
-    pub(crate) fn keep_files(&mut self) {
-        if let Effect::Replace(effect) = &mut self.effect {
-            effect.new_files.drain(..).for_each(StagedSnapshot::keep);
-        }
-    }
-
     /// Returns the last index after the write.
     #[inline]
     pub(crate) fn last_index(&self) -> u64 {
@@ -267,14 +267,10 @@ impl Staged {
 ///
 /// # Errors
 /// The errors with which [`RaftMachineStorage`](crate::RaftMachineStorage) refuses operations.
-/// Nothing was written, and the staged snapshot files of the write are deleted.
-pub(crate) fn stage(
-    db: &Db,
-    group: u64,
-    state: &GroupState,
-    mut write: Write<'_>,
-) -> Result<Staged> {
-    let rest = write.rest.take().map_or_else(Rest::default, |rest| *rest);
+/// Nothing was written.
+pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) -> Result<Staged> {
+    let no_rest = Rest::default();
+    let rest = write.rest.as_deref().unwrap_or(&no_rest);
     let entries = write
         .entries
         .iter()
@@ -292,7 +288,6 @@ pub(crate) fn stage(
         installed: false,
         kept_last: state.last_index(),
         highest: state.last_index(),
-        new_files: Vec::new(),
         has_compressed: false,
     };
     let has_keys = !rest.application.is_empty() || !rest.metadata.is_empty();
@@ -314,7 +309,8 @@ pub(crate) fn stage(
     if !is_deliberate {
         check_keeps_acknowledged(state, &draft.next, installed)?;
     }
-    for file in &draft.new_files {
+    let snapshots = rest.install.iter().chain(&rest.create);
+    for file in snapshots.flat_map(|snapshot| &snapshot.file) {
         file.check_present()?;
     }
     draft.delete_tail()?;
@@ -331,7 +327,6 @@ pub(crate) fn stage(
         next: draft.next,
         appended: draft.appended,
         installed: draft.installed,
-        new_files: draft.new_files,
     };
     Ok(Staged {
         changes: Arc::new(draft.changes.finish()),
@@ -399,17 +394,16 @@ struct Draft<'a> {
     kept_last: u64,
     /// The highest index that has a key on disk or in `changes`.
     highest: u64,
-    new_files: Vec<StagedSnapshot>,
     has_compressed: bool,
 }
 
 impl Draft<'_> {
-    fn apply(&mut self, write: Write<'_>, rest: Rest<'_>) -> Result<()> {
-        if let Some(conf_state) = rest.initialize {
-            self.initialize(*conf_state)?;
+    fn apply(&mut self, write: &Write<'_>, rest: &Rest<'_>) -> Result<()> {
+        if let Some(conf_state) = &rest.initialize {
+            self.initialize(ConfState::clone(conf_state))?;
         }
-        if let Some(snapshot) = rest.install {
-            self.install(*snapshot)?;
+        if let Some(snapshot) = &rest.install {
+            self.install(snapshot.record.clone())?;
         }
         if let Some(from) = rest.truncate {
             self.truncate(from)?;
@@ -417,30 +411,30 @@ impl Draft<'_> {
         for entries in std::iter::once(&write.entries).chain(&rest.runs) {
             self.append(entries)?;
         }
-        if let Some(hard_state) = write.hard_state {
-            self.set_hard_state(&hard_state)?;
+        if let Some(hard_state) = &write.hard_state {
+            self.set_hard_state(hard_state)?;
         }
         if let Some(commit) = write.commit {
             self.raise_commit(commit)?;
         }
-        if let Some((conf_state, applied)) = rest.conf_state {
-            self.set_applied(applied)?;
-            if *self.next.conf_state != *conf_state {
-                self.next.conf_state = conf_state.into();
+        if let Some((conf_state, applied)) = &rest.conf_state {
+            self.set_applied(*applied)?;
+            if *self.next.conf_state != **conf_state {
+                self.next.conf_state = conf_state.clone().into();
             }
         }
         if let Some(applied) = rest.applied {
             self.set_applied(applied)?;
         }
-        if let Some(snapshot) = rest.create {
-            self.create(*snapshot)?;
+        if let Some(snapshot) = &rest.create {
+            self.create(snapshot.record.clone())?;
         }
         if let Some(compact) = rest.compact {
             self.compact(compact)?;
         }
-        for (name, value) in rest.metadata {
+        for (name, value) in &rest.metadata {
             let value = value.as_deref();
-            metadata::stage(self.db, &mut self.changes, self.group, &name, value)?;
+            metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
         }
         self.db
             .put_application(&mut self.changes, &rest.application)
@@ -456,8 +450,7 @@ impl Draft<'_> {
     }
 
     /// Installs a snapshot and deletes all entries, also those after its index (rule 9).
-    fn install(&mut self, snapshot: IncomingSnapshot) -> Result<()> {
-        let IncomingSnapshot { record, file } = snapshot;
+    fn install(&mut self, record: SnapshotRecord) -> Result<()> {
         if !(1..=INDEX_MAX).contains(&record.index) || record.term == 0 {
             let (index, term) = (record.index, record.term);
             return Err(Error::InvalidSnapshot { index, term });
@@ -487,7 +480,6 @@ impl Draft<'_> {
         self.installed = true;
         self.kept_last = 0;
         self.highest = next.last_index();
-        self.new_files.extend(file);
         Ok(())
     }
 
@@ -623,8 +615,7 @@ impl Draft<'_> {
         }
     }
 
-    fn create(&mut self, snapshot: IncomingSnapshot) -> Result<()> {
-        let IncomingSnapshot { record, file } = snapshot;
+    fn create(&mut self, record: SnapshotRecord) -> Result<()> {
         let current = self.next.snapshot_index().max(1);
         if record.index < current {
             return Err(Error::SnapshotOutOfDate {
@@ -643,7 +634,6 @@ impl Draft<'_> {
             self.next.conf_state = Arc::new(record.conf_state.clone());
         }
         self.next.snapshot = Some(Arc::new(record));
-        self.new_files.extend(file);
         Ok(())
     }
 

@@ -308,7 +308,8 @@ impl RaftLog {
     pub(crate) fn write(&self, write: Write<'_>) -> Result<()> {
         self.commits.check_thread()?;
         let mut writer = self.writer.lock();
-        let staged = self.stage(&mut writer, write)?;
+        let staged = self.stage(&mut writer, &write)?;
+        write.keep_files();
         if staged.is_empty {
             // The write repeats the current state, which may be submitted but not durable yet.
             return self.commits.barrier(staged.sync);
@@ -343,7 +344,8 @@ impl RaftLog {
     ) -> Result<()> {
         self.commits.check_thread()?;
         let mut writer = self.writer.lock();
-        let staged = self.stage(&mut writer, write)?;
+        let staged = self.stage(&mut writer, &write)?;
+        write.keep_files();
         self.enqueue(writer, staged, submission, on_durable)
             .map(drop)
     }
@@ -376,7 +378,8 @@ impl RaftLog {
     fn write_on_this_thread(&self, write: Write<'_>) -> Result<(bool, mpsc::Receiver<Result<()>>)> {
         self.commits.check_thread()?;
         let mut writer = self.writer.lock();
-        let staged = self.stage(&mut writer, write)?;
+        let staged = self.stage(&mut writer, &write)?;
+        write.keep_files();
         // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
         let (sender, outcome) = mpsc::sync_channel(1);
         let on_durable = move |result| drop(sender.send(result));
@@ -447,22 +450,20 @@ impl RaftLog {
         }
     }
 
-    /// Validates and encodes a write, and makes its snapshot files permanent.
+    /// Validates and encodes a write, unless the group or the store refuses all writes.
     #[inline]
-    fn stage(&self, keys: &mut Keys, write: Write<'_>) -> Result<Staged> {
+    fn stage(&self, keys: &mut Keys, write: &Write<'_>) -> Result<Staged> {
         self.check_alive()?;
         self.db.check_poison()?;
-        let mut staged = self.stage_first(keys, write)?;
-        staged.keep_files();
-        Ok(staged)
+        self.stage_first(keys, write)
     }
 
     /// Validates and encodes a write that follows the state in memory.
     #[inline]
-    fn stage_first(&self, keys: &mut Keys, write: Write<'_>) -> Result<Staged> {
+    fn stage_first(&self, keys: &mut Keys, write: &Write<'_>) -> Result<Staged> {
         let (db, group, state) = (&*self.db, self.group, || self.state(Clone::clone));
-        let end = self.state(|state| extension::end_after(state, &write));
-        let Some(staged) = end.and_then(|end| extension::stage(db, keys, &write, &end)) else {
+        let end = self.state(|state| extension::end_after(state, write));
+        let Some(staged) = end.and_then(|end| extension::stage(db, keys, write, &end)) else {
             return batch::stage(db, group, &state(), write);
         };
         debug_assert!(extension::equals_general(

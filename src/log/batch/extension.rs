@@ -107,7 +107,7 @@ pub(crate) fn equals_general(
     db: &Db,
     group: u64,
     state: &GroupState,
-    write: Write<'_>,
+    write: &Write<'_>,
     staged: &Staged,
 ) -> bool {
     let Ok(general) = super::stage(db, group, state, write) else {

@@ -92,16 +92,22 @@ impl<'a> MultiGroupWrite<'a> {
             sync: Sync::No,
         };
         db.check_poison()?;
+        let mut with_files = Vec::new();
         for part in parts {
             let (group, added) = match part {
-                Part::Write(log, part) => (log.group, write.add_write(log, std::mem::take(part))),
+                Part::Write(log, part) => {
+                    let part = std::mem::take(part);
+                    let added = write.add_write(log, &part);
+                    if part.rest.is_some() {
+                        with_files.push(part);
+                    }
+                    (log.group, added)
+                }
                 Part::Destroy(group, log) => (group, write.add_destroy(db, group, log)),
             };
             added.map_err(|error| error.in_batch(group))?;
         }
-        for (_, staged) in &mut write.staged {
-            staged.keep_files();
-        }
+        with_files.into_iter().for_each(Write::keep_files);
         Ok(write)
     }
 
@@ -110,7 +116,7 @@ impl<'a> MultiGroupWrite<'a> {
         found.ok()
     }
 
-    fn add_write(&mut self, log: &RaftLog, write: Write<'_>) -> Result<()> {
+    fn add_write(&mut self, log: &RaftLog, write: &Write<'_>) -> Result<()> {
         log.check_alive()?;
         let found = Self::member(&self.members, log);
         let found = found.and_then(|number| Some((number, self.members.get_mut(number)?)));
