@@ -1,0 +1,186 @@
+//! Hosts whose disk stalls in a sync or in a read.
+
+use super::*;
+
+/// The host's limit holds for all groups together, also if it exceeds that of the store.
+#[tokio::test]
+async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats() {
+    const GROUPS: u64 = 8;
+    let mut hosts = Hosts::new(2, |options, store| {
+        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 64 << 10);
+        options.request_bytes_max = 2 << 20;
+    });
+    hosts.options.peer.request_ticks = 100_000;
+    for group in 0..GROUPS {
+        hosts.found(group, &[1]);
+        hosts.propose(1, group, "first").await;
+        hosts.add_learner(2, group).await;
+        hosts.commands(2, group).await;
+    }
+    hosts.stall_disk(1).await;
+
+    let mut proposals = JoinSet::new();
+    for node in (0..GROUPS * 10).map(|at| hosts.node(1, at % GROUPS)) {
+        proposals.spawn(async move { node.propose(vec![b'x'; 50_000]).await });
+    }
+    let refused = within_deadline("a refusal", proposals.join_next()).await;
+    let refused = refused.unwrap().unwrap().unwrap_err();
+    assert_eq!(refused, RequestError::Busy);
+    assert!(refused.is_retryable());
+    hosts.heartbeats_of(0..GROUPS).await;
+    let status = hosts.hosts[&1].0.status();
+    assert!(
+        (400_000..460_000).contains(&status.unpersisted_bytes),
+        "{status:?}"
+    );
+    assert!(status.request_bytes <= 2 << 20, "{status:?}");
+
+    hosts.disk.open();
+    let results = within_deadline("the accepted proposals", proposals.join_all()).await;
+    assert_eq!(
+        results.iter().filter(|result| result.is_ok()).count(),
+        (2 << 20) / 50_000
+    );
+}
+
+/// The restore of a machine in the store writes like this. It filled the store's queue and locked its group, so
+/// the next Ready blocked the one thread of all groups.
+#[tokio::test]
+async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
+    let mut hosts = Hosts::new(2, |_, _| {});
+    hosts.options.peer.request_ticks = 100_000;
+    for group in 0..2 {
+        hosts.found(group, &[1]);
+        hosts.add_learner(2, group).await;
+        hosts.commands(2, group).await;
+    }
+    hosts.stall_disk(1).await;
+    let (store, bytes) = (&hosts.hosts[&1].1, unsynced().write_queue_bytes);
+    let storage = store.group(0).unwrap();
+    let restore =
+        std::thread::spawn(move || storage.batch().put(FAMILY, "key", vec![7; bytes]).write());
+    until("a full queue", || async {
+        (store.backlog().bytes > bytes).then_some(())
+    })
+    .await;
+
+    let propose = |node: Node<Gated>| async move { node.propose("stalled").await };
+    let proposals = JoinSet::from_iter([0, 1].map(|group| propose(hosts.node(1, group))));
+    hosts.heartbeats_of(0..2).await;
+    hosts.disk.open();
+    let results = within_deadline("the proposals", proposals.join_all()).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    restore.join().unwrap().unwrap();
+}
+
+/// raft-rs reads committed entries in `ready`, which ran on the one thread of all groups.
+#[tokio::test]
+async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
+    hosts.found(0, &[1]);
+    hosts.add_learner(2, 0).await;
+    let node = hosts.builder_with_gated_reads(1, 1).bootstrap(1).unwrap();
+    hosts.nodes.insert((1, 1), node);
+    hosts.propose(1, 1, "first").await;
+    hosts.disk.close();
+    tokio::join!(hosts.propose(1, 1, "stalled"), async {
+        hosts.disk.holds(1).await;
+        hosts.heartbeats_of(0..1).await;
+        hosts.propose(1, 0, "other").await;
+        hosts.disk.open();
+    });
+    assert_eq!(hosts.commands(1, 1).await, ["first", "stalled"]);
+}
+
+/// The store reads these in place after a failure in the background, as at a bad sector.
+#[tokio::test]
+async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
+    hosts.found(0, &[1]);
+    // The learner stays live without responses.
+    hosts.options.peer.election_ticks = 100_000;
+    let node = hosts.builder_with_gated_reads(1, 1).bootstrap(1).unwrap();
+    node.campaign();
+    hosts.nodes.insert((1, 1), node.clone());
+    hosts.add_learner(2, 1).await;
+    hosts.commands(2, 1).await;
+    hosts
+        .network
+        .cut_lane(&address(1), &address(2), Lane::Messages);
+    hosts.propose(1, 1, "missed").await;
+    node.host()
+        .transport_handle()
+        .unreachable(&address(2), None);
+    node.status().await.unwrap();
+    hosts.disk.close();
+    hosts.network.heal();
+    hosts.disk.holds(1).await;
+    hosts.propose(1, 0, "other").await;
+    hosts.disk.open();
+    assert_eq!(hosts.commands(2, 1).await, ["missed"]);
+}
+
+#[tokio::test]
+async fn stalled_read_of_a_received_snapshot_does_not_stop_other_groups() {
+    let mut hosts = Hosts::new(2, |_, _| {});
+    hosts.found(0, &[2]);
+    hosts.found(1, &[1]);
+    hosts.propose(1, 1, "first").await;
+    hosts
+        .network
+        .cut_lane(&address(1), &address(2), Lane::Snapshots);
+    let joining = hosts
+        .builder_with_gated_reads(2, 1)
+        .join(vec![address(1)], JoinOptions::default());
+    hosts.nodes.insert((2, 1), joining.await.unwrap());
+    hosts.disk.close();
+    hosts.network.heal();
+    hosts.disk.holds(1).await;
+    hosts.propose(2, 0, "other").await;
+    hosts.disk.open();
+    assert_eq!(hosts.commands(2, 1).await, ["first"]);
+}
+
+/// All groups share one thread for their machines, so none of them may wait there for the store.
+#[tokio::test]
+async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
+    const GROUPS: u64 = 4;
+    let mut hosts = Hosts::new(1, |options, _| options.apply_threads = 1);
+    hosts.options.peer.request_ticks = 100_000;
+    for group in 0..GROUPS {
+        hosts.found(group, &[1]);
+        hosts.propose(1, group, "first").await;
+    }
+    // Each group has a committed entry that waits for the thread.
+    hosts.machine.gate.close();
+    let mut committed = JoinSet::new();
+    for node in (0..GROUPS).map(|group| hosts.node(1, group)) {
+        let (before, proposer) = (node.status().await.unwrap().raft.commit, node.clone());
+        committed.spawn(async move { proposer.propose("block").await });
+        status_when(&node, "the commit", |status| status.raft.commit > before).await;
+    }
+    hosts.stall_disk(1).await;
+    let (node, proposer) = (hosts.node(1, 0), hosts.node(1, 0));
+    let stalled = tokio::spawn(async move { proposer.propose("stalled").await });
+    status_when(&node, "a stalled write", |status| {
+        status.raft.stalled_ticks > 0
+    })
+    .await;
+
+    hosts.machine.gate.open();
+    let results = within_deadline("the committed proposals", committed.join_all()).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    for node in (0..GROUPS).map(|group| hosts.node(1, group)) {
+        let query = node.query(Consistency::Stale, |machine| {
+            machine.journal.commands.clone()
+        });
+        let commands = within_deadline("a stale query", query).await.unwrap();
+        assert_eq!(commands, [b"first", b"block"]);
+    }
+    assert!(!stalled.is_finished());
+    hosts.disk.open();
+    within_deadline("the stalled proposal", stalled)
+        .await
+        .unwrap()
+        .unwrap();
+}

@@ -1,0 +1,209 @@
+//! Reads of entries, from the cache and from RocksDB.
+
+use std::ops::{ControlFlow, Range};
+
+use raft::eraftpb::Entry;
+
+use super::{Memory, RaftLog};
+use crate::error::{CorruptionKind, Error, Result};
+use crate::format::messages::RaftMessage;
+use crate::format::{keys, record};
+use crate::log::entry_cache::EntryCache;
+use crate::metrics;
+
+/// The most entries for which a read allocates memory in advance.
+const FETCH_CAPACITY_MAX: u64 = 1024;
+
+impl RaftLog {
+    /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one.
+    /// Sizes are those of raft-rs.
+    pub(crate) fn fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
+        let fetched = self.read(low, high, max_size);
+        let fetched = fetched.inspect_err(|e| self.note(e))?;
+        metrics::read(fetched.is_from_memory);
+        Ok(fetched.entries)
+    }
+
+    pub(super) fn read(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Fetched> {
+        if let Some(fetched) = self.try_fetch(low, high, max_size)? {
+            return Ok(fetched);
+        }
+        // Either a concurrent write changed the log, or the disk is damaged: exclude writes.
+        self.commits.check_thread()?;
+        let _writer = self.writer.lock();
+        match self.try_fetch(low, high, max_size)? {
+            Some(fetched) => Ok(fetched),
+            None => {
+                // A write that has failed may have deleted them.
+                self.db.check_poison()?;
+                let key = keys::display(&keys::entry(self.group, low));
+                let expected = format!("the entries {low}..{high} with the terms they had");
+                Err(Error::corruption(
+                    CorruptionKind::Group,
+                    key,
+                    expected,
+                    "other entries, or none",
+                ))
+            }
+        }
+    }
+
+    /// Returns whether the log has no uncached entry from `low` on.
+    pub(crate) fn is_cached_from(&self, low: u64) -> bool {
+        let memory = self.shared.memory.read();
+        let cached = memory.cache.first_index();
+        low.max(memory.state.first_index()) >= cached.unwrap_or(memory.state.last_index() + 1)
+    }
+
+    /// Returns the entries of [`RaftLog::fetch`], or `None` if some are not cached.
+    pub(crate) fn fetch_cached(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: Option<u64>,
+    ) -> Result<Option<Vec<Entry>>> {
+        let mut fetched = Fetched::new(low, high, max_size);
+        let cold = self.with_range(low, high, |memory| fetched.take_cached(&memory.cache))?;
+        if cold.is_empty() {
+            metrics::read(true);
+            return Ok(Some(fetched.entries));
+        }
+        Ok(None)
+    }
+
+    /// Returns the entries of [`RaftLog::fetch`] from an earlier fetch, or `None` if the log has
+    /// changed since.
+    pub(crate) fn take_fetched(
+        &self,
+        entries: Vec<Entry>,
+        low: u64,
+        high: u64,
+        max_size: Option<u64>,
+    ) -> Result<Option<Vec<Entry>>> {
+        let wanted = entries.into_iter().take_while(|entry| entry.index < high);
+        let mut fetched = Fetched::new(low, high, max_size);
+        self.with_range(low, high, |memory| {
+            let terms = &memory.state.terms;
+            for entry in wanted {
+                if terms.term(entry.index) != Some(entry.term) {
+                    return None;
+                }
+                if !fetched.push(entry) {
+                    break;
+                }
+            }
+            (!fetched.entries.is_empty()).then_some(fetched.entries)
+        })
+    }
+
+    /// Returns `None` if the entries on disk do not match the bounds and terms in memory.
+    fn try_fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Option<Fetched>> {
+        let mut fetched = Fetched::new(low, high, max_size);
+        // The cache may shrink between two rounds, but each round reads further.
+        loop {
+            let cold = self.with_range(low, high, |memory| {
+                let terms = &memory.state.terms;
+                let fits = fetched
+                    .entries
+                    .iter()
+                    .all(|e| terms.term(e.index) == Some(e.term));
+                fits.then(|| fetched.take_cached(&memory.cache))
+            })?;
+            let Some(cold) = cold else { return Ok(None) };
+            if cold.is_empty() {
+                return Ok(Some(fetched));
+            }
+            fetched.is_from_memory = false;
+            let end = cold.end;
+            self.read_cold(cold, &mut fetched)?;
+            if !fetched.full && fetched.next < end {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Calls `read` if `[low, high)` lies within the log.
+    fn with_range<R>(&self, low: u64, high: u64, read: impl FnOnce(&Memory) -> R) -> Result<R> {
+        self.check_alive()?;
+        let memory = self.shared.memory.read();
+        let (first, last) = (memory.state.first_index(), memory.state.last_index());
+        if low < first {
+            return Err(Error::Compacted { index: low, first });
+        }
+        if low > high || high > last + 1 {
+            let index = if low > high { low } else { high - 1 };
+            return Err(Error::Unavailable { index, last });
+        }
+        Ok(read(&memory))
+    }
+
+    /// Reads the entries of `range` from RocksDB until the size limit is reached.
+    fn read_cold(&self, range: Range<u64>, fetched: &mut Fetched) -> Result<()> {
+        self.db.scan_entries(self.group, range, |index, value| {
+            let key = || keys::display(&keys::entry(self.group, index));
+            let entry = record::decode_entry(self.group, index, value)
+                .map_err(|damage| damage.at(CorruptionKind::Entry, key()))?;
+            Ok(if fetched.push(entry) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
+        })
+    }
+}
+
+/// The entries of a read. As in raft-rs, the first entry may exceed the size limit, and its size
+/// counts for the others.
+pub(super) struct Fetched {
+    pub entries: Vec<Entry>,
+    next: u64,
+    high: u64,
+    bytes: u64,
+    bytes_max: u64,
+    full: bool,
+    is_from_memory: bool,
+}
+
+impl Fetched {
+    fn new(low: u64, high: u64, max_size: Option<u64>) -> Self {
+        let capacity = high.saturating_sub(low).min(FETCH_CAPACITY_MAX);
+        Fetched {
+            entries: Vec::with_capacity(usize::try_from(capacity).unwrap_or(0)),
+            next: low,
+            high,
+            bytes: 0,
+            bytes_max: max_size.unwrap_or(u64::MAX),
+            full: false,
+            is_from_memory: true,
+        }
+    }
+
+    /// Adds an entry. Returns false, without adding it, if it exceeds the size limit.
+    #[inline]
+    fn push(&mut self, entry: Entry) -> bool {
+        if self.bytes_max < u64::MAX {
+            self.bytes = self.bytes.saturating_add(entry.size());
+        }
+        if !self.entries.is_empty() && self.bytes > self.bytes_max {
+            self.full = true;
+            return false;
+        }
+        self.entries.push(entry);
+        self.next += 1;
+        true
+    }
+
+    /// Adds the cached entries from `next` on. Returns the range before the first cached entry that
+    /// has to be read from RocksDB, which is empty if the read is complete.
+    fn take_cached(&mut self, cache: &EntryCache) -> Range<u64> {
+        if self.full || self.next >= self.high {
+            return self.next..self.next;
+        }
+        let held = cache.visit(self.next, |entry| self.push(entry) && self.next < self.high);
+        if held {
+            return self.next..self.next;
+        }
+        let cached_from = cache.first_index().filter(|first| *first > self.next);
+        self.next..cached_from.map_or(self.high, |first| first.min(self.high))
+    }
+}
