@@ -111,7 +111,7 @@ const QUEUE_STALLS: Metric = Metric {
     name: "raft_rocks_queue_stalls_total",
     kind: Kind::Counter,
     unit: Unit::Count,
-    description: "Submitted writes that found the queue full.",
+    description: "Writes that had to wait for room in the queue.",
 };
 
 const CACHE_HITS: Metric = Metric {
@@ -216,7 +216,7 @@ pub(crate) fn queue(writes: usize, bytes: usize) {
     });
 }
 
-/// Records a write that finds the queue full.
+/// Records a write that has to wait for room in the queue.
 pub(crate) fn stalled() {
     recorded(|| {
         handle!(register_counter, QUEUE_STALLS).increment(1);

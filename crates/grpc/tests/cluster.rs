@@ -303,7 +303,9 @@ async fn receiver_that_does_not_read_fills_only_its_own_queue() {
     options.packets_max = 10;
     let transport = GrpcTransport::new(options, None).unwrap();
     let silent = silent.local_addr().unwrap().to_string();
-    let mut ends = (0..100).map(|_| transport.send(&silent, join_packet(vec![1; 16], 1, 1)));
+    // Small packets would all fit into the initial window of HTTP/2, which is 64 KiB.
+    let large = || join_packet(vec![1; 64 << 10], 1, 1);
+    let mut ends = (0..100).map(|_| transport.send(&silent, large()));
     assert!(ends.any(|end| end == Err(SendError::Full)));
     let mut cluster = Cluster::new(false);
     cluster.bootstrap().await;
@@ -311,7 +313,7 @@ async fn receiver_that_does_not_read_fills_only_its_own_queue() {
     transport
         .send(&first, join_packet(vec![1; 16], 1, 1))
         .unwrap();
-    // Empty listens there.
+    // Nothing listens there.
     until_unreachable(&transport, "127.0.0.1:1".parse().unwrap()).await;
 }
 

@@ -29,8 +29,8 @@
 //! 5. After a failed write or sync, no request is acknowledged: all waiting and later requests
 //!    return an error. The first one returns the cause, the others the journal's refusal.
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
-//! 7. [`Queue::reserve`] waits until the unacknowledged requests leave room within `bytes_max`, or there are none.
-//!    Other callers exceed the limit: by one request whose acknowledgement they await, or up to their own limit.
+//! 7. Unacknowledged requests hold at most `bytes_max` bytes, unless there is only one; further
+//!    submitters wait for room.
 //! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
@@ -67,7 +67,7 @@ pub(crate) trait Journal {
     /// Reports the backlog after each change of it, in order.
     fn backlog_is(&self, _backlog: Backlog) {}
 
-    /// Reports that a request has found the queue full.
+    /// Reports that a caller has to wait for room.
     fn stalled(&self) {}
 }
 
@@ -117,7 +117,7 @@ pub struct CommitStats {
     pub inline: u64,
     /// Syncs of the WAL.
     pub syncs: u64,
-    /// Submitted or unsynced writes that found the queue full: [`StoreOptions::write_queue_bytes`] is too
+    /// Writes that had to wait for room in the queue: [`StoreOptions::write_queue_bytes`] is too
     /// small for the load, or the disk is too slow.
     ///
     /// [`StoreOptions::write_queue_bytes`]: crate::StoreOptions::write_queue_bytes
@@ -322,6 +322,10 @@ impl<J: Journal> Queue<J> {
         self.state.lock().backlog
     }
 
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.limits.bytes_max
+    }
+
     pub(crate) fn stats(&self) -> CommitStats {
         self.state.lock().stats
     }
@@ -338,12 +342,12 @@ impl<J: Journal> Queue<J> {
     where
         J::Error: Send + 'static,
     {
-        let mut state = self.state.lock();
+        let state = self.state.lock();
         self.check(&state)?;
         if state.is_quiet() && state.queued.is_empty() {
             return self.commit_inline(state, request);
         }
-        state.backlog.bytes += request.bytes;
+        let mut state = self.wait_for_room(state, request.bytes)?;
         let completion = Arc::new(Completion::new());
         let completed = Arc::clone(&completion);
         let done = Box::new(move |result| completed.set(result));
@@ -354,29 +358,10 @@ impl<J: Journal> Queue<J> {
 
     /// Waits for room for `bytes` and reserves it for the [`Queue::enqueue`] that has to follow.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<(), J::Error> {
-        let mut state = self.state.lock();
+        let state = self.state.lock();
         self.check(&state)?;
-        if !self.fits(&state, bytes) {
-            self.count_stall(&mut state);
-            while !self.fits(&state, bytes) && !state.failed {
-                self.room.wait(&mut state);
-            }
-            self.check(&state)?;
-        }
-        state.backlog.bytes += bytes;
+        drop(self.wait_for_room(state, bytes)?);
         Ok(())
-    }
-
-    /// Reserves like [`Queue::reserve`] without waiting. Returns whether the bytes are within the limit.
-    pub(crate) fn reserve_unbounded(&self, bytes: usize) -> Result<bool, J::Error> {
-        let mut state = self.state.lock();
-        self.check(&state)?;
-        let fits = self.fits(&state, bytes);
-        if !fits {
-            self.count_stall(&mut state);
-        }
-        state.backlog.bytes += bytes;
-        Ok(fits)
     }
 
     /// Queues a request with reserved room and returns its ticket. `done` gets the result, in the
@@ -568,14 +553,24 @@ impl<J: Journal> Queue<J> {
         }
     }
 
-    fn fits(&self, state: &State<J>, bytes: usize) -> bool {
-        let used = state.backlog.bytes;
-        used == 0 || used.saturating_add(bytes) <= self.limits.bytes_max
-    }
-
-    fn count_stall(&self, state: &mut State<J>) {
-        state.stats.stalls += 1;
-        self.journal.stalled();
+    fn wait_for_room<'a>(
+        &self,
+        mut state: MutexGuard<'a, State<J>>,
+        bytes: usize,
+    ) -> Result<MutexGuard<'a, State<J>>, J::Error> {
+        let fits = |backlog: Backlog| {
+            backlog.bytes == 0 || backlog.bytes.saturating_add(bytes) <= self.limits.bytes_max
+        };
+        if !fits(state.backlog) {
+            state.stats.stalls += 1;
+            self.journal.stalled();
+        }
+        while !fits(state.backlog) && !state.failed {
+            self.room.wait(&mut state);
+        }
+        self.check(&state)?;
+        state.backlog.bytes += bytes;
+        Ok(state)
     }
 
     /// Wakes the threads that have work, and no others: a wake-up costs more than a write.
