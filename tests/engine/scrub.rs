@@ -270,7 +270,7 @@ fn query_of_damage_does_not_wait_for_its_record() {
         scope.spawn(|| sender.send(damaged(&storage)));
         let answer = answer.recv_timeout(DEADLINE);
         std::fs::read(&record).unwrap();
-        answer.unwrap();
+        assert_eq!(answer.unwrap(), [FAMILY]);
     });
     assert_eq!(damaged(&storage), [FAMILY]);
 }

@@ -29,9 +29,9 @@ impl RaftLog {
         damage.with_upgraded(|damage| damage.findings += 1);
         let is_new = damage.cause.is_none();
         if is_new {
+            damage.with_upgraded(|damage| damage.cause = Some(error.to_string()));
             log::error!("group {}: {error}", self.group);
             self.shared.snapshots.mark_damaged(self.group);
-            damage.with_upgraded(|damage| damage.cause = Some(error.to_string()));
         }
         drop(damage);
         self.db

@@ -76,15 +76,16 @@ impl Db {
             known.intact_below.clear();
             return false;
         }
-        let mut families = RwLockWriteGuard::downgrade_to_upgradable(families);
+        let suspension = Suspension {
+            cause: cause.clone(),
+            intact_below: Vec::new(),
+        };
+        // Before the I/O, which may stall on this disk: other nodes rely on a store that reports no damage.
+        families.insert(family.to_owned(), suspension);
+        let _changing = RwLockWriteGuard::downgrade_to_upgradable(families);
         self.set_compactions(family, false);
         suspensions.create_file();
         log::error!("compactions of column family {family:?} are suspended: {cause}");
-        let suspension = Suspension {
-            cause,
-            intact_below: Vec::new(),
-        };
-        families.with_upgraded(|families| families.insert(family.to_owned(), suspension));
         true
     }
 

@@ -9,7 +9,7 @@ use crate::files::fs::{DAMAGE_FILE, create_empty, remove_file};
 
 /// The column families whose compactions are suspended.
 ///
-/// Invariants:
+/// Invariants, which hold for a new family once the read that found its damage has returned:
 /// 1. RocksDB starts no compaction in a listed family. It then also ignores the number of the
 ///    family's tables when it decides to delay writes (`GetWriteStallConditionAndCause`).
 /// 2. The damage file exists while a family is listed, unless the disk refused it. An open that finds
