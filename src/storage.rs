@@ -251,6 +251,11 @@ impl RaftStore {
         self.inner.commits.backlog()
     }
 
+    /// Returns [`StoreOptions::write_queue_bytes`]: the bytes of the backlog at which writes wait.
+    pub fn write_queue_bytes(&self) -> usize {
+        self.inner.commits.bytes_max()
+    }
+
     /// Returns how many writes, batches and syncs the group commit has made since the open.
     pub fn commit_stats(&self) -> CommitStats {
         self.inner.commits.stats()

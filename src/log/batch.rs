@@ -143,9 +143,9 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Returns whether the write changes keys of the application, and nothing of its group.
+    /// Returns whether the write has only metadata and keys of the application, which are not kept in memory.
     #[inline]
-    pub(crate) fn is_application_only(&self) -> bool {
+    pub(crate) fn has_only_keys(&self) -> bool {
         let Some(Rest {
             install: None,
             truncate: None,
@@ -155,14 +155,14 @@ impl<'a> Write<'a> {
             create: None,
             compact: None,
             initialize: None,
-            metadata,
+            metadata: _,
             application: _,
         }) = self.rest.as_deref()
         else {
             return false;
         };
         let has_entries = !self.entries.is_empty() || !runs.is_empty();
-        !has_entries && metadata.is_empty() && self.hard_state.is_none() && self.commit.is_none()
+        !has_entries && self.hard_state.is_none() && self.commit.is_none()
     }
 
     /// Makes the snapshot files permanent before the commit: even after a failed write, the record on disk may
@@ -241,6 +241,12 @@ pub(crate) struct Replacement {
 }
 
 impl Staged {
+    /// Returns the changes, unless there is nothing to commit.
+    #[inline]
+    pub(crate) fn to_commit(&self) -> Option<&EncodedBatch> {
+        (!self.is_empty).then_some(&self.changes)
+    }
+
     /// Returns the last index after the write.
     #[inline]
     pub(crate) fn last_index(&self) -> u64 {

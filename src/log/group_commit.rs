@@ -5,8 +5,10 @@
 //! one sync acknowledges everything that was written before it began. [`queue`] defines the order
 //! of writes, syncs and acknowledgements; this module adds the database and the threads.
 
+mod completion;
 pub(crate) mod queue;
 
+use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -20,7 +22,7 @@ use crate::log::batch::Sync;
 use crate::metrics;
 use crate::rocks::db::Db;
 use crate::thread::{join, spawn};
-use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
+use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request, Size};
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
 /// model checker.
@@ -192,6 +194,11 @@ impl GroupCommit {
         self.queue.backlog()
     }
 
+    /// Returns the bytes of the backlog at which submitters wait.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.queue.bytes_max()
+    }
+
     /// Returns the counters since the store was opened.
     pub(crate) fn stats(&self) -> CommitStats {
         self.queue.stats()
@@ -223,27 +230,25 @@ impl GroupCommit {
         self.queue.commit(request(None, durable)).map(|_| ())
     }
 
-    /// Reserves room for `changes`; [`Reserved::submit`] then queues them.
+    /// Reserves room for `changes` as [`Queue::reserve`] does; [`Reserved::submit`] then queues them.
     ///
     /// # Errors
     /// [`Error::Poisoned`]: nothing was or will be written.
     pub(crate) fn reserve(
         &self,
-        changes: Option<Arc<EncodedBatch>>,
-        sync: Sync,
+        changes: Option<&EncodedBatch>,
         submission: Submission,
+        waiting: impl FnMut(&dyn Fn()),
     ) -> Result<Reserved<'_>> {
-        let mut request = request(changes, self.needs_sync(sync));
-        request.caller_writes = submission == Submission::CallerWrites;
-        let fits = if submission == Submission::Bounded {
-            self.queue.reserve(request.bytes).map(|()| true)
-        } else {
-            self.queue.reserve_unbounded(request.bytes)
+        let size = Size {
+            bytes: queued_bytes(changes),
+            is_bounded: submission != Submission::Unbounded,
         };
+        self.queue.reserve(size, waiting)?;
         Ok(Reserved {
             commits: self,
-            request,
-            fits: fits?,
+            size,
+            caller_writes: submission == Submission::CallerWrites,
         })
     }
 
@@ -286,15 +291,24 @@ impl Drop for GroupCommit {
     }
 }
 
-/// Reserved room in the queue for one write.
+/// Reserved room in the queue for one write. The drop returns unused room.
 pub(crate) struct Reserved<'a> {
     commits: &'a GroupCommit,
-    request: Request<DatabaseJournal>,
-    /// Whether the write is within the limit of the queue.
-    pub fits: bool,
+    size: Size,
+    caller_writes: bool,
+}
+
+impl Drop for Reserved<'_> {
+    fn drop(&mut self) {
+        self.commits.queue.release(self.size);
+    }
 }
 
 impl Reserved<'_> {
+    pub(crate) fn suffices_for(&self, changes: Option<&EncodedBatch>) -> bool {
+        queued_bytes(changes) <= self.size.bytes
+    }
+
     /// Submits the write and returns its ticket. `on_durable` gets the result, after the
     /// callbacks of all earlier writes.
     ///
@@ -303,6 +317,8 @@ impl Reserved<'_> {
     /// that the caller can drop it without holding a lock.
     pub(crate) fn submit(
         self,
+        changes: Option<Arc<EncodedBatch>>,
+        sync: Sync,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> std::result::Result<u64, (Error, OnDone<Error>)> {
         let done = Box::new(move |result| {
@@ -310,7 +326,14 @@ impl Reserved<'_> {
                 log::error!("an on_durable callback panicked; its acknowledgement is lost");
             }
         });
-        self.commits.queue.enqueue(self.request, done)
+        let room = ManuallyDrop::new(self);
+        let request = Request {
+            changes,
+            size: room.size,
+            sync: room.commits.needs_sync(sync),
+            caller_writes: room.caller_writes,
+        };
+        room.commits.queue.enqueue(request, done)
     }
 }
 
@@ -321,15 +344,22 @@ pub(crate) enum Submission {
     Bounded,
     /// The caller has a limit of its own.
     Unbounded,
-    /// The caller will call [`GroupCommit::wait_written`], and await the acknowledgement if the queue is full.
+    /// The caller waits for room, and will call [`GroupCommit::wait_written`].
     CallerWrites,
 }
 
+fn queued_bytes(changes: Option<&EncodedBatch>) -> usize {
+    changes.map_or(0, EncodedBatch::capacity) + WRITE_OVERHEAD_BYTES
+}
+
 fn request(changes: Option<Arc<EncodedBatch>>, sync: bool) -> Request<DatabaseJournal> {
-    let bytes = changes.as_ref().map_or(0, |batch| batch.capacity()) + WRITE_OVERHEAD_BYTES;
+    let bytes = queued_bytes(changes.as_deref());
     Request {
         changes,
-        bytes,
+        size: Size {
+            bytes,
+            is_bounded: true,
+        },
         sync,
         caller_writes: false,
     }
@@ -451,7 +481,10 @@ mod tests {
     fn write(changes: &'static str, sync: bool, caller_writes: bool) -> Request<SteppedJournal> {
         Request {
             changes: Some(changes),
-            bytes: 1,
+            size: Size {
+                bytes: 1,
+                is_bounded: true,
+            },
             sync,
             caller_writes,
         }
@@ -462,7 +495,7 @@ mod tests {
         request: Request<SteppedJournal>,
         done: OnDone<Infallible>,
     ) -> u64 {
-        queue.reserve(1).unwrap();
+        queue.reserve(request.size, |wait| wait()).unwrap();
         let accepted = queue.enqueue(request, done);
         accepted.map_err(|(never, _)| never).unwrap()
     }

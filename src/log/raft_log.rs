@@ -9,7 +9,7 @@
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
 //!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
 //!    the disk before it reaches `memory`.
-//! 4. Only blocking writes and bounded submissions wait for the disk while they lock `writer`.
+//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`.
 
 pub(crate) mod damage;
 pub(crate) mod multi_group;
@@ -35,7 +35,7 @@ use crate::log::batch::extension::{self, Keys};
 use crate::log::batch::{self, Effect, IncomingSnapshot, Replacement, Staged, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::entry_cache::{Chunk, EntryCache, Places};
-use crate::log::group_commit::{Committed, GroupCommit, Submission};
+use crate::log::group_commit::{Committed, GroupCommit, Reserved, Submission};
 use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
@@ -55,7 +55,7 @@ pub(crate) struct RaftLog {
     damage: RwLock<KnownDamage>,
 }
 
-/// The damage that reads have found in a group. The group is marked on the disk at least while it has a cause.
+/// The damage that reads have found in a group. The first read marks the group on the disk before it returns.
 #[derive(Default)]
 struct KnownDamage {
     cause: Option<String>,
@@ -338,12 +338,7 @@ impl RaftLog {
         submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
-        self.commits.check_thread()?;
-        let mut writer = self.writer.lock();
-        let staged = self.stage(&mut writer, &write)?;
-        write.keep_files();
-        self.enqueue(writer, staged, submission, on_durable)
-            .map(drop)
+        self.enqueue(write, submission, on_durable).map(drop)
     }
 
     /// Publishes one write in memory, and waits until it is acknowledged. Other writers of the group
@@ -352,61 +347,88 @@ impl RaftLog {
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_beside(&self, write: Write<'_>) -> Result<()> {
-        let (_, outcome) = self.write_on_this_thread(write)?;
-        outcome.recv().unwrap_or_else(|_| Err(self.db.poisoned()))
+        if write.must_sync {
+            // The committer waits for such callers to return, so that they share its next sync.
+            let (_, outcome) = self.enqueue_awaited(write, Submission::Bounded)?;
+            return outcome();
+        }
+        let (ticket, outcome) = self.enqueue_awaited(write, Submission::CallerWrites)?;
+        self.commits.wait_written(ticket);
+        outcome()
     }
 
     /// Publishes one write in memory, and waits until it and all earlier ones are in the WAL,
-    /// though not necessarily synced; in a full queue, until it is acknowledged. Other writers of the group need not
-    /// wait for it.
+    /// though not necessarily synced. Other writers of the group need not wait for it.
     ///
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_unsynced(&self, write: Write<'_>) -> Result<()> {
-        match self.write_on_this_thread(write)? {
-            (true, _) => Ok(()),
-            (false, outcome) => outcome.recv().unwrap_or_else(|_| Err(self.db.poisoned())),
+        let (ticket, outcome) = self.enqueue_awaited(write, Submission::CallerWrites)?;
+        if self.commits.wait_written(ticket) {
+            return Ok(());
+        }
+        outcome()
+    }
+
+    /// Enqueues one write. Returns its ticket, and a function that waits for its acknowledgement.
+    fn enqueue_awaited(
+        &self,
+        write: Write<'_>,
+        submission: Submission,
+    ) -> Result<(u64, impl FnOnce() -> Result<()>)> {
+        // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
+        let (sender, receiver) = mpsc::sync_channel(1);
+        let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
+        let outcome = move || receiver.recv().unwrap_or_else(|_| Err(self.db.poisoned()));
+        Ok((ticket, outcome))
+    }
+
+    /// Stages a write and reserves room for it. The group is unlocked during a wait for room, so the write is
+    /// staged again after one.
+    #[inline]
+    fn stage_with_room(
+        &self,
+        writer: &mut MutexGuard<'_, Keys>,
+        write: &Write<'_>,
+        submission: Submission,
+    ) -> Result<(Staged, Reserved<'_>)> {
+        let mut staged = self.stage(writer, write)?;
+        loop {
+            let mut is_outdated = false;
+            let reserved = self
+                .commits
+                .reserve(staged.to_commit(), submission, |wait| {
+                    is_outdated = true;
+                    MutexGuard::unlocked(writer, wait);
+                })?;
+            if is_outdated {
+                drop(staged);
+                staged = self.stage(writer, write)?;
+            }
+            if reserved.suffices_for(staged.to_commit()) {
+                return Ok((staged, reserved));
+            }
         }
     }
 
-    /// Publishes one write in memory, and writes it unless another thread does. Returns whether it is in the WAL and
-    /// within the limit of the queue, and the receiver of its acknowledgement.
-    fn write_on_this_thread(&self, write: Write<'_>) -> Result<(bool, mpsc::Receiver<Result<()>>)> {
-        self.commits.check_thread()?;
-        let mut writer = self.writer.lock();
-        let staged = self.stage(&mut writer, &write)?;
-        write.keep_files();
-        // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
-        let (sender, outcome) = mpsc::sync_channel(1);
-        let on_durable = move |result| drop(sender.send(result));
-        let (ticket, fits) = self.enqueue(writer, staged, Submission::CallerWrites, on_durable)?;
-        Ok((self.commits.wait_written(ticket) && fits, outcome))
-    }
-
-    /// Publishes one write in memory and queues it. Returns its ticket, and whether it is within the limit of the queue.
+    /// Publishes one write in memory, queues it and returns its ticket.
     fn enqueue(
         &self,
-        writer: MutexGuard<'_, Keys>,
-        staged: Staged,
+        write: Write<'_>,
         submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
-    ) -> Result<(u64, bool)> {
+    ) -> Result<u64> {
+        self.commits.check_thread()?;
+        let mut writer = self.writer.lock();
+        let (staged, reserved) = self.stage_with_room(&mut writer, &write, submission)?;
+        write.keep_files();
         let changes = (!staged.is_empty).then(|| Arc::clone(&staged.changes));
-        let reserved = match self.commits.reserve(changes, staged.sync, submission) {
-            Ok(reserved) => reserved,
-            Err(error) => {
-                // Before the callback, as below.
-                drop(writer);
-                return Err(error);
-            }
-        };
-        let fits = reserved.fits;
 
         // Locked until the state is published: the acknowledgement may run at any time after
         // `submit`, and needs the new state.
         let mut memory = self.shared.memory.write();
         let shared = Arc::clone(&self.shared);
-        let submitted = reserved.submit(move |result: Result<()>| {
+        let submitted = reserved.submit(changes, staged.sync, move |result: Result<()>| {
             if result.is_ok() {
                 acknowledge(&shared);
             }
@@ -423,12 +445,12 @@ impl RaftLog {
         };
         if staged.is_empty {
             memory.pending.push(u64::MAX);
-            return Ok((ticket, fits));
+            return Ok(ticket);
         }
         self.publish_submitted(&mut memory, staged, ticket);
         drop(memory);
         self.cache_budget.trim();
-        Ok((ticket, fits))
+        Ok(ticket)
     }
 
     /// Publishes a write whose callback will [`acknowledge`] it.

@@ -187,8 +187,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless this one has only keys of the
-    /// application and needs no sync.
+    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless the group exists and this one has
+    /// only metadata and keys of the application.
     ///
     /// # Errors
     /// Those of the methods of [`RaftMachineStorage`](crate::RaftMachineStorage) that write one
@@ -196,7 +196,8 @@ impl<'a> Batch<'a> {
     /// failed; the outcome is unknown until the store is reopened, so acknowledge nothing.
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
-        if self.write.is_application_only() && !self.write.must_sync {
+        // Metadata may create its group, which must not be visible before it is durable.
+        if self.write.has_only_keys() && self.log.state(|state| state.creation_id.is_some()) {
             return self.log.write_beside(self.write);
         }
         self.log.write(self.write)
@@ -213,7 +214,7 @@ impl<'a> Batch<'a> {
     /// submitted before it. Use it for data that committed entries can restore: the applied index
     /// with its configuration, the commit, the application's keys.
     ///
-    /// It still waits for earlier syncs when the queue is full
+    /// It still waits when the queue is full
     /// ([`StoreOptions::write_queue_bytes`](crate::StoreOptions::write_queue_bytes)), and once per
     /// memtable, for the switch to a new write-ahead log.
     ///
@@ -244,7 +245,7 @@ impl<'a> Batch<'a> {
     /// ones (rule 16 of `docs/testing.md`).
     ///
     /// Blocks while unacknowledged writes fill [`StoreOptions::write_queue_bytes`];
-    /// [`RaftStore::backlog`] returns their size.
+    /// [`RaftStore::backlog`] returns their size. Writes of the group on other threads may pass this one meanwhile.
     ///
     /// [`StoreOptions::write_queue_bytes`]: crate::StoreOptions::write_queue_bytes
     /// [`RaftStore::backlog`]: crate::RaftStore::backlog
@@ -261,8 +262,8 @@ impl<'a> Batch<'a> {
     /// unacknowledged writes, which stay in memory. Use it on a thread that sends heartbeats: other writers of the
     /// store can fill the queue at any time.
     ///
-    /// It still waits for a [`write`](Batch::write) or a blocked `submit` of the same group on another thread,
-    /// also for those of a [`StoreBatch`](crate::StoreBatch).
+    /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
+    /// and for a [`StoreBatch`](crate::StoreBatch) with the group.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).

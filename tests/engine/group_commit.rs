@@ -493,78 +493,115 @@ fn submitters_block_while_the_queue_is_full() {
     assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
 }
 
+fn small_queue() -> StoreOptions {
+    let mut options = unsynced();
+    (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
+    options
+}
+
+/// Runs `write` until it waits in a full queue, then `meanwhile`. The log ends at 3, after a snapshot at 1.
+fn write_in_full_queue(
+    storage: &RaftMachineStorage,
+    write: fn(&RaftMachineStorage) -> Result<()>,
+    meanwhile: impl FnOnce() + Send,
+) -> Result<()> {
+    let (store, conf_state) = (storage.store(), (vec![1], vec![]).into());
+    storage.append(&entries(1..4, 1)).unwrap();
+    storage.create_snapshot(1, &conf_state, b"").unwrap();
+    thread::scope(|scope| {
+        let release = hold_up(storage);
+        let large = storage.batch().put("data", "large", vec![7; 100 << 10]);
+        large.submit(drop).unwrap();
+        let full = store.backlog();
+        let writer = scope.spawn(|| write(storage));
+        until_blocking("a stall", || {
+            (store.commit_stats().stalls == 1).then_some(())
+        });
+        assert_eq!(store.backlog(), full);
+        let other = scope.spawn(meanwhile);
+        until_blocking("the other write", || other.is_finished().then_some(()));
+        assert!(!writer.is_finished());
+        drop(release);
+        writer.join().unwrap()
+    })
+}
+
 /// Each of these writers locked its group while it waited for the disk, and so blocked the thread of raft.
 #[test]
 fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
-    let writers: [fn(&RaftMachineStorage) -> Result<()>; 4] = [
+    let writers: [fn(&RaftMachineStorage) -> Result<()>; 8] = [
         |storage| storage.batch().put("data", "key", "value").write(),
+        |storage| storage.batch().put("data", "", "").must_sync(true).write(),
+        |storage| storage.batch().put_metadata("name", "value").write(),
+        |storage| storage.batch().put_metadata("name", "value").submit(drop),
         |storage| storage.batch().applied_index(2).write_unsynced(),
         |storage| storage.create_snapshot(2, &storage.conf_state(), b"state"),
+        |storage| storage.create_snapshot(2, &storage.conf_state(), &vec![7; 2 << 20]),
         |storage| storage.compact(2),
     ];
     for write in writers {
         let dir = tempfile::tempdir().unwrap();
-        let mut options = unsynced();
-        (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
-        let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
-        let mut log = entries(1..3, 1);
-        storage.append(&log).unwrap();
-        storage
-            .create_snapshot(1, &(vec![1], vec![]).into(), b"")
-            .unwrap();
-        log.extend((3..5).map(|index| entry(index, 1, vec![7; 100 << 10])));
-        let submit = |at: usize| {
-            storage
-                .batch()
-                .entries(&log[at..=at])
-                .submit_unbounded(drop)
-        };
-        let queued = |writes| {
-            until_blocking("a queued write", || {
-                (storage.store().backlog().writes == writes).then_some(())
-            });
-        };
-        thread::scope(|scope| {
-            let _release = hold_up(&storage);
-            let held = storage.store().backlog().writes;
-            scope.spawn(|| submit(2).unwrap());
-            queued(held + 1);
-            scope.spawn(|| write(&storage).unwrap());
-            queued(held + 2);
-            scope.spawn(|| submit(3).unwrap());
-            queued(held + 3);
-        });
+        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        let log = entries(2..5, 1);
+        let append = storage.batch().entries(&log[2..]);
+        write_in_full_queue(&storage, write, || append.submit_unbounded(drop).unwrap()).unwrap();
+        assert_eq!(storage.last_index().unwrap(), 4);
         drop(storage);
-        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
-        assert_eq!(storage.read_entries(2..5, None).unwrap(), log[1..]);
+        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        assert_eq!(storage.read_entries(2..5, None).unwrap(), log);
     }
 }
 
 #[test]
-fn unsynced_write_in_a_full_queue_returns_after_the_earlier_writes() {
+fn blocking_write_waits_for_room() {
     let dir = tempfile::tempdir().unwrap();
-    let mut options = unsynced();
-    (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
-    let write = |key| {
-        storage
-            .batch()
-            .put("data", key, vec![7; 100 << 10])
-            .write_unsynced()
-    };
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    write_in_full_queue(&storage, |storage| storage.append(&entries(4..5, 1)), || ()).unwrap();
+}
+
+#[test]
+fn write_that_is_refused_after_its_wait_returns_its_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let newer = storage.batch().applied_index(3);
+    let refused = write_in_full_queue(
+        &storage,
+        |storage| storage.batch().applied_index(2).write_unsynced(),
+        || newer.submit_unbounded(drop).unwrap(),
+    );
+    assert!(matches!(refused, Err(Error::AppliedOutOfDate { .. })));
+    storage.sync().unwrap();
+    assert_eq!(storage.store().backlog().bytes, 0);
+}
+
+#[test]
+fn write_that_grows_during_its_wait_deletes_the_new_tail() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let tail = entries(4..60, 1);
+    let append = storage.batch().entries(&tail);
+    let written = write_in_full_queue(
+        &storage,
+        |storage| storage.batch().entries(&entries(4..5, 2)).submit(drop),
+        || append.submit_unbounded(drop).unwrap(),
+    );
+    written.and_then(|()| storage.sync()).unwrap();
+    assert_eq!(storage.store().backlog().bytes, 0);
+    drop(storage);
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    assert_eq!((storage.last_index(), storage.term(4)), (Ok(4), Ok(2)));
+}
+
+#[test]
+fn unbounded_submissions_starve_no_other_writer() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let large = || storage.batch().put("data", "key", vec![7; 100 << 10]);
     thread::scope(|scope| {
-        let release = hold_up(&storage);
-        let (callback, earlier) = report();
-        storage.batch().submit(callback).unwrap();
-        let writer = scope.spawn(move || write("first").map(|()| earlier.try_recv().is_ok()));
-        let written =
-            |key| until_blocking(key, || storage.store().database().get("data", key).unwrap());
-        written("first");
-        // A writer that does not wait has the time of this write to return.
-        scope.spawn(move || write("second").unwrap());
-        written("second");
-        drop(release);
-        assert!(writer.join().unwrap().unwrap());
+        let _release = hold_up(&storage);
+        large().submit_unbounded(drop).unwrap();
+        let writer = scope.spawn(|| large().submit(drop).unwrap());
+        until_blocking("the submission", || writer.is_finished().then_some(()));
     });
 }
 

@@ -10,6 +10,8 @@
     reason = "a test may stop"
 )]
 
+#[path = "../../src/log/group_commit/completion.rs"]
+mod completion;
 #[allow(dead_code, reason = "the crate uses all of it")]
 #[path = "../../src/log/group_commit/queue.rs"]
 mod queue;
@@ -18,10 +20,12 @@ mod sync;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use queue::{Journal, Limits, Queue, Request};
+use queue::{Journal, Limits, Queue, Request, Size};
 use raft_rocks_testkit::environment::var;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
+
+const BYTES_MAX: usize = 100;
 
 /// The number of a thread, and of its write.
 type Id = (usize, usize);
@@ -100,6 +104,17 @@ impl Journal for Arc<Memory> {
         thread::yield_now();
         round < 1
     }
+
+    fn backlog_is(&self, backlog: queue::Backlog) {
+        let (mut bounded, mut unbounded) = (BYTES_MAX, 0);
+        for write in self.scripts.iter().flatten() {
+            match write.way {
+                Way::Unbounded => unbounded += write.bytes,
+                _ => bounded = bounded.max(write.bytes),
+            }
+        }
+        assert!(backlog.bytes <= bounded + unbounded, "{backlog:?}");
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -108,6 +123,8 @@ enum Way {
     Submit,
     /// Submits the write without waiting for room.
     Unbounded,
+    /// Returns its room once before it submits, like a write that has grown during its wait.
+    Restage,
     /// Submits the write, and waits until it is in the journal.
     Attend,
 }
@@ -177,7 +194,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
         fails_at,
     });
     let limits = Limits {
-        bytes_max: 100,
+        bytes_max: BYTES_MAX,
         merge_bytes_max: 60,
     };
     let queue = Arc::new(Queue::new(Arc::clone(&memory), limits));
@@ -229,7 +246,10 @@ fn play(
 ) {
     let request = Request {
         changes: Some(id),
-        bytes: write.bytes,
+        size: Size {
+            bytes: write.bytes,
+            is_bounded: !matches!(write.way, Way::Unbounded),
+        },
         sync: write.sync,
         caller_writes: matches!(write.way, Way::Attend),
     };
@@ -246,13 +266,12 @@ fn play(
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
-        Way::Submit | Way::Unbounded | Way::Attend => {
-            let reserved = if matches!(write.way, Way::Submit) {
-                queue.reserve(write.bytes)
-            } else {
-                queue.reserve_unbounded(write.bytes).map(drop)
-            };
-            if let Err(refused) = reserved {
+        Way::Submit | Way::Unbounded | Way::Restage | Way::Attend => {
+            let reserve = || queue.reserve(request.size, |wait| wait());
+            if matches!(write.way, Way::Restage) && reserve().is_ok() {
+                queue.release(request.size);
+            }
+            if let Err(refused) = reserve() {
                 let _ = answered(Err(refused));
                 return;
             }
@@ -326,7 +345,7 @@ fn explore(scripts: Vec<Vec<Write>>) {
     }
 }
 
-use Way::{Attend, Commit, Submit, Unbounded};
+use Way::{Attend, Commit, Restage, Submit, Unbounded};
 
 #[test]
 fn concurrent_blocking_writes_keep_the_invariants() {
@@ -382,5 +401,14 @@ fn writes_beyond_the_limit_keep_the_invariants() {
         vec![write(Unbounded, true, 90), write(Unbounded, true, 90)],
         vec![write(Submit, true, 60), write(Submit, false, 150)],
         vec![write(Attend, false, 150), write(Commit, true, 60)],
+    ]);
+}
+
+#[test]
+fn writers_of_every_kind_keep_the_limit() {
+    explore(vec![
+        vec![write(Restage, true, 60), write(Commit, true, 60)],
+        vec![write(Attend, false, 60), write(Submit, true, 60)],
+        vec![write(Commit, false, 60), write(Restage, false, 60)],
     ]);
 }

@@ -39,7 +39,7 @@ pub struct HostOptions {
     /// disk. Further ones are dropped, but not heartbeats and votes. Default: 32 MiB.
     pub received_bytes_max: usize,
     /// Bytes of entries in the log that are not durable yet; proposals and received entries wait
-    /// beyond it. Above the store's `write_queue_bytes`, machines in the store wait for syncs. Default: 16 MiB.
+    /// beyond it. At most half of the store's `write_queue_bytes`: the rest is for the machines. Default: 16 MiB.
     pub unpersisted_bytes_max: usize,
 }
 

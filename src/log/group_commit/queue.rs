@@ -30,7 +30,8 @@
 //!    return an error. The first one returns the cause, the others the journal's refusal.
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
 //! 7. Unacknowledged requests hold at most `bytes_max` bytes, unless there is only one; further
-//!    submitters wait for room.
+//!    submitters wait for room. Unbounded requests are exempt: their caller has a limit of its own. They
+//!    take room from the others, but one of those is always accepted, so they starve no submitter.
 //! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
@@ -39,6 +40,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::completion::Completion;
 use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering};
 
 /// The log that a queue writes to: the database, or a model of it.
@@ -78,12 +80,19 @@ pub(crate) type OnDone<E> = Box<dyn FnOnce(Result<(), E>) + Send>;
 pub(crate) struct Request<J: Journal> {
     /// `None` writes nothing: the request only waits for the earlier ones, or for a sync.
     pub changes: Option<J::Changes>,
-    /// The memory it holds until it is acknowledged.
-    pub bytes: usize,
+    pub size: Size,
     /// Whether its acknowledgement has to wait for a sync.
     pub sync: bool,
     /// Whether the caller will call [`Queue::wait_written`], so that no thread has to be woken.
     pub caller_writes: bool,
+}
+
+/// The memory that a request holds until it is acknowledged.
+#[derive(Clone, Copy)]
+pub(crate) struct Size {
+    pub bytes: usize,
+    /// Whether the request has to wait for room.
+    pub is_bounded: bool,
 }
 
 /// Limits of the queue, in bytes.
@@ -169,6 +178,8 @@ struct State<J: Journal> {
     expected_ticket: u64,
     /// All accepted requests, plus the room reserved for submitters that are about to enqueue.
     backlog: Backlog,
+    /// The number of bounded requests and reservations in `backlog`.
+    bounded: usize,
     last_ticket: u64,
     writing: bool,
     syncing: bool,
@@ -199,6 +210,7 @@ impl<J: Journal> State<J> {
             inline: false,
             expected_ticket: 0,
             backlog: Backlog::default(),
+            bounded: 0,
             last_ticket: 0,
             writing: false,
             syncing: false,
@@ -207,6 +219,16 @@ impl<J: Journal> State<J> {
             closed: false,
             stats: CommitStats::default(),
         }
+    }
+
+    fn take_room(&mut self, size: Size) {
+        self.backlog.bytes += size.bytes;
+        self.bounded += usize::from(size.is_bounded);
+    }
+
+    fn free_room(&mut self, size: Size) {
+        self.backlog.bytes -= size.bytes;
+        self.bounded -= usize::from(size.is_bounded);
     }
 
     /// Returns whether no request is being written, synced or acknowledged.
@@ -228,11 +250,11 @@ impl<J: Journal> State<J> {
         }
         let mut bytes = 0;
         while let Some(next) = self.queued.front() {
-            bytes += next.request.bytes;
+            bytes += next.request.size.bytes;
             if bytes > bytes_max && !batch.is_empty() {
                 break;
             }
-            self.queued_bytes -= next.request.bytes;
+            self.queued_bytes -= next.request.size.bytes;
             batch.extend(self.queued.pop_front());
         }
         batch
@@ -342,12 +364,17 @@ impl<J: Journal> Queue<J> {
     where
         J::Error: Send + 'static,
     {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         self.check(&state)?;
         if state.is_quiet() && state.queued.is_empty() {
             return self.commit_inline(state, request);
         }
-        let mut state = self.wait_for_room(state, request.bytes)?;
+        if !self.fits(&state, request.size) {
+            self.count_stall(&mut state);
+            self.wait_until_fits(&mut state, request.size);
+            self.check(&state)?;
+        }
+        state.take_room(request.size);
         let completion = Arc::new(Completion::new());
         let completed = Arc::clone(&completion);
         let done = Box::new(move |result| completed.set(result));
@@ -356,12 +383,34 @@ impl<J: Journal> Queue<J> {
         completion.wait().map(|()| ticket)
     }
 
-    /// Waits for room for `bytes` and reserves it for the [`Queue::enqueue`] that has to follow.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<(), J::Error> {
-        let state = self.state.lock();
+    /// Reserves room for the [`Queue::enqueue`] or [`Queue::release`] that has to follow. Each wait is a call of
+    /// `waiting` with a function that it has to run. No room is reserved meanwhile, so it may release and take locks.
+    pub(crate) fn reserve(
+        &self,
+        size: Size,
+        mut waiting: impl FnMut(&dyn Fn()),
+    ) -> Result<(), J::Error> {
+        let mut state = self.state.lock();
         self.check(&state)?;
-        drop(self.wait_for_room(state, bytes)?);
+        if !self.fits(&state, size) {
+            self.count_stall(&mut state);
+        }
+        while !self.fits(&state, size) {
+            drop(state);
+            waiting(&|| self.wait_until_fits(&mut self.state.lock(), size));
+            state = self.state.lock();
+            self.check(&state)?;
+        }
+        state.take_room(size);
         Ok(())
+    }
+
+    /// Returns reserved room that no request will use.
+    pub(crate) fn release(&self, size: Size) {
+        let mut state = self.state.lock();
+        state.free_room(size);
+        self.journal.backlog_is(state.backlog);
+        self.room.notify_all();
     }
 
     /// Queues a request with reserved room and returns its ticket. `done` gets the result, in the
@@ -377,7 +426,7 @@ impl<J: Journal> Queue<J> {
     ) -> Result<u64, (J::Error, OnDone<J::Error>)> {
         let mut state = self.state.lock();
         if let Err(refusal) = self.check(&state) {
-            state.backlog.bytes -= request.bytes;
+            state.free_room(request.size);
             return Err((refusal, done));
         }
         Ok(self.push(&mut state, request, done))
@@ -410,7 +459,7 @@ impl<J: Journal> Queue<J> {
         let ticket = self.next_ticket(state);
         let caller_writes = request.caller_writes;
         state.backlog.writes += 1;
-        state.queued_bytes += request.bytes;
+        state.queued_bytes += request.size.bytes;
         state.queued.push_back(Accepted {
             ticket,
             request,
@@ -553,24 +602,20 @@ impl<J: Journal> Queue<J> {
         }
     }
 
-    fn wait_for_room<'a>(
-        &self,
-        mut state: MutexGuard<'a, State<J>>,
-        bytes: usize,
-    ) -> Result<MutexGuard<'a, State<J>>, J::Error> {
-        let fits = |backlog: Backlog| {
-            backlog.bytes == 0 || backlog.bytes.saturating_add(bytes) <= self.limits.bytes_max
-        };
-        if !fits(state.backlog) {
-            state.stats.stalls += 1;
-            self.journal.stalled();
+    fn fits(&self, state: &State<J>, size: Size) -> bool {
+        let bytes = state.backlog.bytes.saturating_add(size.bytes);
+        bytes <= self.limits.bytes_max || state.bounded == 0 || !size.is_bounded
+    }
+
+    fn wait_until_fits(&self, state: &mut MutexGuard<'_, State<J>>, size: Size) {
+        while !self.fits(state, size) && !state.failed {
+            self.room.wait(state);
         }
-        while !fits(state.backlog) && !state.failed {
-            self.room.wait(&mut state);
-        }
-        self.check(&state)?;
-        state.backlog.bytes += bytes;
-        Ok(state)
+    }
+
+    fn count_stall(&self, state: &mut State<J>) {
+        state.stats.stalls += 1;
+        self.journal.stalled();
     }
 
     /// Wakes the threads that have work, and no others: a wake-up costs more than a write.
@@ -637,7 +682,7 @@ impl<J: Journal> Queue<J> {
         // Not under the lock.
         drop(changes);
         let ticket = batch.back().map_or(0, |last| last.ticket);
-        let bytes = batch.iter().map(|a| a.request.bytes).sum::<usize>();
+        let bytes = batch.iter().map(|a| a.request.size.bytes).sum::<usize>();
         let mut state = self.state.lock();
         state.writing = false;
         state.unsynced_bytes += bytes;
@@ -732,7 +777,9 @@ impl<J: Journal> Queue<J> {
             state.rounds = 0;
         }
         state.backlog.writes -= completed.len();
-        state.backlog.bytes -= completed.iter().map(|a| a.request.bytes).sum::<usize>();
+        for accepted in &completed {
+            state.free_room(accepted.request.size);
+        }
         self.journal.backlog_is(state.backlog);
         self.room.notify_all();
         drop(state);
@@ -747,35 +794,5 @@ impl<J: Journal> Queue<J> {
         state.acknowledging = false;
         state.keep(completed);
         state
-    }
-}
-
-/// Hands the result of a write to the blocking caller.
-struct Completion<E> {
-    result: Mutex<Option<Result<(), E>>>,
-    is_set: Condvar,
-}
-
-impl<E> Completion<E> {
-    fn new() -> Self {
-        Completion {
-            result: Mutex::new(None),
-            is_set: Condvar::new(),
-        }
-    }
-
-    fn set(&self, result: Result<(), E>) {
-        *self.result.lock() = Some(result);
-        self.is_set.notify_one();
-    }
-
-    fn wait(&self) -> Result<(), E> {
-        let mut result = self.result.lock();
-        loop {
-            if let Some(result) = result.take() {
-                return result;
-            }
-            self.is_set.wait(&mut result);
-        }
     }
 }

@@ -184,9 +184,8 @@ impl<'a> MultiGroupWrite<'a> {
     /// # Errors
     /// As there. `on_durable` is then dropped while the groups are locked.
     pub(crate) fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        let reserved = self
-            .commits
-            .reserve(self.joined(), self.sync, Submission::Bounded)?;
+        let (commits, changes) = (self.commits, self.joined());
+        let reserved = commits.reserve(changes.as_deref(), Submission::Bounded, |wait| wait())?;
         let (members, destroyed) = (self.members, self.destroyed);
         let changed = self.staged.iter().filter_map(|(at, _)| members.get(*at));
         let changed: Vec<_> = changed.map(|of| Arc::clone(&of.log.shared)).collect();
@@ -194,7 +193,7 @@ impl<'a> MultiGroupWrite<'a> {
         // Locked until the states are published, which the acknowledgement needs.
         let memories = members.iter().map(|of| of.log.shared.memory.write());
         let mut memories: Vec<_> = memories.collect();
-        let submitted = reserved.submit(move |result: Result<()>| {
+        let submitted = reserved.submit(changes, self.sync, move |result: Result<()>| {
             if result.is_ok() {
                 changed.iter().for_each(|shared| acknowledge(shared));
                 remove_files(&snapshots, &destroyed);

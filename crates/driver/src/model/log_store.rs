@@ -1,13 +1,13 @@
 //! The log store that a node runs on, and its implementation by `raft-rocks`.
 
 use std::io;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, Ready};
 use raft_rocks::rocksdb::PrefixRange;
 use raft_rocks::{
-    Batch, Error, RaftMachineStorage, Result, SnapshotReader, SnapshotWriter, StagedSnapshot,
+    Batch, RaftMachineStorage, Result, SnapshotReader, SnapshotWriter, StagedSnapshot,
 };
 
 use crate::model::ids::GroupId;
@@ -66,6 +66,11 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
 
     /// Returns the id of the group, which is the same on all members.
     fn group_id(&self) -> GroupId;
+
+    /// Returns the bytes of writes that are not durable at which machines wait. By default they never do.
+    fn write_queue_bytes(&self) -> usize {
+        usize::MAX
+    }
 
     /// Submits the content of a `Ready` as one atomic, synced write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
@@ -166,6 +171,10 @@ impl LogStore for RaftMachineStorage {
         RaftMachineStorage::group_id(self)
     }
 
+    fn write_queue_bytes(&self) -> usize {
+        self.store().write_queue_bytes()
+    }
+
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -197,17 +206,8 @@ impl LogStore for RaftMachineStorage {
         with_writes(batch, self, writes).write_unsynced()
     }
 
-    /// As [`Batch::write`], but the raft task does not wait for the sync when it writes to the
-    /// same group meanwhile.
     fn write(&self, writes: &Writes) -> Result<()> {
-        let (sender, durable) = mpsc::channel();
-        with_writes(self.batch(), self, writes)
-            .must_sync(true)
-            .submit_unbounded(move |result| drop(sender.send(result)))?;
-        let lost = |_| Error::Poisoned {
-            cause: "the store dropped a write without a result".into(),
-        };
-        durable.recv().map_err(lost)?
+        with_writes(self.batch().must_sync(true), self, writes).write()
     }
 
     fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {

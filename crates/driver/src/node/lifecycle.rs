@@ -162,6 +162,10 @@ impl Host {
         options
             .check(self.options().tick)
             .map_err(|(name, rule)| invalid(name, rule))?;
+        if self.options().unpersisted_bytes_max > store.write_queue_bytes() / 2 {
+            let rule = "must be at most half of the store's write_queue_bytes";
+            return Err(invalid("unpersisted_bytes_max", rule));
+        }
         let (group, incarnation) = (store.group_id(), u64::from_be_bytes(random()?));
         let place = self.register(group, incarnation, options);
         let place = place.ok_or(StartError::GroupInUse(group))?;

@@ -114,6 +114,8 @@ fn contradictory_options_are_refused_before_anything_is_written() {
     assert_eq!(refused(|o| o.peer.inflight_max = 0), "peer.inflight_max");
     assert_eq!(refused(|o| o.peer.request_ticks = 0), "peer.request_ticks");
     assert_eq!(refused(|o| o.host.apply_threads = 0), "apply_threads");
+    let name = refused(|o| o.host.unpersisted_bytes_max = 33 << 20);
+    assert_eq!(name, "unpersisted_bytes_max");
     let name = refused(|o| o.peer.uncommitted_bytes_max = 1);
     assert_eq!(name, "peer.uncommitted_bytes_max");
     assert_eq!(cluster.store(1).store().groups().unwrap(), [0; 0]);

@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// The host's limit holds for all groups together, also if it exceeds that of the store.
+/// The host's limit holds for all groups together.
 #[tokio::test]
 async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats() {
     const GROUPS: u64 = 8;
     let mut hosts = Hosts::new(2, |options, store| {
-        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 64 << 10);
+        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 1 << 20);
         options.request_bytes_max = 2 << 20;
     });
     hosts.options.peer.request_ticks = 100_000;
