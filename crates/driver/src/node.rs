@@ -35,8 +35,8 @@ struct Running<M> {
 impl<M> Drop for Running<M> {
     fn drop(&mut self) {
         self.mailbox.close(Error::ShutDown);
-        let is_on_runtime =
-            Handle::try_current().is_ok_and(|current| current.id() == self.host.0.runtime.id());
+        let executor = self.host.0.executor.handle.id();
+        let is_on_runtime = Handle::try_current().is_ok_and(|current| current.id() == executor);
         // There it could wait for itself.
         if IS_HOST_THREAD.get() || is_on_runtime {
             return;

@@ -73,7 +73,9 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                         _ => jobs.push_back(Job::Apply(committed)),
                     })
                 }
-                Action::Restore => self.call(Queue::Machine, Self::restore),
+                Action::Restore => self.call(Queue::Machine, |group| {
+                    group.report(group.applier.lock().restore()?)
+                }),
                 Action::MakeSnapshot => self.call(Queue::Machine, Self::make_snapshot),
                 Action::Compact(to) => self.call(Queue::Store, move |group| group.compact(to)),
                 Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
@@ -161,10 +163,6 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             });
         }
         self.report(progress)
-    }
-
-    fn restore(self: &Arc<Self>) -> Result<()> {
-        self.report(self.applier.lock().restore()?)
     }
 
     /// Reports the progress to the replica, and responds from this thread.

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::mailbox::Mailbox;
@@ -44,8 +43,7 @@ pub(crate) struct HostState {
     transport: Arc<dyn Transport>,
     pub groups: RwLock<HashMap<GroupId, Arc<Mailbox>>>,
     pub recovery: RwLock<Option<RecoveryHandler>>,
-    pub runtime: Handle,
-    _own_runtime: Option<Threads>,
+    pub executor: Threads,
     pub apply_pool: Threads,
     pub snapshot_pool: Threads,
     /// Stores identities and ends groups, which must not wait for snapshots.
@@ -78,16 +76,11 @@ pub struct HostStatus {
 impl Host {
     /// Creates a host with checked options.
     pub(crate) fn start(transport: Arc<dyn Transport>, options: HostOptions) -> Result<Self> {
-        let (runtime, _own_runtime) = match &options.runtime {
-            Some(runtime) => (runtime.clone(), None),
-            None => Threads::executor("raft").map(|own| (own.handle.clone(), Some(own)))?,
-        };
         Ok(Host(Arc::new(HostState {
             transport,
             groups: RwLock::default(),
             recovery: RwLock::default(),
-            runtime,
-            _own_runtime,
+            executor: Threads::executor(options.runtime.as_ref())?,
             apply_pool: Threads::pool("raft-apply", options.apply_threads)?,
             snapshot_pool: Threads::pool("raft-snapshot", options.snapshot_threads)?,
             control_pool: Threads::pool("raft-control", 2)?,

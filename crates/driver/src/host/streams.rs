@@ -67,7 +67,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         };
         place.insert((stream, sender));
         let group = Arc::clone(self);
-        self.place.host.0.runtime.spawn(async move {
+        self.place.host.0.executor.handle.spawn(async move {
             let sent = group.stream(&message, stream, &envelope, frames).await;
             let sent = sent.inspect_err(|e| {
                 log::info!(

@@ -71,9 +71,8 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         store,
         place,
     });
-    let (weak, runtime) = (Arc::downgrade(&group), group.place.host.0.runtime.clone());
-    let task = Task(Some(group));
-    runtime.spawn(async move { task.run().await });
+    let (weak, host) = (Arc::downgrade(&group), group.place.host.clone());
+    host.0.executor.handle.spawn(Task(Some(group)).run());
     Ok(Box::new(move |query| {
         let Some(group) = weak.upgrade() else { return };
         group.call(Queue::Machine, |group| {
@@ -88,7 +87,7 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
 struct Task<S: LogStore, M: StateMachine>(Option<Arc<Group<S, M>>>);
 
 impl<S: LogStore, M: StateMachine> Task<S, M> {
-    async fn run(&self) {
+    async fn run(self) {
         let Some(group) = &self.0 else { return };
         let (host, mailbox) = (&group.place.host, &group.place.mailbox);
         let mut next_tick = host.tick_after(Instant::now());

@@ -25,10 +25,14 @@ impl Threads {
         Threads::start(name, builder.max_blocking_threads(threads))
     }
 
-    /// Starts one thread for tasks.
-    pub(crate) fn executor(name: &'static str) -> Result<Self> {
+    /// Uses the caller's runtime for tasks, or starts one thread.
+    pub(crate) fn executor(given: Option<&Handle>) -> Result<Self> {
+        if let Some(handle) = given.cloned() {
+            let runtime = None;
+            return Ok(Threads { runtime, handle });
+        }
         let mut builder = Builder::new_multi_thread();
-        Threads::start(name, builder.worker_threads(1).enable_time())
+        Threads::start("raft", builder.worker_threads(1).enable_time())
     }
 
     fn start(name: &'static str, builder: &mut Builder) -> Result<Self> {

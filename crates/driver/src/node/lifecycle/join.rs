@@ -28,7 +28,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
         let host = self.host().clone();
         // The caller's runtime may have no timers.
-        let joined = host.0.runtime.clone().spawn(async move {
+        let joined = host.0.executor.handle.clone().spawn(async move {
             let pool = &host.0.snapshot_pool;
             let (builder, node) = pool
                 .run(move || self.describe_newcomer().map(|node| (self, node)))
