@@ -430,11 +430,11 @@ fn created_certificates_authenticate_nodes() {
     assert_eq!(code, Some(1), "it must not overwrite the first one: {text}");
 
     let file = |name: &str| certs.join(name).to_str().unwrap().to_owned();
-    let flags = |of: &str| {
+    let flags = |party: &str| {
         let [ca, cert, key] = [
             file("ca.pem"),
-            file(&format!("{of}.pem")),
-            file(&format!("{of}.key")),
+            file(&format!("{party}.pem")),
+            file(&format!("{party}.key")),
         ];
         ["--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key].map(str::to_owned)
     };

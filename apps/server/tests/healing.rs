@@ -143,7 +143,7 @@ async fn entries_are_copied_from_members_that_start_later() {
 fn flip(dir: &Path, extension: &str, fill: u8) {
     let files = fs::read_dir(dir.join("store/db")).unwrap();
     let files = files.map(|file| file.unwrap().path());
-    let mut files = files.filter(|path| path.extension().is_some_and(|of| of == extension));
+    let mut files = files.filter(|path| path.extension().is_some_and(|found| found == extension));
     let flipped = files.find_map(|path| {
         let mut bytes = fs::read(&path).unwrap();
         let at = bytes.windows(64).position(|part| part == [fill; 64])?;
@@ -276,7 +276,7 @@ async fn node_without_others_deletes_damaged_entries() {
     damage(&dir, &[5, 9]);
     let snapshots = fs::read_dir(dir.join("store/snapshots")).unwrap();
     let files = snapshots.map(|file| file.unwrap().path());
-    let mut files = files.filter(|path| path.extension().is_some_and(|of| of == "snap"));
+    let mut files = files.filter(|path| path.extension().is_some_and(|found| found == "snap"));
     fs::write(files.next().unwrap(), "damaged").unwrap();
     cluster.start(1).await;
     let status = cluster.nodes[&1].node().status().await.unwrap().raft;

@@ -553,7 +553,8 @@ fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) {
                     (0..rng.usize(..3)).map(|_| condition(rng, model)).collect();
                 let otherwise = [operation(rng, model.time)];
                 let command = encode_transaction(&conditions, &operations, &otherwise);
-                let holds = |of: &Condition| model.version(&of.key) == of.version;
+                let holds =
+                    |condition: &Condition| model.version(&condition.key) == condition.version;
                 if conditions.iter().all(holds) {
                     results.push(OperationResult::Done);
                 } else {
@@ -779,7 +780,8 @@ fn watches_do_not_influence_digests() {
         let command = [encode(&[operation])];
         one.apply(&command);
         other.apply(&command);
-        let checksums = [&mut one, &mut other].map(|of| of.machine().take_read_checksum());
+        let checksums =
+            [&mut one, &mut other].map(|replica| replica.machine().take_read_checksum());
         assert_eq!(checksums[0], checksums[1]);
         was_changed.push(watch.has_changed());
     }

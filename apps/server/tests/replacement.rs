@@ -26,9 +26,9 @@ type Text = Option<String>;
 type Damage = fn(&Path);
 
 /// Waits until three voters remain, and returns their ids.
-async fn voters(cluster: &Cluster, on: u64) -> Vec<u64> {
+async fn voters(cluster: &Cluster, asked: u64) -> Vec<u64> {
     until("three voters", || async {
-        let status = cluster.nodes[&on].node().status().await.unwrap().raft;
+        let status = cluster.nodes[&asked].node().status().await.unwrap().raft;
         let mut voters = status.conf_state.get_voters().to_vec();
         voters.sort_unstable();
         let is_final = voters.len() == 3 && status.membership.nodes.len() == 3;
@@ -300,7 +300,7 @@ async fn replaced_node_can_force_new_cluster() {
 fn damage_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
     let tables = fs::read_dir(dir.join("store/db")).unwrap();
     let tables = tables.map(|file| file.unwrap().path());
-    let tables = tables.filter(|path| path.extension().is_some_and(|of| of == "sst"));
+    let tables = tables.filter(|path| path.extension().is_some_and(|found| found == "sst"));
     let read = tables.map(|path| (fs::read(&path).unwrap(), path));
     let key = b"/raft/entry/";
     let is_wanted = |bytes: &[u8]| bytes.windows(key.len()).any(|part| part == key) == is_of_log;

@@ -56,8 +56,8 @@ async fn metrics_cover_store_and_server() {
     assert!(get("commands_total") >= 20.0);
     assert!(of_follower["raft_rocks_appended_entries_total"] >= 20.0);
     assert!(of_follower["raft_rocks_sync_seconds_count"] >= 20.0);
-    let lag = |of: &BTreeMap<String, f64>| {
-        let lags = of.keys();
+    let lag = |metrics: &BTreeMap<String, f64>| {
+        let lags = metrics.keys();
         lags.filter(|name| name.starts_with("raft_rocks_server_peer_lag_entries"))
             .count()
     };

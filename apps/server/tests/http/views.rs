@@ -258,7 +258,7 @@ async fn page_and_openapi_document_are_served() {
     assert_eq!(paths["/backup"]["get"]["security"], value!([{}]));
     let operations = paths.values().flat_map(|path| path.as_object().unwrap());
     let mut ids: Vec<_> = operations
-        .map(|(_, of)| of["operationId"].as_str().unwrap())
+        .map(|(_, operation)| operation["operationId"].as_str().unwrap())
         .collect();
     let count = ids.len();
     ids.sort_unstable();

@@ -129,7 +129,9 @@ impl Cluster {
 
     pub async fn start(mut self, ids: &[u64]) -> Self {
         let builders: Vec<_> = ids.iter().map(|id| (*id, self.builder(*id))).collect();
-        let infos = builders.iter().map(|(id, of)| of.node_info(*id).unwrap());
+        let infos = builders
+            .iter()
+            .map(|(id, builder)| builder.node_info(*id).unwrap());
         let members: Vec<NodeInfo> = infos.collect();
         for (id, builder) in builders {
             let node = builder.bootstrap_with(id, CLUSTER_ID, members.clone());

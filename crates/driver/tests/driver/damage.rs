@@ -47,7 +47,7 @@ fn lose_entry(store: &RaftMachineStorage, index: u64) {
 fn damage_snapshots(cluster: &Cluster, id: u64) {
     for file in std::fs::read_dir(cluster.dir(id).join("snapshots")).unwrap() {
         let path = file.unwrap().path();
-        if path.extension().is_some_and(|of| of == "snap") {
+        if path.extension().is_some_and(|found| found == "snap") {
             let mut bytes = std::fs::read(&path).unwrap();
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
@@ -115,8 +115,8 @@ async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
     cluster.store_options.entry_cache_bytes = 0;
     cluster.reopen(3);
     let commit = cluster.node(1).status().await.unwrap().raft.commit;
-    status_when(&cluster.node(3), "its entries", |of| {
-        of.raft.commit >= commit
+    status_when(&cluster.node(3), "its entries", |status| {
+        status.raft.commit >= commit
     })
     .await;
     cluster.halt(2).await;

@@ -442,7 +442,7 @@ async fn snapshot_streams_are_limited_per_receiving_host() {
                 .raft
                 .progress
                 .iter()
-                .any(|of| of.pending_snapshot > 0)
+                .any(|follower| follower.pending_snapshot > 0)
         })
         .await;
     }

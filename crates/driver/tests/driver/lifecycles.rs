@@ -211,7 +211,7 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     tokio::select! {
         ended = uncommitted => panic!("{ended:?}"),
         ended = learner => panic!("{ended:?}"),
-        _ = status_when(&leader, "both are in the log", |of| of.raft.last_index > last + 1) => {}
+        _ = status_when(&leader, "both are in the log", |status| status.raft.last_index > last + 1) => {}
     }
     drop(leader);
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();

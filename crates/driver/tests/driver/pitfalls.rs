@@ -16,8 +16,8 @@ use crate::machines::{Durable, Journal, pause};
 
 /// Syncs writes continuously until it is dropped.
 fn keep_syncing(log: &MemoryLog) -> (Arc<AtomicBool>, std::thread::JoinHandle<()>) {
-    let on = Arc::new(AtomicBool::new(true));
-    let (log, goes_on) = (log.clone(), Arc::clone(&on));
+    let is_syncing = Arc::new(AtomicBool::new(true));
+    let (log, goes_on) = (log.clone(), Arc::clone(&is_syncing));
     let thread = std::thread::spawn(move || {
         while goes_on.load(Ordering::SeqCst) {
             if !log.sync_one() {
@@ -25,7 +25,7 @@ fn keep_syncing(log: &MemoryLog) -> (Arc<AtomicBool>, std::thread::JoinHandle<()
             }
         }
     });
-    (on, thread)
+    (is_syncing, thread)
 }
 
 fn on_memory(log: MemoryLog) -> Builder<MemoryLog, Journal> {
@@ -47,13 +47,13 @@ fn on_memory(log: MemoryLog) -> Builder<MemoryLog, Journal> {
 #[tokio::test]
 async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
     let log = MemoryLog::with_held_syncs([1; 16]);
-    let (on, thread) = keep_syncing(&log);
+    let (is_syncing, thread) = keep_syncing(&log);
     let node = on_memory(log.clone()).bootstrap(1).unwrap();
     status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
     for number in 0..50_u32 {
         node.propose(number.to_be_bytes()).await.unwrap();
     }
-    on.store(false, Ordering::SeqCst);
+    is_syncing.store(false, Ordering::SeqCst);
     thread.join().unwrap();
     let mut unacknowledged = tokio::task::JoinSet::new();
     for number in 50..90_u32 {
@@ -67,15 +67,15 @@ async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
     .await;
     for kept in 0..=log.unsynced() {
         let left = log.after_crash(kept);
-        let (on, thread) = keep_syncing(&left);
+        let (is_syncing, thread) = keep_syncing(&left);
         let again = on_memory(left).open().unwrap();
         status_when(&again, "it leads", |status| status.raft.leader == Some(1)).await;
         let seen = again
-            .query(Consistency::Linearizable, |of| of.commands.len())
+            .query(Consistency::Linearizable, |journal| journal.commands.len())
             .await;
         assert!(seen.clone().unwrap() >= 50, "{seen:?} after {kept} writes");
         again.halt().await;
-        on.store(false, Ordering::SeqCst);
+        is_syncing.store(false, Ordering::SeqCst);
         thread.join().unwrap();
     }
     node.halt().await;
@@ -219,7 +219,7 @@ async fn pitfall_5_output_belongs_to_its_command_over_leader_changes() {
         let ended = asked.join_all().await;
         let journal = cluster.agreed(1).await;
         for (name, ended) in ended {
-            let count = journal.iter().filter(|of| **of == name).count();
+            let count = journal.iter().filter(|command| **command == name).count();
             match ended {
                 Ok(proposed) => {
                     let place = proposed.output.unwrap().try_into().unwrap();
@@ -260,13 +260,21 @@ async fn pitfall_6_broken_snapshot_stream_blocks_no_peer() {
     }
     let newcomer = cluster.join(4, leader.id()).await;
     status_when(&leader, "a snapshot stream starts", |status| {
-        let of_4 = status.raft.progress.iter().find(|of| of.id == 4);
-        of_4.is_some_and(|of| of.pending_snapshot > 0)
+        let of_4 = status
+            .raft
+            .progress
+            .iter()
+            .find(|follower| follower.id == 4);
+        of_4.is_some_and(|follower| follower.pending_snapshot > 0)
     })
     .await;
     status_when(&leader, "the failure is reported", |status| {
-        let of_4 = status.raft.progress.iter().find(|of| of.id == 4);
-        of_4.is_some_and(|of| of.pending_snapshot == 0)
+        let of_4 = status
+            .raft
+            .progress
+            .iter()
+            .find(|follower| follower.id == 4);
+        of_4.is_some_and(|follower| follower.pending_snapshot == 0)
     })
     .await;
     for number in 50..60 {

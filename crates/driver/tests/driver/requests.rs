@@ -164,7 +164,10 @@ async fn slow_machine_delays_no_commit() {
     .await;
     assert!(status.raft.applied < status.raft.commit, "{status:?}");
     let answers = proposals.join_all().await;
-    let mut places: Vec<_> = answers.into_iter().map(|of| of.unwrap().output).collect();
+    let mut places: Vec<_> = answers
+        .into_iter()
+        .map(|answer| answer.unwrap().output)
+        .collect();
     places.sort();
     places.dedup();
     assert_eq!(places.len(), 200);

@@ -23,7 +23,7 @@ struct Listening {
 
 impl Transport for Listening {
     fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
-        let is_heartbeat = |of: &Message| of.get_msg_type() == MessageType::MsgHeartbeat;
+        let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
         if packet.to == 2 && packet.raft_messages().iter().any(is_heartbeat) {
             self.heartbeats.lock().push(Instant::now());
         }
@@ -60,7 +60,11 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
     let first = cluster.builder_on(1, store.clone(), transport);
     let others = [2, 3].map(|id| (id, cluster.builder(id)));
     let mut members = vec![first.node_info(1).unwrap()];
-    members.extend(others.iter().map(|(id, of)| of.node_info(*id).unwrap()));
+    members.extend(
+        others
+            .iter()
+            .map(|(id, builder)| builder.node_info(*id).unwrap()),
+    );
     let leader = first
         .bootstrap_with(1, CLUSTER_ID, members.clone())
         .unwrap();
@@ -138,7 +142,8 @@ async fn slow_sync_does_not_delay_tick() {
 /// cost another term.
 async fn with_low_priority_of_node_3() -> Watched {
     let watched =
-        watched_with(|of| of.peer.priority = (of.host.address != address(3)).into()).await;
+        watched_with(|options| options.peer.priority = (options.host.address != address(3)).into())
+            .await;
     watched.cluster.agreed(1).await;
     watched
 }
@@ -180,8 +185,10 @@ async fn leader_with_a_hanging_disk_hands_over() {
 #[cfg(feature = "unreleased-raft")]
 #[tokio::test]
 async fn leader_applies_entries_before_its_disk_has_them() {
-    let watched =
-        watched_with(|of| (of.peer.apply_unpersisted_max, of.peer.stall_ticks) = (1_000, 0)).await;
+    let watched = watched_with(|options| {
+        (options.peer.apply_unpersisted_max, options.peer.stall_ticks) = (1_000, 0)
+    })
+    .await;
     watched.store.delay_ms.store(600_000, Ordering::SeqCst);
     propose_some(&watched.leader, 10).await;
     assert_eq!(watched.leader.leader().leader, Some(1));

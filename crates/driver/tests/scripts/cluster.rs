@@ -144,7 +144,8 @@ impl Cluster {
         self.carry_out(n, output);
         self.print(n, format!("stops: {cause:?}"));
         let memory = &self.process(n).memory;
-        let used = [&memory.requests, &memory.held, &memory.unpersisted].map(|of| of.used());
+        let used =
+            [&memory.requests, &memory.held, &memory.unpersisted].map(|budget| budget.used());
         assert_eq!(used, [0; 3], "memory of the stopped n{n}");
         let lost = self.pending.iter().find(|(at, _)| *at == n);
         assert_eq!(lost, None, "a request has no result");
@@ -219,7 +220,10 @@ impl Cluster {
     }
 
     fn respond(&mut self, n: u64, name: String, result: &RequestResult) {
-        let at = self.pending.iter().position(|of| *of == (n, name.clone()));
+        let at = self
+            .pending
+            .iter()
+            .position(|request| *request == (n, name.clone()));
         self.pending.remove(at.expect("one result per request"));
         let text = match result {
             Ok(Response::Applied(applied)) if name.starts_with("read") => {
