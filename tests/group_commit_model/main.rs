@@ -123,8 +123,8 @@ enum Way {
     Submit,
     /// Submits the write without waiting for room.
     Unbounded,
-    /// Returns its room once before it submits, like a write that has grown during its wait.
-    Restage,
+    /// Submits the write, then returns the room of another one, as if that were refused after its wait.
+    Release,
     /// Submits the write, and waits until it is in the journal.
     Attend,
 }
@@ -253,6 +253,7 @@ fn play(
         sync: write.sync,
         caller_writes: matches!(write.way, Way::Attend),
     };
+    let size = request.size;
     let answered = {
         let (memory, answers) = (Arc::clone(memory), Arc::clone(answers));
         move |result: Result<(), Failure>| {
@@ -266,12 +267,8 @@ fn play(
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
-        Way::Submit | Way::Unbounded | Way::Restage | Way::Attend => {
-            let reserve = || queue.reserve(request.size, |wait| wait());
-            if matches!(write.way, Way::Restage) && reserve().is_ok() {
-                queue.release(request.size);
-            }
-            if let Err(refused) = reserve() {
+        Way::Submit | Way::Unbounded | Way::Release | Way::Attend => {
+            if let Err(refused) = queue.reserve(size, |wait| wait()) {
                 let _ = answered(Err(refused));
                 return;
             }
@@ -290,6 +287,9 @@ fn play(
                     }
                 }
                 Err((refusal, _)) => drop(refused(Err(refusal))),
+            }
+            if matches!(write.way, Way::Release) && queue.reserve(size, |wait| wait()).is_ok() {
+                queue.release(size);
             }
         }
     }
@@ -345,7 +345,7 @@ fn explore(scripts: Vec<Vec<Write>>) {
     }
 }
 
-use Way::{Attend, Commit, Restage, Submit, Unbounded};
+use Way::{Attend, Commit, Release, Submit, Unbounded};
 
 #[test]
 fn concurrent_blocking_writes_keep_the_invariants() {
@@ -407,8 +407,8 @@ fn writes_beyond_the_limit_keep_the_invariants() {
 #[test]
 fn writers_of_every_kind_keep_the_limit() {
     explore(vec![
-        vec![write(Restage, true, 60), write(Commit, true, 60)],
+        vec![write(Release, true, 60), write(Commit, true, 60)],
         vec![write(Attend, false, 60), write(Submit, true, 60)],
-        vec![write(Commit, false, 60), write(Restage, false, 60)],
+        vec![write(Commit, false, 60), write(Release, false, 60)],
     ]);
 }
