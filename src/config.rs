@@ -159,8 +159,8 @@ pub struct StoreOptions {
 
     /// Size of the unacknowledged writes of all groups, in bytes, at which
     /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block.
-    /// One larger write is accepted when the queue is empty, or has only writes of
-    /// [`submit_unbounded`](crate::Batch::submit_unbounded), which never wait for room.
+    /// One larger write is accepted when the queue is empty, which may take long under load. Writes of
+    /// [`submit_unbounded`](crate::Batch::submit_unbounded) count, but never wait for room.
     /// Default: 64 MiB. Minimum: 64 KiB.
     pub write_queue_bytes: usize,
 

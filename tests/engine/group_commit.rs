@@ -593,15 +593,19 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
 }
 
 #[test]
-fn unbounded_submissions_starve_no_other_writer() {
+fn unbounded_submissions_take_room_from_other_writers() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
     let large = || storage.batch().put("data", "key", vec![7; 100 << 10]);
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         large().submit_unbounded(drop).unwrap();
-        let writer = scope.spawn(|| large().submit(drop).unwrap());
-        until_blocking("the submission", || writer.is_finished().then_some(()));
+        let (store, full) = (storage.store(), storage.store().backlog());
+        scope.spawn(|| large().submit(drop).unwrap());
+        until_blocking("a stall", || {
+            (store.commit_stats().stalls == 1).then_some(())
+        });
+        assert_eq!(store.backlog(), full);
     });
 }
 

@@ -31,7 +31,7 @@
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
 //! 7. Unacknowledged requests hold at most `bytes_max` bytes, unless there is only one; further
 //!    submitters wait for room. Unbounded requests are exempt: their caller has a limit of its own. They
-//!    take room from the others, but one of those is always accepted, so they starve no submitter.
+//!    take room from the others. Room is not granted in order, so small requests can pass a large one.
 //! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
@@ -178,8 +178,6 @@ struct State<J: Journal> {
     expected_ticket: u64,
     /// All accepted requests, plus the room reserved for submitters that are about to enqueue.
     backlog: Backlog,
-    /// The number of bounded requests and reservations in `backlog`.
-    bounded: usize,
     last_ticket: u64,
     writing: bool,
     syncing: bool,
@@ -210,7 +208,6 @@ impl<J: Journal> State<J> {
             inline: false,
             expected_ticket: 0,
             backlog: Backlog::default(),
-            bounded: 0,
             last_ticket: 0,
             writing: false,
             syncing: false,
@@ -219,16 +216,6 @@ impl<J: Journal> State<J> {
             closed: false,
             stats: CommitStats::default(),
         }
-    }
-
-    fn take_room(&mut self, size: Size) {
-        self.backlog.bytes += size.bytes;
-        self.bounded += usize::from(size.is_bounded);
-    }
-
-    fn free_room(&mut self, size: Size) {
-        self.backlog.bytes -= size.bytes;
-        self.bounded -= usize::from(size.is_bounded);
     }
 
     /// Returns whether no request is being written, synced or acknowledged.
@@ -374,7 +361,7 @@ impl<J: Journal> Queue<J> {
             self.wait_until_fits(&mut state, request.size);
             self.check(&state)?;
         }
-        state.take_room(request.size);
+        state.backlog.bytes += request.size.bytes;
         let completion = Arc::new(Completion::new());
         let completed = Arc::clone(&completion);
         let done = Box::new(move |result| completed.set(result));
@@ -401,14 +388,14 @@ impl<J: Journal> Queue<J> {
             state = self.state.lock();
             self.check(&state)?;
         }
-        state.take_room(size);
+        state.backlog.bytes += size.bytes;
         Ok(())
     }
 
     /// Returns reserved room that no request will use.
     pub(crate) fn release(&self, size: Size) {
         let mut state = self.state.lock();
-        state.free_room(size);
+        state.backlog.bytes -= size.bytes;
         self.journal.backlog_is(state.backlog);
         self.room.notify_all();
     }
@@ -426,7 +413,7 @@ impl<J: Journal> Queue<J> {
     ) -> Result<u64, (J::Error, OnDone<J::Error>)> {
         let mut state = self.state.lock();
         if let Err(refusal) = self.check(&state) {
-            state.free_room(request.size);
+            state.backlog.bytes -= request.size.bytes;
             return Err((refusal, done));
         }
         Ok(self.push(&mut state, request, done))
@@ -604,7 +591,7 @@ impl<J: Journal> Queue<J> {
 
     fn fits(&self, state: &State<J>, size: Size) -> bool {
         let bytes = state.backlog.bytes.saturating_add(size.bytes);
-        bytes <= self.limits.bytes_max || state.bounded == 0 || !size.is_bounded
+        bytes <= self.limits.bytes_max || state.backlog.bytes == 0 || !size.is_bounded
     }
 
     fn wait_until_fits(&self, state: &mut MutexGuard<'_, State<J>>, size: Size) {
@@ -778,7 +765,7 @@ impl<J: Journal> Queue<J> {
         }
         state.backlog.writes -= completed.len();
         for accepted in &completed {
-            state.free_room(accepted.request.size);
+            state.backlog.bytes -= accepted.request.size.bytes;
         }
         self.journal.backlog_is(state.backlog);
         self.room.notify_all();

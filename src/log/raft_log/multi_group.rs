@@ -92,14 +92,14 @@ impl<'a> MultiGroupWrite<'a> {
             sync: Sync::No,
         };
         db.check_poison()?;
-        let mut with_files = Vec::new();
+        let mut may_have_files = Vec::new();
         for part in parts {
             let (group, added) = match part {
                 Part::Write(log, part) => {
                     let part = std::mem::take(part);
                     let added = write.add_write(log, &part);
                     if part.rest.is_some() {
-                        with_files.push(part);
+                        may_have_files.push(part);
                     }
                     (log.group, added)
                 }
@@ -107,7 +107,7 @@ impl<'a> MultiGroupWrite<'a> {
             };
             added.map_err(|error| error.in_batch(group))?;
         }
-        with_files.into_iter().for_each(Write::keep_files);
+        may_have_files.into_iter().for_each(Write::keep_files);
         Ok(write)
     }
 

@@ -57,10 +57,13 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     hosts.stall_disk(1).await;
     let (store, bytes) = (&hosts.hosts[&1].1, unsynced().write_queue_bytes);
     let storage = store.group(0).unwrap();
-    let restore =
-        std::thread::spawn(move || storage.batch().put(FAMILY, "key", vec![7; bytes]).write());
-    until("a full queue", || async {
-        (store.backlog().bytes > bytes).then_some(())
+    // A bounded write of this size would wait for any late write of the host.
+    let large = storage.batch().put(FAMILY, "large", vec![7; bytes]);
+    large.submit_unbounded(drop).unwrap();
+    assert!(store.backlog().bytes > bytes);
+    let restore = std::thread::spawn(move || storage.batch().put(FAMILY, "key", "value").write());
+    until("a stall", || async {
+        (store.commit_stats().stalls > 0).then_some(())
     })
     .await;
 
