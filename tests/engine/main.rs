@@ -13,6 +13,7 @@ mod common;
 mod process;
 
 mod async_fetch;
+mod backpressure;
 mod backup;
 mod bounds;
 mod compression;

@@ -1,0 +1,168 @@
+//! The limit of the write queue: who waits for room, and what may happen meanwhile.
+
+use std::thread;
+
+use crate::common::{entries, entry, unsynced};
+use crate::group_commit::{hold_up, report};
+use raft::Storage;
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks_testkit::until_blocking;
+
+#[test]
+fn submitters_block_while_the_queue_is_full() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = unsynced();
+    options.write_queue_bytes = 64 << 10;
+    let store = RaftStore::open(dir.path(), options).unwrap();
+    let release = hold_up(&store.group(0).unwrap());
+    let submitter = thread::spawn({
+        let storage = store.group(1).unwrap();
+        move || {
+            for index in 1..9 {
+                let append = [entry(index, 1, vec![7; 16 << 10])];
+                let (callback, _) = report();
+                storage.batch().entries(&append).submit(callback).unwrap();
+            }
+        }
+    });
+    while store.commit_stats().stalls == 0 {
+        thread::yield_now();
+    }
+    let backlog = store.backlog();
+    assert!(backlog.bytes <= 64 << 10, "{backlog:?}");
+    assert!((2..8).contains(&backlog.writes), "{backlog:?}");
+    assert!(!submitter.is_finished());
+    drop(release);
+    submitter.join().unwrap();
+    store.sync().unwrap();
+    assert_eq!(store.backlog(), raft_rocks::Backlog::default());
+    assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
+}
+
+fn small_queue() -> StoreOptions {
+    let mut options = unsynced();
+    (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
+    options
+}
+
+/// Runs `write` until it waits in a full queue, then `meanwhile`. The log ends at 3, after a snapshot at 1.
+fn write_in_full_queue(
+    storage: &RaftMachineStorage,
+    write: fn(&RaftMachineStorage) -> Result<()>,
+    meanwhile: impl FnOnce() + Send,
+) -> Result<()> {
+    let (store, conf_state) = (storage.store(), (vec![1], vec![]).into());
+    storage.append(&entries(1..4, 1)).unwrap();
+    storage.create_snapshot(1, &conf_state, b"").unwrap();
+    thread::scope(|scope| {
+        let release = hold_up(storage);
+        let large = storage.batch().put("data", "large", vec![7; 100 << 10]);
+        large.submit(drop).unwrap();
+        let full = store.backlog();
+        let writer = scope.spawn(|| write(storage));
+        until_blocking("a stall", || {
+            (store.commit_stats().stalls == 1).then_some(())
+        });
+        assert_eq!(store.backlog(), full);
+        let other = scope.spawn(meanwhile);
+        until_blocking("the other write", || other.is_finished().then_some(()));
+        assert!(!writer.is_finished());
+        drop(release);
+        writer.join().unwrap()
+    })
+}
+
+/// Each of these writers locked its group while it waited for the disk, and so blocked the thread of raft.
+#[test]
+fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
+    let writers: [fn(&RaftMachineStorage) -> Result<()>; 8] = [
+        |storage| storage.batch().put("data", "key", "value").write(),
+        |storage| storage.batch().put("data", "", "").must_sync(true).write(),
+        |storage| storage.batch().put_metadata("name", "value").write(),
+        |storage| storage.batch().put_metadata("name", "value").submit(drop),
+        |storage| storage.batch().applied_index(2).write_unsynced(),
+        |storage| storage.create_snapshot(2, &storage.conf_state(), b"state"),
+        |storage| storage.create_snapshot(2, &storage.conf_state(), &vec![7; 2 << 20]),
+        |storage| storage.compact(2),
+    ];
+    for write in writers {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        let log = entries(2..5, 1);
+        let append = storage.batch().entries(&log[2..]);
+        write_in_full_queue(&storage, write, || append.submit_unbounded(drop).unwrap()).unwrap();
+        assert_eq!(storage.last_index().unwrap(), 4);
+        drop(storage);
+        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        assert_eq!(storage.read_entries(2..5, None).unwrap(), log);
+    }
+}
+
+#[test]
+fn blocking_write_waits_for_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    write_in_full_queue(&storage, |storage| storage.append(&entries(4..5, 1)), || ()).unwrap();
+}
+
+#[test]
+fn write_that_is_refused_after_its_wait_returns_its_room() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let newer = storage.batch().applied_index(3);
+    let refused = write_in_full_queue(
+        &storage,
+        |storage| storage.batch().applied_index(2).write_unsynced(),
+        || newer.submit_unbounded(drop).unwrap(),
+    );
+    assert!(matches!(refused, Err(Error::AppliedOutOfDate { .. })));
+    storage.sync().unwrap();
+    assert_eq!(storage.store().backlog().bytes, 0);
+}
+
+#[test]
+fn write_that_grows_during_its_wait_deletes_the_new_tail() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let tail = entries(4..60, 1);
+    let append = storage.batch().entries(&tail);
+    let written = write_in_full_queue(
+        &storage,
+        |storage| storage.batch().entries(&entries(4..5, 2)).submit(drop),
+        || append.submit_unbounded(drop).unwrap(),
+    );
+    written.and_then(|()| storage.sync()).unwrap();
+    assert_eq!(storage.store().backlog().bytes, 0);
+    drop(storage);
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    assert_eq!((storage.last_index(), storage.term(4)), (Ok(4), Ok(2)));
+}
+
+#[test]
+fn unbounded_submissions_take_room_from_other_writers() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let large = || storage.batch().put("data", "key", vec![7; 100 << 10]);
+    thread::scope(|scope| {
+        let _release = hold_up(&storage);
+        large().submit_unbounded(drop).unwrap();
+        let (store, full) = (storage.store(), storage.store().backlog());
+        scope.spawn(|| large().submit(drop).unwrap());
+        until_blocking("a stall", || {
+            (store.commit_stats().stalls == 1).then_some(())
+        });
+        assert_eq!(store.backlog(), full);
+    });
+}
+
+#[test]
+fn write_larger_than_the_queue_is_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut options = StoreOptions::default();
+    options.write_queue_bytes = 64 << 10;
+    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let (callback, reports) = report();
+    let append = [entry(1, 1, vec![7; 1 << 20])];
+    storage.batch().entries(&append).submit(callback).unwrap();
+    reports.recv().unwrap().unwrap();
+}
