@@ -139,6 +139,29 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
 }
 
 #[test]
+fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), small_queue()).unwrap();
+    let refused = thread::scope(|scope| {
+        write_in_full_queue(
+            &store.group(1).unwrap(),
+            |storage| storage.batch().entries(&entries(4..5, 1)).submit(drop),
+            || {
+                scope.spawn(|| store.destroy_group(1).unwrap());
+                until_blocking("the stall of the destruction", || {
+                    (store.commit_stats().stalls == 2).then_some(())
+                });
+            },
+        )
+    });
+    assert!(matches!(refused, Err(Error::GroupDestroyed { .. })));
+    assert_eq!(store.backlog().bytes, 0);
+    drop(store);
+    let store = RaftStore::open(dir.path(), small_queue()).unwrap();
+    assert_eq!(store.group(1).unwrap().last_index(), Ok(0));
+}
+
+#[test]
 fn unbounded_submissions_take_room_from_other_writers() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
