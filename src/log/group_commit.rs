@@ -7,6 +7,7 @@
 
 mod completion;
 pub(crate) mod queue;
+mod waiters;
 
 use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +23,8 @@ use crate::log::batch::Sync;
 use crate::metrics;
 use crate::rocks::db::Db;
 use crate::thread::{join, spawn};
-use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request, Size};
+use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
+use waiters::{Size, Wait};
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
 /// model checker.
@@ -242,7 +244,11 @@ impl GroupCommit {
     ) -> Result<Reserved<'_>> {
         let size = Size {
             bytes: queued_bytes(changes),
-            is_bounded: submission != Submission::Unbounded,
+            wait: match submission {
+                Submission::Bounded | Submission::CallerWrites => Wait::Unlocked,
+                Submission::Locked => Wait::Locked,
+                Submission::Unbounded => Wait::Never,
+            },
         };
         self.queue.reserve(size, waiting)?;
         Ok(Reserved {
@@ -340,11 +346,13 @@ impl Reserved<'_> {
 /// The way in which a write enters the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Submission {
-    /// The caller waits for room.
+    /// The caller unlocks its group while it waits for room.
     Bounded,
+    /// The caller keeps its groups locked while it waits for room.
+    Locked,
     /// The caller has a limit of its own.
     Unbounded,
-    /// The caller waits for room, and will call [`GroupCommit::wait_written`].
+    /// As `Bounded`, and the caller will call [`GroupCommit::wait_written`].
     CallerWrites,
 }
 
@@ -354,12 +362,14 @@ fn queued_bytes(changes: Option<&EncodedBatch>) -> usize {
 
 fn request(changes: Option<Arc<EncodedBatch>>, sync: bool) -> Request<DatabaseJournal> {
     let bytes = queued_bytes(changes.as_deref());
+    // A barrier has no data, and a late sync would widen the loss of `FsyncPolicy::Interval`.
+    let wait = match changes {
+        Some(_) => Wait::Locked,
+        None => Wait::Never,
+    };
     Request {
         changes,
-        size: Size {
-            bytes,
-            is_bounded: true,
-        },
+        size: Size { bytes, wait },
         sync,
         caller_writes: false,
     }
@@ -483,7 +493,7 @@ mod tests {
             changes: Some(changes),
             size: Size {
                 bytes: 1,
-                is_bounded: true,
+                wait: Wait::Locked,
             },
             sync,
             caller_writes,

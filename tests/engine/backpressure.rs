@@ -1,5 +1,6 @@
 //! The limit of the write queue: who waits for room, and what may happen meanwhile.
 
+use std::sync::mpsc;
 use std::thread;
 
 use crate::common::{entries, entry, unsynced};
@@ -45,6 +46,12 @@ fn small_queue() -> StoreOptions {
     options
 }
 
+fn until_stalls(store: &RaftStore, stalls: u64) {
+    until_blocking("a stall", || {
+        (store.commit_stats().stalls == stalls).then_some(())
+    });
+}
+
 /// Runs `write` until it waits in a full queue, then `meanwhile`. The log ends at 3, after a snapshot at 1.
 fn write_in_full_queue(
     storage: &RaftMachineStorage,
@@ -60,9 +67,7 @@ fn write_in_full_queue(
         large.submit(drop).unwrap();
         let full = store.backlog();
         let writer = scope.spawn(|| write(storage));
-        until_blocking("a stall", || {
-            (store.commit_stats().stalls == 1).then_some(())
-        });
+        until_stalls(store, 1);
         assert_eq!(store.backlog(), full);
         let other = scope.spawn(meanwhile);
         until_blocking("the other write", || other.is_finished().then_some(()));
@@ -148,9 +153,7 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
             |storage| storage.batch().entries(&entries(4..5, 1)).submit(drop),
             || {
                 scope.spawn(|| store.destroy_group(1).unwrap());
-                until_blocking("the stall of the destruction", || {
-                    (store.commit_stats().stalls == 2).then_some(())
-                });
+                until_stalls(&store, 2);
             },
         )
     });
@@ -171,9 +174,7 @@ fn unbounded_submissions_take_room_from_other_writers() {
         large().submit_unbounded(drop).unwrap();
         let (store, full) = (storage.store(), storage.store().backlog());
         scope.spawn(|| large().submit(drop).unwrap());
-        until_blocking("a stall", || {
-            (store.commit_stats().stalls == 1).then_some(())
-        });
+        until_stalls(store, 1);
         assert_eq!(store.backlog(), full);
     });
 }
@@ -188,4 +189,100 @@ fn write_larger_than_the_queue_is_accepted() {
     let append = [entry(1, 1, vec![7; 1 << 20])];
     storage.batch().entries(&append).submit(callback).unwrap();
     reports.recv().unwrap().unwrap();
+}
+
+/// The Readies of a busy host never let the queue become empty, so a large write of a state machine starved.
+#[test]
+fn large_write_does_not_wait_for_later_unbounded_submissions() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    // Too large to be merged, so each has its own acknowledgement.
+    let large = || storage.batch().put("data", "key", vec![7; 2 << 20]);
+    thread::scope(|scope| {
+        let release = hold_up(&storage);
+        let (_release_later, released) = mpsc::channel::<()>();
+        let hold_up_later = move |_| released.recv().unwrap_or_default();
+        large().submit(hold_up_later).unwrap();
+        let writer = scope.spawn(|| large().submit(drop).unwrap());
+        until_stalls(storage.store(), 1);
+        large().submit_unbounded(drop).unwrap();
+        drop(release);
+        until_blocking("room", || writer.is_finished().then_some(()));
+        assert_eq!(storage.store().backlog().writes, 2);
+    });
+}
+
+#[test]
+fn small_write_leaves_the_room_that_a_large_one_waits_for() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let (sender, acknowledged) = mpsc::channel();
+    let submit = |bytes: usize| {
+        let (batch, sender) = (
+            storage.batch().put("data", "key", vec![7; bytes]),
+            sender.clone(),
+        );
+        batch.submit(move |_| sender.send(bytes).unwrap()).unwrap();
+    };
+    thread::scope(|scope| {
+        let _release = hold_up(&storage);
+        submit(1);
+        scope.spawn(|| submit(100_000));
+        until_stalls(storage.store(), 1);
+        scope.spawn(|| submit(2));
+        until_stalls(storage.store(), 2);
+    });
+    assert_eq!(Vec::from_iter(acknowledged.iter().take(3)), [1, 100_000, 2]);
+}
+
+/// The waiting write needs the lock that these writers hold, so they must not wait behind it.
+#[test]
+fn writers_that_lock_a_group_pass_its_waiting_write() {
+    let writers: [fn(&RaftMachineStorage) -> Result<()>; 2] = [
+        |storage| storage.append(&entries(1..2, 1)),
+        |storage| {
+            let mut batch = storage.store().batch();
+            batch.push(storage.batch().entries(&entries(1..2, 1)));
+            batch.submit(drop)
+        },
+    ];
+    for write in writers {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        let release = hold_up(&storage);
+        storage.batch().submit(drop).unwrap();
+        // A scope would turn a deadlock into a test that never ends.
+        let (first, second) = (storage.clone(), storage.clone());
+        let large = thread::spawn(move || {
+            first
+                .batch()
+                .put("data", "", vec![7; 100_000])
+                .write_unsynced()
+        });
+        until_stalls(storage.store(), 1);
+        let locking = thread::spawn(move || write(&second));
+        until_queued(storage.store(), 2);
+        drop(release);
+        locking.join().unwrap().unwrap();
+        large.join().unwrap().unwrap();
+    }
+}
+
+fn until_queued(store: &RaftStore, writes: usize) {
+    until_blocking("the writes in the queue", || {
+        (store.backlog().writes == writes).then_some(())
+    });
+}
+
+#[test]
+fn sync_enters_a_full_queue() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    thread::scope(|scope| {
+        let _release = hold_up(&storage);
+        let large = storage.batch().put("data", "key", vec![7; 100 << 10]);
+        large.submit_unbounded(drop).unwrap();
+        scope.spawn(|| storage.sync().unwrap());
+        until_queued(storage.store(), 2);
+    });
 }

@@ -16,14 +16,17 @@ mod completion;
 #[path = "../../src/log/group_commit/queue.rs"]
 mod queue;
 mod sync;
+#[path = "../../src/log/group_commit/waiters.rs"]
+mod waiters;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use queue::{Journal, Limits, Queue, Request, Size};
+use queue::{Journal, Limits, Queue, Request};
 use raft_rocks_testkit::environment::var;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
+use waiters::{Size, Wait};
 
 const BYTES_MAX: usize = 100;
 
@@ -40,6 +43,7 @@ enum Failure {
 struct Memory {
     scripts: Scripts,
     state: sync::Mutex<Disk>,
+    group: sync::Mutex<()>,
     fails_at: usize,
 }
 
@@ -129,6 +133,16 @@ enum Way {
     Attend,
 }
 
+impl Way {
+    fn wait(self) -> Wait {
+        match self {
+            Way::Commit => Wait::Locked,
+            Way::Unbounded => Wait::Never,
+            Way::Submit | Way::Release | Way::Attend => Wait::Unlocked,
+        }
+    }
+}
+
 /// The writes of each thread.
 type Scripts = Arc<Vec<Vec<Write>>>;
 
@@ -137,10 +151,24 @@ struct Write {
     way: Way,
     sync: bool,
     bytes: usize,
+    /// Whether it locks [`Memory::group`]; otherwise it has a group of its own.
+    shares_group: bool,
 }
 
 const fn write(way: Way, sync: bool, bytes: usize) -> Write {
-    Write { way, sync, bytes }
+    Write {
+        way,
+        sync,
+        bytes,
+        shares_group: false,
+    }
+}
+
+const fn shared(way: Way, bytes: usize) -> Write {
+    Write {
+        shares_group: true,
+        ..write(way, true, bytes)
+    }
 }
 
 /// Results of writes, in the order of their acknowledgement.
@@ -191,6 +219,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
     let memory = Arc::new(Memory {
         scripts: Arc::clone(scripts),
         state: sync::Mutex::new(Disk::default()),
+        group: sync::Mutex::new(()),
         fails_at,
     });
     let limits = Limits {
@@ -248,7 +277,7 @@ fn play(
         changes: Some(id),
         size: Size {
             bytes: write.bytes,
-            is_bounded: !matches!(write.way, Way::Unbounded),
+            wait: write.way.wait(),
         },
         sync: write.sync,
         caller_writes: matches!(write.way, Way::Attend),
@@ -262,13 +291,20 @@ fn play(
             result
         }
     };
+    let lock = || write.shares_group.then(|| memory.group.lock());
+    let mut group = lock();
+    let mut unlocked = |wait: &dyn Fn()| {
+        drop(group.take());
+        wait();
+        group = lock();
+    };
     match write.way {
         Way::Commit => {
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
         Way::Submit | Way::Unbounded | Way::Release | Way::Attend => {
-            if let Err(refused) = queue.reserve(size, |wait| wait()) {
+            if let Err(refused) = queue.reserve(size, &mut unlocked) {
                 let _ = answered(Err(refused));
                 return;
             }
@@ -288,7 +324,7 @@ fn play(
                 }
                 Err((refusal, _)) => drop(refused(Err(refusal))),
             }
-            if matches!(write.way, Way::Release) && queue.reserve(size, |wait| wait()).is_ok() {
+            if matches!(write.way, Way::Release) && queue.reserve(size, &mut unlocked).is_ok() {
                 queue.release(size);
             }
         }
@@ -410,5 +446,15 @@ fn writers_of_every_kind_keep_the_limit() {
         vec![write(Release, true, 60), write(Commit, true, 60)],
         vec![write(Attend, false, 60), write(Submit, true, 60)],
         vec![write(Commit, false, 60), write(Release, false, 60)],
+    ]);
+}
+
+#[test]
+fn writers_that_wait_for_room_and_for_one_group_do_not_deadlock() {
+    explore(vec![
+        vec![shared(Submit, 150), shared(Unbounded, 90)],
+        vec![shared(Commit, 60), shared(Submit, 30)],
+        vec![write(Submit, true, 60), write(Commit, true, 150)],
+        vec![write(Unbounded, true, 30), shared(Commit, 10)],
     ]);
 }

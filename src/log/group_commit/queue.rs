@@ -31,7 +31,7 @@
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
 //! 7. Unacknowledged requests hold at most `bytes_max` bytes, unless there is only one; further
 //!    submitters wait for room. Unbounded requests are exempt: their caller has a limit of its own. They
-//!    take room from the others. Room is not granted in order, so small requests can pass a large one.
+//!    take room from later requests. [`Waiters`] defines the order in which room is granted.
 //! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
@@ -42,6 +42,7 @@ use std::sync::Arc;
 
 use super::completion::Completion;
 use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering};
+use super::waiters::{Place, Size, Waiters};
 
 /// The log that a queue writes to: the database, or a model of it.
 pub(crate) trait Journal {
@@ -85,14 +86,6 @@ pub(crate) struct Request<J: Journal> {
     pub sync: bool,
     /// Whether the caller will call [`Queue::wait_written`], so that no thread has to be woken.
     pub caller_writes: bool,
-}
-
-/// The memory that a request holds until it is acknowledged.
-#[derive(Clone, Copy)]
-pub(crate) struct Size {
-    pub bytes: usize,
-    /// Whether the request has to wait for room.
-    pub is_bounded: bool,
 }
 
 /// Limits of the queue, in bytes.
@@ -178,6 +171,7 @@ struct State<J: Journal> {
     expected_ticket: u64,
     /// All accepted requests, plus the room reserved for submitters that are about to enqueue.
     backlog: Backlog,
+    waiters: Waiters,
     last_ticket: u64,
     writing: bool,
     syncing: bool,
@@ -208,6 +202,7 @@ impl<J: Journal> State<J> {
             inline: false,
             expected_ticket: 0,
             backlog: Backlog::default(),
+            waiters: Waiters::default(),
             last_ticket: 0,
             writing: false,
             syncing: false,
@@ -216,6 +211,16 @@ impl<J: Journal> State<J> {
             closed: false,
             stats: CommitStats::default(),
         }
+    }
+
+    fn take_room(&mut self, size: Size) {
+        self.backlog.bytes += size.bytes;
+        self.waiters.count_accepted(size);
+    }
+
+    fn return_room(&mut self, size: Size) {
+        self.backlog.bytes -= size.bytes;
+        self.waiters.count_returned(size);
     }
 
     /// Returns whether no request is being written, synced or acknowledged.
@@ -356,12 +361,12 @@ impl<J: Journal> Queue<J> {
         if state.is_quiet() && state.queued.is_empty() {
             return self.commit_inline(state, request);
         }
-        if !self.fits(&state, request.size) {
-            self.count_stall(&mut state);
-            self.wait_until_fits(&mut state, request.size);
+        if let Some(place) = self.stall_if_full(&mut state, request.size) {
+            self.wait_until_fits(&mut state, place);
+            state.waiters.remove(place);
             self.check(&state)?;
         }
-        state.backlog.bytes += request.size.bytes;
+        state.take_room(request.size);
         let completion = Arc::new(Completion::new());
         let completed = Arc::clone(&completion);
         let done = Box::new(move |result| completed.set(result));
@@ -371,7 +376,7 @@ impl<J: Journal> Queue<J> {
     }
 
     /// Reserves room for the [`Queue::enqueue`] or [`Queue::release`] that has to follow. Each wait is a call of
-    /// `waiting` with a function that it has to run. No room is reserved meanwhile, so it may release and take locks.
+    /// `waiting` with a function that it has to run. It may release and take locks if `size` says so.
     pub(crate) fn reserve(
         &self,
         size: Size,
@@ -379,23 +384,23 @@ impl<J: Journal> Queue<J> {
     ) -> Result<(), J::Error> {
         let mut state = self.state.lock();
         self.check(&state)?;
-        if !self.fits(&state, size) {
-            self.count_stall(&mut state);
-        }
-        while !self.fits(&state, size) {
-            drop(state);
-            waiting(&|| self.wait_until_fits(&mut self.state.lock(), size));
-            state = self.state.lock();
+        if let Some(place) = self.stall_if_full(&mut state, size) {
+            while !self.fits(&state, place) && !state.failed {
+                drop(state);
+                waiting(&|| self.wait_until_fits(&mut self.state.lock(), place));
+                state = self.state.lock();
+            }
+            state.waiters.remove(place);
             self.check(&state)?;
         }
-        state.backlog.bytes += size.bytes;
+        state.take_room(size);
         Ok(())
     }
 
     /// Returns reserved room that no request will use.
     pub(crate) fn release(&self, size: Size) {
         let mut state = self.state.lock();
-        state.backlog.bytes -= size.bytes;
+        state.return_room(size);
         self.journal.backlog_is(state.backlog);
         self.room.notify_all();
     }
@@ -413,7 +418,7 @@ impl<J: Journal> Queue<J> {
     ) -> Result<u64, (J::Error, OnDone<J::Error>)> {
         let mut state = self.state.lock();
         if let Err(refusal) = self.check(&state) {
-            state.backlog.bytes -= request.size.bytes;
+            state.return_room(request.size);
             return Err((refusal, done));
         }
         Ok(self.push(&mut state, request, done))
@@ -589,20 +594,24 @@ impl<J: Journal> Queue<J> {
         }
     }
 
-    fn fits(&self, state: &State<J>, size: Size) -> bool {
-        let bytes = state.backlog.bytes.saturating_add(size.bytes);
-        bytes <= self.limits.bytes_max || state.backlog.bytes == 0 || !size.is_bounded
+    fn fits(&self, state: &State<J>, place: Place) -> bool {
+        (state.waiters).admits(place, state.backlog.bytes, self.limits.bytes_max)
     }
 
-    fn wait_until_fits(&self, state: &mut MutexGuard<'_, State<J>>, size: Size) {
-        while !self.fits(state, size) && !state.failed {
+    fn wait_until_fits(&self, state: &mut MutexGuard<'_, State<J>>, place: Place) {
+        while !self.fits(state, place) && !state.failed {
             self.room.wait(state);
         }
     }
 
-    fn count_stall(&self, state: &mut State<J>) {
+    /// Adds a request to the waiters unless there is room for it. The caller removes it.
+    fn stall_if_full(&self, state: &mut State<J>, size: Size) -> Option<Place> {
+        if self.fits(state, state.waiters.last_place(size)) {
+            return None;
+        }
         state.stats.stalls += 1;
         self.journal.stalled();
+        Some(state.waiters.add(size))
     }
 
     /// Wakes the threads that have work, and no others: a wake-up costs more than a write.
@@ -765,7 +774,7 @@ impl<J: Journal> Queue<J> {
         }
         state.backlog.writes -= completed.len();
         for accepted in &completed {
-            state.backlog.bytes -= accepted.request.size.bytes;
+            state.return_room(accepted.request.size);
         }
         self.journal.backlog_is(state.backlog);
         self.room.notify_all();

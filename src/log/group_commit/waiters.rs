@@ -1,0 +1,98 @@
+//! The order in which requests get room in a full queue.
+
+/// The memory that a request holds until it is acknowledged.
+#[derive(Clone, Copy)]
+pub(crate) struct Size {
+    pub bytes: usize,
+    pub wait: Wait,
+}
+
+/// The way in which the caller of a request waits for room.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// The request is unbounded: its caller has a limit of its own.
+    Never,
+    /// The caller keeps its groups locked.
+    Locked,
+    /// The caller unlocks its group, and locks it again before it takes the room.
+    Unlocked,
+}
+
+/// The position of a request in the order of arrival.
+#[derive(Clone, Copy)]
+pub(crate) struct Place {
+    pub size: Size,
+    number: u64,
+    /// [`Waiters::unbounded_accepted`] at the arrival.
+    unbounded_before: u64,
+}
+
+/// The requests that wait for room.
+///
+/// Invariants:
+/// 1. Later requests cannot starve a waiting one. Bounded requests leave room for it, and unbounded ones do not
+///    count against it: they would also have been accepted after it.
+/// 2. As the only exception, a [`Wait::Locked`] request leaves no room for a [`Wait::Unlocked`] one, which may
+///    need its lock.
+/// 3. Only returned room lowers the bytes ahead of a request, so no other event has to wake it.
+#[derive(Default)]
+pub(crate) struct Waiters {
+    /// In the order of arrival.
+    places: Vec<Place>,
+    next_number: u64,
+    /// The bytes of all unbounded requests so far.
+    unbounded_accepted: u64,
+    /// The part of them that has left the queue.
+    unbounded_returned: u64,
+}
+
+impl Waiters {
+    /// Returns the place of a request that arrives now.
+    pub(crate) fn last_place(&self, size: Size) -> Place {
+        Place {
+            size,
+            number: self.next_number,
+            unbounded_before: self.unbounded_accepted,
+        }
+    }
+
+    pub(crate) fn add(&mut self, size: Size) -> Place {
+        let place = self.last_place(size);
+        self.places.push(place);
+        self.next_number += 1;
+        place
+    }
+
+    pub(crate) fn remove(&mut self, place: Place) {
+        self.places.retain(|other| other.number != place.number);
+    }
+
+    pub(crate) fn count_accepted(&mut self, size: Size) {
+        if size.wait == Wait::Never {
+            self.unbounded_accepted += size.bytes as u64;
+        }
+    }
+
+    pub(crate) fn count_returned(&mut self, size: Size) {
+        if size.wait == Wait::Never {
+            self.unbounded_returned += size.bytes as u64;
+        }
+    }
+
+    /// Returns whether a request may enter a queue that holds `backlog_bytes`: it stays within the limit together
+    /// with the requests ahead of it, or there are none.
+    pub(crate) fn admits(&self, place: Place, backlog_bytes: usize, bytes_max: usize) -> bool {
+        let Size { bytes, wait } = place.size;
+        if wait == Wait::Never {
+            return true;
+        }
+        let waiting: u64 = (self.places.iter())
+            .take_while(|other| other.number < place.number)
+            .filter(|other| wait == Wait::Unlocked || other.size.wait == Wait::Locked)
+            .map(|other| other.size.bytes as u64)
+            .sum();
+        let later = self.unbounded_accepted - self.unbounded_returned.max(place.unbounded_before);
+        let ahead = backlog_bytes as u64 - later + waiting;
+        ahead == 0 || ahead + bytes as u64 <= bytes_max as u64
+    }
+}
