@@ -10,7 +10,7 @@ use crate::config::SnapshotPayload;
 use crate::error::{Error, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;
-use crate::log::batch::{Compact, IncomingSnapshot, Write};
+use crate::log::batch::{Compact, IncomingSnapshot, Rest, Write};
 use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
 use crate::rocks::db::application::ApplicationPut;
@@ -187,8 +187,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless the group exists and this one has
-    /// only metadata and keys of the application.
+    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless this one has only keys of the
+    /// application, and metadata of a group that exists.
     ///
     /// # Errors
     /// Those of the methods of [`RaftMachineStorage`](crate::RaftMachineStorage) that write one
@@ -197,7 +197,10 @@ impl<'a> Batch<'a> {
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
         // Metadata may create its group, which must not be visible before it is durable.
-        if self.write.has_only_keys() && self.log.state(|state| state.creation_id.is_some()) {
+        let may_create = |rest: &Rest<'_>| {
+            !rest.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
+        };
+        if self.write.has_only_keys() && !self.write.rest.as_deref().is_some_and(may_create) {
             return self.log.write_beside(self.write);
         }
         self.log.write(self.write)

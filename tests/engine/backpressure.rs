@@ -286,3 +286,16 @@ fn sync_enters_a_full_queue() {
         until_queued(storage.store(), 2);
     });
 }
+
+#[test]
+fn write_of_keys_does_not_lock_a_group_that_does_not_exist_yet() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    thread::scope(|scope| {
+        let _release = hold_up(&storage);
+        scope.spawn(|| storage.batch().put("data", "key", "").write().unwrap());
+        until_queued(storage.store(), 1);
+        scope.spawn(|| storage.append(&entries(1..2, 1)).unwrap());
+        until_queued(storage.store(), 2);
+    });
+}
