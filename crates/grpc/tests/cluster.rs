@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common::{Cluster, until};
-use raft_rocks_driver::{NodeInfo, Packet, PacketError, SendError, Transport};
+use raft_rocks_driver::{NodeInfo, Packet, PacketError, ReceiveError, SendError, Transport};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::cluster_client::ClusterClient;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
@@ -483,4 +483,17 @@ async fn packet_that_the_certificate_does_not_cover_is_not_sent() {
     let transport = GrpcTransport::new(TransportOptions::default(), Some(tls)).unwrap();
     let join = |id| transport.send("127.0.0.1:1", join_packet(Vec::new(), 0, id));
     assert_eq!((join(3), join(2)), (Err(SendError::Unreachable), Ok(())));
+}
+
+#[tokio::test]
+async fn host_without_recovery_counts_the_packets_for_it() {
+    let mut cluster = Cluster::new(false);
+    cluster.bootstrap().await;
+    let (recovery, message) = (8_u8, vec![1_u8]);
+    let body = postcard::to_allocvec(&(recovery, message)).unwrap();
+    let packet = Packet::decode(&wire_packet(&[7; 16], 2, body)).unwrap();
+    let host = cluster.nodes[&1].host();
+    let received = host.transport_handle().receive(packet);
+    assert!(matches!(received, Err(ReceiveError::UnknownGroup)));
+    assert_eq!(host.status().packets_dropped, 1);
 }

@@ -65,7 +65,7 @@ pub(crate) struct HostState {
 pub struct HostStatus {
     /// The groups that are starting, running or stopping, ascending.
     pub groups: Vec<GroupId>,
-    /// Packets for other groups.
+    /// Packets for other groups, and for recovery if the host has none.
     pub packets_dropped: u64,
     /// Bytes of commands in progress.
     pub request_bytes: usize,

@@ -44,11 +44,11 @@ impl TransportHandle {
     /// others of its connection may be valid. [`ReceiveError::Stopped`]: none is.
     pub fn receive(&self, packet: Packet) -> Result<(), ReceiveError> {
         let host = self.0.upgrade().ok_or(ReceiveError::Stopped)?;
-        if let Body::Recovery(_) = packet.body {
-            let handler = host.recovery.read().clone();
-            let handle = handler.ok_or(ReceiveError::UnknownGroup)?;
+        let is_recovery = matches!(packet.body, Body::Recovery(_));
+        if let Some(handle) = is_recovery.then(|| host.recovery.read().clone()).flatten() {
             handle(packet);
-        } else if let Some(mailbox) = host.groups.read().get(&packet.group)
+        } else if !is_recovery
+            && let Some(mailbox) = host.groups.read().get(&packet.group)
             // A node that is starting takes no packets, except for the response to its join.
             && (mailbox.cluster_id.get().is_some() || matches!(packet.body, Body::Response(..)))
         {
