@@ -24,7 +24,7 @@ use crate::metrics;
 use crate::rocks::db::Db;
 use crate::thread::{join, spawn};
 use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
-use waiters::{Size, Wait};
+use waiters::Size;
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
 /// model checker.
@@ -240,17 +240,13 @@ impl GroupCommit {
         &self,
         changes: Option<&EncodedBatch>,
         submission: Submission,
-        waiting: impl FnMut(&dyn Fn()),
+        before_wait: impl FnOnce(),
     ) -> Result<Reserved<'_>> {
         let size = Size {
             bytes: queued_bytes(changes),
-            wait: match submission {
-                Submission::Bounded | Submission::CallerWrites => Wait::Unlocked,
-                Submission::Locked => Wait::Locked,
-                Submission::Unbounded => Wait::Never,
-            },
+            is_bounded: submission != Submission::Unbounded,
         };
-        self.queue.reserve(size, waiting)?;
+        self.queue.reserve(size, before_wait)?;
         Ok(Reserved {
             commits: self,
             size,
@@ -346,13 +342,11 @@ impl Reserved<'_> {
 /// The way in which a write enters the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Submission {
-    /// The caller unlocks its group while it waits for room.
+    /// The caller waits for room.
     Bounded,
-    /// The caller keeps its groups locked while it waits for room.
-    Locked,
     /// The caller has a limit of its own.
     Unbounded,
-    /// As `Bounded`, and the caller will call [`GroupCommit::wait_written`].
+    /// The caller waits for room, and will call [`GroupCommit::wait_written`].
     CallerWrites,
 }
 
@@ -363,13 +357,10 @@ fn queued_bytes(changes: Option<&EncodedBatch>) -> usize {
 fn request(changes: Option<Arc<EncodedBatch>>, sync: bool) -> Request<DatabaseJournal> {
     let bytes = queued_bytes(changes.as_deref());
     // A barrier has no data, and a late sync would widen the loss of `FsyncPolicy::Interval`.
-    let wait = match changes {
-        Some(_) => Wait::Locked,
-        None => Wait::Never,
-    };
+    let is_bounded = changes.is_some();
     Request {
         changes,
-        size: Size { bytes, wait },
+        size: Size { bytes, is_bounded },
         sync,
         caller_writes: false,
     }
@@ -493,7 +484,7 @@ mod tests {
             changes: Some(changes),
             size: Size {
                 bytes: 1,
-                wait: Wait::Locked,
+                is_bounded: true,
             },
             sync,
             caller_writes,
@@ -505,7 +496,7 @@ mod tests {
         request: Request<SteppedJournal>,
         done: OnDone<Infallible>,
     ) -> u64 {
-        queue.reserve(request.size, |wait| wait()).unwrap();
+        queue.reserve(request.size, || ()).unwrap();
         let accepted = queue.enqueue(request, done);
         accepted.map_err(|(never, _)| never).unwrap()
     }

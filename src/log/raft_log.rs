@@ -383,30 +383,32 @@ impl RaftLog {
         Ok((ticket, outcome))
     }
 
-    /// Stages a write and reserves room for it. The group is unlocked during a wait for room, so the write is
-    /// staged again after one.
+    /// Locks the group, stages a write and reserves room for it. The group is unlocked during a wait for room, so
+    /// the write is staged again after one.
     #[inline]
     fn stage_with_room(
         &self,
-        writer: &mut MutexGuard<'_, Keys>,
         write: &Write<'_>,
         submission: Submission,
-    ) -> Result<(Staged, Reserved<'_>)> {
-        let mut staged = self.stage(writer, write)?;
+    ) -> Result<(MutexGuard<'_, Keys>, Staged, Reserved<'_>)> {
         loop {
-            let mut is_outdated = false;
+            let mut writer = self.writer.lock();
+            let staged = self.stage(&mut writer, write)?;
+            let mut writer = Some(writer);
+            let unlock = || writer = None;
             let reserved = self
                 .commits
-                .reserve(staged.to_commit(), submission, |wait| {
-                    is_outdated = true;
-                    MutexGuard::unlocked(writer, wait);
-                })?;
-            if is_outdated {
-                drop(staged);
-                staged = self.stage(writer, write)?;
+                .reserve(staged.to_commit(), submission, unlock)?;
+            if let Some(writer) = writer {
+                return Ok((writer, staged, reserved));
             }
-            if reserved.suffices_for(staged.to_commit()) {
-                return Ok((staged, reserved));
+            drop(staged);
+            // Another writer may hold the lock while it waits for this room.
+            if let Some(mut writer) = self.writer.try_lock() {
+                let staged = self.stage(&mut writer, write)?;
+                if reserved.suffices_for(staged.to_commit()) {
+                    return Ok((writer, staged, reserved));
+                }
             }
         }
     }
@@ -419,8 +421,7 @@ impl RaftLog {
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<u64> {
         self.commits.check_thread()?;
-        let mut writer = self.writer.lock();
-        let (staged, reserved) = self.stage_with_room(&mut writer, &write, submission)?;
+        let (writer, staged, reserved) = self.stage_with_room(&write, submission)?;
         write.keep_files();
         let changes = (!staged.is_empty).then(|| Arc::clone(&staged.changes));
 

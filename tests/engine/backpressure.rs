@@ -235,9 +235,9 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
     assert_eq!(Vec::from_iter(acknowledged.iter().take(3)), [1, 100_000, 2]);
 }
 
-/// The waiting write needs the lock that these writers hold, so they must not wait behind it.
+/// The waiting write needs the lock that these writers hold, and they wait for its room.
 #[test]
-fn writers_that_lock_a_group_pass_its_waiting_write() {
+fn waiting_write_yields_its_room_to_a_writer_that_locks_its_group() {
     let writers: [fn(&RaftMachineStorage) -> Result<()>; 2] = [
         |storage| storage.append(&entries(1..2, 1)),
         |storage| {
@@ -261,8 +261,9 @@ fn writers_that_lock_a_group_pass_its_waiting_write() {
         });
         until_stalls(storage.store(), 1);
         let locking = thread::spawn(move || write(&second));
-        until_queued(storage.store(), 2);
+        until_stalls(storage.store(), 2);
         drop(release);
+        until_blocking("both writes", || large.is_finished().then_some(()));
         locking.join().unwrap().unwrap();
         large.join().unwrap().unwrap();
     }

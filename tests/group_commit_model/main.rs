@@ -26,7 +26,7 @@ use queue::{Journal, Limits, Queue, Request};
 use raft_rocks_testkit::environment::var;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
-use waiters::{Size, Wait};
+use waiters::Size;
 
 const BYTES_MAX: usize = 100;
 
@@ -131,16 +131,6 @@ enum Way {
     Release,
     /// Submits the write, and waits until it is in the journal.
     Attend,
-}
-
-impl Way {
-    fn wait(self) -> Wait {
-        match self {
-            Way::Commit => Wait::Locked,
-            Way::Unbounded => Wait::Never,
-            Way::Submit | Way::Release | Way::Attend => Wait::Unlocked,
-        }
-    }
 }
 
 /// The writes of each thread.
@@ -266,6 +256,22 @@ fn run(scripts: &Scripts, fails_at: usize) {
     );
 }
 
+/// Locks a group and reserves room, as `RaftLog::stage_with_room` does.
+fn lock_with_room<'a>(
+    queue: &Queue<Arc<Memory>>,
+    group: &'a sync::Mutex<()>,
+    size: Size,
+) -> Result<sync::MutexGuard<'a, ()>, Failure> {
+    loop {
+        let mut locked = Some(group.lock());
+        queue.reserve(size, || locked = None)?;
+        match locked.or_else(|| group.try_lock()) {
+            Some(locked) => return Ok(locked),
+            None => queue.release(size),
+        }
+    }
+}
+
 fn play(
     queue: &Queue<Arc<Memory>>,
     memory: &Arc<Memory>,
@@ -277,7 +283,7 @@ fn play(
         changes: Some(id),
         size: Size {
             bytes: write.bytes,
-            wait: write.way.wait(),
+            is_bounded: !matches!(write.way, Way::Unbounded),
         },
         sync: write.sync,
         caller_writes: matches!(write.way, Way::Attend),
@@ -291,23 +297,23 @@ fn play(
             result
         }
     };
-    let lock = || write.shares_group.then(|| memory.group.lock());
-    let mut group = lock();
-    let mut unlocked = |wait: &dyn Fn()| {
-        drop(group.take());
-        wait();
-        group = lock();
+    let own = sync::Mutex::new(());
+    let group = if write.shares_group {
+        &memory.group
+    } else {
+        &own
     };
     match write.way {
         Way::Commit => {
+            let _locked = group.lock();
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
         Way::Submit | Way::Unbounded | Way::Release | Way::Attend => {
-            if let Err(refused) = queue.reserve(size, &mut unlocked) {
-                let _ = answered(Err(refused));
-                return;
-            }
+            let _locked = match lock_with_room(queue, group, size) {
+                Ok(locked) => locked,
+                Err(refused) => return drop(answered(Err(refused))),
+            };
             let all = Arc::clone(answers);
             let (told, refused) = (answered.clone(), answered);
             let callback = move |result| {
@@ -324,7 +330,7 @@ fn play(
                 }
                 Err((refusal, _)) => drop(refused(Err(refusal))),
             }
-            if matches!(write.way, Way::Release) && queue.reserve(size, &mut unlocked).is_ok() {
+            if matches!(write.way, Way::Release) && queue.reserve(size, || ()).is_ok() {
                 queue.release(size);
             }
         }

@@ -213,11 +213,6 @@ impl<J: Journal> State<J> {
         }
     }
 
-    fn take_room(&mut self, size: Size) {
-        self.backlog.bytes += size.bytes;
-        self.waiters.count_accepted(size);
-    }
-
     fn return_room(&mut self, size: Size) {
         self.backlog.bytes -= size.bytes;
         self.waiters.count_returned(size);
@@ -361,12 +356,7 @@ impl<J: Journal> Queue<J> {
         if state.is_quiet() && state.queued.is_empty() {
             return self.commit_inline(state, request);
         }
-        if let Some(place) = self.stall_if_full(&mut state, request.size) {
-            self.wait_until_fits(&mut state, place);
-            state.waiters.remove(place);
-            self.check(&state)?;
-        }
-        state.take_room(request.size);
+        self.take_room(&mut state, request.size, || ())?;
         let completion = Arc::new(Completion::new());
         let completed = Arc::clone(&completion);
         let done = Box::new(move |result| completed.set(result));
@@ -375,26 +365,12 @@ impl<J: Journal> Queue<J> {
         completion.wait().map(|()| ticket)
     }
 
-    /// Reserves room for the [`Queue::enqueue`] or [`Queue::release`] that has to follow. Each wait is a call of
-    /// `waiting` with a function that it has to run. It may release and take locks if `size` says so.
-    pub(crate) fn reserve(
-        &self,
-        size: Size,
-        mut waiting: impl FnMut(&dyn Fn()),
-    ) -> Result<(), J::Error> {
+    /// Reserves room for the [`Queue::enqueue`] or [`Queue::release`] that has to follow, without a wait for a lock in
+    /// between: its holder may need the room. `before_wait` may release locks, and must not use the queue.
+    pub(crate) fn reserve(&self, size: Size, before_wait: impl FnOnce()) -> Result<(), J::Error> {
         let mut state = self.state.lock();
         self.check(&state)?;
-        if let Some(place) = self.stall_if_full(&mut state, size) {
-            while !self.fits(&state, place) && !state.failed {
-                drop(state);
-                waiting(&|| self.wait_until_fits(&mut self.state.lock(), place));
-                state = self.state.lock();
-            }
-            state.waiters.remove(place);
-            self.check(&state)?;
-        }
-        state.take_room(size);
-        Ok(())
+        self.take_room(&mut state, size, before_wait)
     }
 
     /// Returns reserved room that no request will use.
@@ -598,20 +574,26 @@ impl<J: Journal> Queue<J> {
         (state.waiters).admits(place, state.backlog.bytes, self.limits.bytes_max)
     }
 
-    fn wait_until_fits(&self, state: &mut MutexGuard<'_, State<J>>, place: Place) {
-        while !self.fits(state, place) && !state.failed {
-            self.room.wait(state);
+    fn take_room(
+        &self,
+        state: &mut MutexGuard<'_, State<J>>,
+        size: Size,
+        before_wait: impl FnOnce(),
+    ) -> Result<(), J::Error> {
+        if !self.fits(state, state.waiters.last_place(size)) {
+            state.stats.stalls += 1;
+            self.journal.stalled();
+            before_wait();
+            let place = state.waiters.add(size);
+            while !self.fits(state, place) && !state.failed {
+                self.room.wait(state);
+            }
+            state.waiters.remove(place);
+            self.check(state)?;
         }
-    }
-
-    /// Adds a request to the waiters unless there is room for it. The caller removes it.
-    fn stall_if_full(&self, state: &mut State<J>, size: Size) -> Option<Place> {
-        if self.fits(state, state.waiters.last_place(size)) {
-            return None;
-        }
-        state.stats.stalls += 1;
-        self.journal.stalled();
-        Some(state.waiters.add(size))
+        state.backlog.bytes += size.bytes;
+        state.waiters.count_accepted(size);
+        Ok(())
     }
 
     /// Wakes the threads that have work, and no others: a wake-up costs more than a write.

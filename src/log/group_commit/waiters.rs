@@ -4,24 +4,14 @@
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
     pub bytes: usize,
-    pub wait: Wait,
-}
-
-/// The way in which the caller of a request waits for room.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wait {
-    /// The request is unbounded: its caller has a limit of its own.
-    Never,
-    /// The caller keeps its groups locked.
-    Locked,
-    /// The caller unlocks its group, and locks it again before it takes the room.
-    Unlocked,
+    /// Whether the request has to wait for room.
+    pub is_bounded: bool,
 }
 
 /// The position of a request in the order of arrival.
 #[derive(Clone, Copy)]
 pub(crate) struct Place {
-    pub size: Size,
+    size: Size,
     number: u64,
     /// [`Waiters::unbounded_accepted`] at the arrival.
     unbounded_before: u64,
@@ -32,8 +22,7 @@ pub(crate) struct Place {
 /// Invariants:
 /// 1. Later requests cannot starve a waiting one. Bounded requests leave room for it, and unbounded ones do not
 ///    count against it: they would also have been accepted after it.
-/// 2. As the only exception, a [`Wait::Locked`] request leaves no room for a [`Wait::Unlocked`] one, which may
-///    need its lock.
+/// 2. A request waits for nothing but room while it is here: later ones may hold any lock.
 /// 3. Only returned room lowers the bytes ahead of a request, so no other event has to wake it.
 #[derive(Default)]
 pub(crate) struct Waiters {
@@ -68,13 +57,13 @@ impl Waiters {
     }
 
     pub(crate) fn count_accepted(&mut self, size: Size) {
-        if size.wait == Wait::Never {
+        if !size.is_bounded {
             self.unbounded_accepted += size.bytes as u64;
         }
     }
 
     pub(crate) fn count_returned(&mut self, size: Size) {
-        if size.wait == Wait::Never {
+        if !size.is_bounded {
             self.unbounded_returned += size.bytes as u64;
         }
     }
@@ -82,13 +71,12 @@ impl Waiters {
     /// Returns whether a request may enter a queue that holds `backlog_bytes`: it stays within the limit together
     /// with the requests ahead of it, or there are none.
     pub(crate) fn admits(&self, place: Place, backlog_bytes: usize, bytes_max: usize) -> bool {
-        let Size { bytes, wait } = place.size;
-        if wait == Wait::Never {
+        let Size { bytes, is_bounded } = place.size;
+        if !is_bounded {
             return true;
         }
         let waiting: u64 = (self.places.iter())
             .take_while(|other| other.number < place.number)
-            .filter(|other| wait == Wait::Unlocked || other.size.wait == Wait::Locked)
             .map(|other| other.size.bytes as u64)
             .sum();
         let later = self.unbounded_accepted - self.unbounded_returned.max(place.unbounded_before);

@@ -185,7 +185,7 @@ impl<'a> MultiGroupWrite<'a> {
     /// As there. `on_durable` is then dropped while the groups are locked.
     pub(crate) fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         let (commits, changes) = (self.commits, self.joined());
-        let reserved = commits.reserve(changes.as_deref(), Submission::Locked, |wait| wait())?;
+        let reserved = commits.reserve(changes.as_deref(), Submission::Bounded, || ())?;
         let (members, destroyed) = (self.members, self.destroyed);
         let changed = self.staged.iter().filter_map(|(at, _)| members.get(*at));
         let changed: Vec<_> = changed.map(|of| Arc::clone(&of.log.shared)).collect();
