@@ -111,7 +111,7 @@ impl<S: LogStore, M: StateMachine> Task<S, M> {
             };
             let wake_at = now + pause.min(next_tick - now);
             // An early turn costs less than a timer that is set again in each one.
-            if wake_at < timer.deadline().into() || timer.deadline() <= now.into() {
+            if wake_at < timer.deadline().into_std() || timer.deadline().into_std() <= now {
                 timer.as_mut().reset(wake_at.into());
             }
             if !pause.is_zero() {
