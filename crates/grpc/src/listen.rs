@@ -33,12 +33,19 @@ pub enum ListenError {
     Host(#[from] StartError),
 }
 
-/// Keeps the port of a host open until it is dropped.
+/// Keeps the port of a host open. After a drop, the port closes in the background.
 #[derive(Debug)]
 #[must_use = "the host receives nothing once this is dropped"]
 pub struct Listening {
     /// Its drop aborts the server.
-    _server: JoinSet<io::Result<()>>,
+    server: JoinSet<io::Result<()>>,
+}
+
+impl Listening {
+    /// Closes the port, and returns once its address can be bound again.
+    pub async fn close(mut self) {
+        self.server.shutdown().await;
+    }
 }
 
 /// Creates a host that sends over gRPC and listens on [`HostOptions::address`]. Its groups and connections run on
@@ -80,8 +87,8 @@ pub fn listen_on(
     )?);
     let host = Host::new(transport.clone(), options)?;
     transport.report_to(host.transport_handle());
-    let server = Server::new(host.transport_handle(), tls);
-    let mut _server = JoinSet::new();
-    _server.spawn(server.serve(listener, std::future::pending()));
-    Ok((host, Listening { _server }))
+    let peers = Server::new(host.transport_handle(), tls);
+    let mut server = JoinSet::new();
+    server.spawn(peers.serve(listener, std::future::pending()));
+    Ok((host, Listening { server }))
 }

@@ -11,7 +11,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use common::{Cluster, until};
-use raft_rocks_driver::{NodeInfo, Packet, PacketError, ReceiveError, SendError, Transport};
+use raft_rocks_driver::{
+    HostOptions, NodeInfo, Packet, PacketError, ReceiveError, SendError, Transport,
+};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::cluster_client::ClusterClient;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
@@ -496,4 +498,16 @@ async fn host_without_recovery_counts_the_packets_for_it() {
     let received = host.transport_handle().receive(packet);
     assert!(matches!(received, Err(ReceiveError::UnknownGroup)));
     assert_eq!(host.status().packets_dropped, 1);
+}
+
+#[tokio::test]
+async fn closed_port_can_be_bound_again_at_once() {
+    let address = common::free_address();
+    for _ in 0..2 {
+        let listening = raft_rocks_grpc::listen(HostOptions::new(&address), None);
+        let (_host, port) = listening.await.unwrap();
+        // Lets the server begin to accept.
+        tokio::task::yield_now().await;
+        port.close().await;
+    }
 }
