@@ -20,7 +20,7 @@ pub struct HostOptions {
     pub address: String,
     /// The time between two ticks. Default: 100 ms.
     pub tick: Duration,
-    /// The runtime on which raft runs; `None`: one dedicated thread. On the runtime of the transport
+    /// The runtime on which raft runs; `None`: one dedicated thread, but see gRPC's `listen`. On that of the transport
     /// a request takes fewer thread switches, but a task that blocks there also delays heartbeats.
     /// The runtime needs timers, and must run until all nodes have stopped. In its context the drop
     /// of the last [`Node`](super::Node) does not wait; use [`halt`](super::Node::halt). Default:

@@ -4,7 +4,7 @@
 //! `cargo run --example sharded_counter -- one --clients 127.0.0.1:7001 --peers 127.0.0.1:8001`
 //!
 //! Clients send lines, for instance with `nc`. The response is a number, `retry: ...` if the
-//! request had no effect, or `error: ...`. To move a replica, `join` one host and `leave` another.
+//! request had no effect, or `error: ...`. To move a replica, `join` one host, await `voters`, `leave` another.
 //!
 //! | request | response |
 //! |---|---|

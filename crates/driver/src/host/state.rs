@@ -27,7 +27,7 @@ pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 ///
 /// [`builder`](Host::builder) starts a node at any time, and [`Node::shutdown`](crate::Node::shutdown) and
 /// [`destroy_replica`](crate::destroy_replica) end one. A replica moves to another host by a
-/// [join](crate::Builder::join) there and a [leave](crate::Node::leave) here.
+/// [join](crate::Builder::join) there and, once that node is a voter, a [leave](crate::Node::leave) here.
 ///
 /// Invariants:
 /// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates nothing.

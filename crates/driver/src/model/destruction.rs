@@ -16,7 +16,7 @@ const MARKER_KEY: &[u8] = b"machine";
 
 /// Destroys the replica in `store`, whose node must have stopped. The group can then hold a new
 /// replica, which has another id. First let the node [`leave`](crate::Node::leave), or its cluster
-/// keeps a member that never returns.
+/// keeps a member that never returns. To end a whole group, destroy all its replicas instead.
 ///
 /// One atomic write deletes log, vote, snapshot, identity and sessions. Then `delete_data` must
 /// durably delete the data of the state machine, if it has any; it gets the empty group to write

@@ -84,7 +84,8 @@ pub enum StartError {
 fn join_advice(error: &RequestError) -> String {
     match error {
         RequestError::OutcomeUnknown | RequestError::Dropped => {
-            "no response; check that the seeds are addresses of running members".to_owned()
+            "no response; check that the seeds run this group, and that it has a majority"
+                .to_owned()
         }
         error => error.to_string(),
     }
@@ -231,7 +232,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         Ok(identity::load(&self.store)?)
     }
 
-    /// Starts a new cluster with this node as its only member.
+    /// Starts a new cluster with this node as its only member, which leads after an election timeout.
     ///
     /// # Errors
     /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; [`StartError::LeftoverData`];

@@ -194,8 +194,8 @@ impl Store {
     }
 
     /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and removes the group
-    /// from the record. First let the node [`leave`](Node::leave). The group is then new to this host:
-    /// [`Origin::Bootstrap`] would create a second cluster.
+    /// from the record. First let the node [`leave`](Node::leave), unless the whole group ends. The group is then
+    /// new to this host: [`Origin::Bootstrap`] would create a second cluster.
     ///
     /// # Errors
     /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call.

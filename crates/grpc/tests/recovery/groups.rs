@@ -283,3 +283,18 @@ async fn separate_snapshot_directory_is_refused() {
     };
     assert_eq!((field, snapshots.exists()), ("snapshot_dir", false));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_ends_when_every_host_destroys_it() {
+    let mut hosts = start_hosts::<3>(&[(1, THREE), (2, THREE)]).await;
+    for host in &mut hosts {
+        host.store().destroy(2, |_| Ok(())).await.unwrap();
+        host.groups.remove(&2);
+        host.stop().await;
+        host.start();
+    }
+    for host in &hosts {
+        host.assert_complete(host.id).await;
+        assert_eq!(host.store().groups().await.unwrap(), [1]);
+    }
+}

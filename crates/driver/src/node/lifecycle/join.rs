@@ -17,7 +17,7 @@ use crate::protocol::{AddressBook, Body, node_at};
 const RESPONSE_TICKS: u32 = 10;
 
 impl<S: LogStore, M: StateMachine> Builder<S, M> {
-    /// Joins the cluster of the members at these addresses. If the store belongs to a node, opens
+    /// Joins the cluster at these addresses, at first as a learner. If the store belongs to a node, opens
     /// it instead. After a failure the group belongs to no node, but keeps its creation id, by which
     /// the leader recognises a repeated request.
     ///
