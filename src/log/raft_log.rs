@@ -9,7 +9,8 @@
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
 //!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
 //!    the disk before it reaches `memory`.
-//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`.
+//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`,
+//!    and a write that has lost its room [`UNLOCKED_WAITS_MAX`] times.
 
 pub(crate) mod damage;
 pub(crate) mod multi_group;
@@ -40,6 +41,10 @@ use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
 use crate::rocks::db::Db;
+
+/// After this many waits in vain a write keeps its group locked. A Ready takes the lock at the wrong moment only by
+/// chance, but a loop of blocking writes does so every time.
+const UNLOCKED_WAITS_MAX: u32 = 8;
 
 /// The log and the states of one group.
 pub(crate) struct RaftLog {
@@ -391,11 +396,12 @@ impl RaftLog {
         write: &Write<'_>,
         submission: Submission,
     ) -> Result<(MutexGuard<'_, Keys>, Staged, Reserved<'_>)> {
+        let mut waits = 0;
         loop {
             let mut writer = self.writer.lock();
             let staged = self.stage(&mut writer, write)?;
             let mut writer = Some(writer);
-            let unlock = || writer = None;
+            let unlock = || drop(writer.take_if(|_| waits < UNLOCKED_WAITS_MAX));
             let reserved = self
                 .commits
                 .reserve(staged.to_commit(), submission, unlock)?;
@@ -403,6 +409,7 @@ impl RaftLog {
                 return Ok((writer, staged, reserved));
             }
             drop(staged);
+            waits += 1;
             // Another writer may hold the lock while it waits for this room.
             if let Some(mut writer) = self.writer.try_lock() {
                 let staged = self.stage(&mut writer, write)?;

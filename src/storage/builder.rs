@@ -266,7 +266,8 @@ impl<'a> Batch<'a> {
     /// store can fill the queue at any time.
     ///
     /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
-    /// and for a [`StoreBatch`](crate::StoreBatch) with the group.
+    /// for a [`StoreBatch`](crate::StoreBatch) with the group, and for a write of the group that has
+    /// [lost its room](crate::StoreOptions::write_queue_bytes) eight times.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).

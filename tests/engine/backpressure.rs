@@ -1,6 +1,7 @@
 //! The limit of the write queue: who waits for room, and what may happen meanwhile.
 
-use std::sync::mpsc;
+use std::collections::VecDeque;
+use std::sync::{Barrier, mpsc};
 use std::thread;
 
 use crate::common::{entries, entry, unsynced};
@@ -267,6 +268,48 @@ fn waiting_write_yields_its_room_to_a_writer_that_locks_its_group() {
         locking.join().unwrap().unwrap();
         large.join().unwrap().unwrap();
     }
+}
+
+#[test]
+fn large_write_stops_yielding_to_the_writers_of_its_group() {
+    // No event shows that the last writer waits for the lock, so it may come too late to take it.
+    (0..20).for_each(|_| lock_the_group_during_nine_waits());
+}
+
+fn lock_the_group_during_nine_waits() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let (store, started) = (storage.store(), &Barrier::new(2));
+    thread::scope(|scope| {
+        // Its callback holds up the next write, so the queue is never empty for long.
+        let start_locking_write = || {
+            let (release, released) = mpsc::channel::<()>();
+            let mut batch = store.batch();
+            batch.push(storage.batch().put("data", "small", ""));
+            scope.spawn(move || {
+                started.wait();
+                batch
+                    .submit(move |_| released.recv().unwrap_or_default())
+                    .unwrap();
+            });
+            started.wait();
+            release
+        };
+        let mut held = VecDeque::from([hold_up(&storage), start_locking_write()]);
+        until_queued(store, 1);
+        let large = storage.batch().put("data", "large", vec![7; 100_000]);
+        let large = scope.spawn(|| large.submit(drop).unwrap());
+        until_stalls(store, 1);
+        for round in 1..=8 {
+            held.push_back(start_locking_write());
+            until_stalls(store, 2 * round);
+            held.pop_front();
+            until_stalls(store, 2 * round + 1);
+        }
+        held.push_back(start_locking_write());
+        held.pop_front();
+        until_blocking("room", || large.is_finished().then_some(()));
+    });
 }
 
 fn until_queued(store: &RaftStore, writes: usize) {

@@ -256,7 +256,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
     );
 }
 
-/// Locks a group and reserves room, as `RaftLog::stage_with_room` does.
+/// Locks a group and reserves room, as `RaftLog::stage_with_room` does in its first waits.
 fn lock_with_room<'a>(
     queue: &Queue<Arc<Memory>>,
     group: &'a sync::Mutex<()>,

@@ -119,7 +119,7 @@ pub struct CommitStats {
     pub inline: u64,
     /// Syncs of the WAL.
     pub syncs: u64,
-    /// Writes that had to wait for room in the queue: [`StoreOptions::write_queue_bytes`] is too
+    /// Waits of writes for room in the queue: [`StoreOptions::write_queue_bytes`] is too
     /// small for the load, or the disk is too slow.
     ///
     /// [`StoreOptions::write_queue_bytes`]: crate::StoreOptions::write_queue_bytes
