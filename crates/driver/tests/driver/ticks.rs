@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{Packet, SendError, Transport};
 
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
@@ -237,30 +236,4 @@ async fn entries_of_a_lagging_follower_are_read_beside_the_ticks() {
     })
     .await;
     assert!(watched.store.deferred.load(Ordering::SeqCst) > 0);
-}
-
-#[tokio::test]
-async fn several_writes_share_one_sync() {
-    let mut cluster = Cluster::empty();
-    cluster.store_options.fsync = raft_rocks::FsyncPolicy::Always;
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let store = RaftMachineStorage::open(dir.path(), cluster.store_options.clone()).unwrap();
-    let transport = cluster.network.endpoint(address(1));
-    let node = cluster
-        .builder_on(1, store.clone(), transport)
-        .bootstrap(1)
-        .unwrap();
-    until("it leads", || async {
-        (node.leader().leader == Some(1)).then_some(())
-    })
-    .await;
-    until("a batch of several writes", || async {
-        let before = store.store().commit_stats();
-        propose_some(&node, 20).await;
-        let stats = store.store().commit_stats();
-        let writes = stats.writes - before.writes;
-        (writes > stats.batches - before.batches).then_some(())
-    })
-    .await;
-    node.shutdown().await;
 }

@@ -43,6 +43,40 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
     );
 }
 
+/// A group submits each Ready without waiting for the earlier ones.
+#[tokio::test]
+async fn several_writes_share_one_sync() {
+    const WRITES: u64 = 20;
+    let mut hosts = Hosts::new(1, |_, store| store.fsync = raft_rocks::FsyncPolicy::Always);
+    hosts.options.peer.request_ticks = 100_000;
+    hosts.found(0, &[1]);
+    hosts.propose(1, 0, "first").await;
+    hosts.stall_disk(1).await;
+    let store = hosts.hosts[&1].1.clone();
+    let (storage, before) = (store.group(0).unwrap(), store.commit_stats());
+    let mut proposals = JoinSet::new();
+    for _ in 0..WRITES {
+        let (node, end) = (hosts.node(1, 0), storage.log_range().end);
+        proposals.spawn(async move { node.propose("stalled").await });
+        until("a write", || async {
+            (storage.log_range().end > end).then_some(())
+        })
+        .await;
+    }
+    // Counts on the thread that syncs, before any later write can add a sync.
+    let (sender, after) = tokio::sync::oneshot::channel();
+    let count = move |_| sender.send(store.commit_stats()).unwrap_or_default();
+    storage.batch().must_sync(true).submit(count).unwrap();
+
+    hosts.disk.open();
+    let after = within_deadline("the sync", after).await.unwrap();
+    assert_eq!(after.syncs - before.syncs, 1);
+    let (writes, batches) = (after.writes - before.writes, after.batches - before.batches);
+    assert!(writes > WRITES && batches < WRITES, "{before:?} {after:?}");
+    let results = within_deadline("the proposals", proposals.join_all()).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+}
+
 /// The restore of a machine in the store writes like this. It filled the store's queue and locked its group, so
 /// the next Ready blocked the one thread of all groups.
 #[tokio::test]
