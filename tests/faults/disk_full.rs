@@ -483,9 +483,12 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             };
             let storage = open(2 << 20);
             append_mib(&storage, 20);
-            // RocksDB then has no compaction of its own to do.
-            let all = None::<&[u8]>;
-            storage.store().raw_database().compact_range(all, all);
+            // RocksDB then has no compaction of its own to do, in either family.
+            for family in [raft_rocks::STATE_COLUMN_FAMILY, "default"] {
+                let (store, all) = (storage.store(), None::<&[u8]>);
+                let db = store.raw_database();
+                db.compact_range_cf(&db.cf_handle(family).unwrap(), all, all);
+            }
             storage.close().unwrap();
             disk.make_room(disk.fill() - (4 << 20));
             let storage = open(8 << 20);
@@ -493,7 +496,11 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             compact_keeping(&storage, 12 * 64);
             storage.close().unwrap();
             let events = std::fs::read_to_string(database_dir(&disk.store()).join("LOG"));
-            assert!(!events.unwrap().contains("compaction_started"));
+            let events = events.unwrap();
+            let compaction = events
+                .lines()
+                .find(|line| line.contains("compaction_started"));
+            assert_eq!(compaction, None);
         },
     );
 }
