@@ -35,6 +35,8 @@ pub(crate) struct AddressBook {
     pub level: u32,
     /// This node; only the store's id before it has joined.
     pub identity: Identity,
+    /// Whether the last membership with this node, since its start, had its address.
+    pub is_published: bool,
     /// The committed membership.
     membership: Membership,
     /// Senders with another address than in the membership, or not in it: they have moved, or were
@@ -90,11 +92,7 @@ impl AddressBook {
     }
 
     pub(crate) fn set_membership(&mut self, membership: Membership) {
-        // What the log says now is newer.
-        self.learned.retain(|id, _| {
-            let (old, new) = (self.membership.node(*id), membership.node(*id));
-            old.map(|node| &node.address) == new.map(|node| &node.address)
-        });
+        self.follow_log(&membership);
         self.levels.retain(|id, _| membership.node(*id).is_some());
         self.membership = membership;
     }

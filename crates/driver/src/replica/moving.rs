@@ -6,6 +6,8 @@
 //! Invariants:
 //! 1. A node compares its description for as long as it runs, so a late request of an earlier start is undone.
 //! 2. The leader changes nothing but address and context, so a concurrent change of the role stays.
+//! 3. A removed node that may have moved announces its address for as long as it runs. Members that have missed
+//!    the commit of the removal need its vote, and one that has sent a notice can still lose that commit.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +31,10 @@ fn is_same(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
 impl<S: LogStore, R> Replica<S, R> {
     /// Forgets former addresses, and publishes this node's. Runs at each tick.
     pub(super) fn follow_addresses(&mut self) {
-        // Members that have forgotten a removal still need the node's vote.
-        if !self.is_quiet || self.peer.membership().node(self.peer.id()).is_some() {
+        if !self.peer.membership().is_retired(self.peer.id()) {
             self.publish_address();
+        } else if !self.book.is_published {
+            self.announce_address();
         }
         let period = ADDRESS_ELECTIONS * self.election_ticks();
         if self.peer.ticks.is_multiple_of(period) {
@@ -75,7 +78,14 @@ impl<S: LogStore, R> Replica<S, R> {
                     Body::Request(self.forwarded, Request::Publish(own)),
                 );
             }
-        } else if ticks.is_multiple_of(self.election_ticks()) {
+        } else {
+            self.announce_address();
+        }
+    }
+
+    /// Sends this node's address to all known nodes and seeds, once per election timeout.
+    fn announce_address(&mut self) {
+        if (self.peer.ticks - 1).is_multiple_of(self.election_ticks()) {
             // Members may have exchanged their addresses, so the packets name no receiver.
             let nodes = self.book.others().chain(self.book.learned());
             let known = nodes.map(|node| &node.address);

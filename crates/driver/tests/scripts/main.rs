@@ -86,6 +86,7 @@ scripts! {
         removed_leader_steps_down
         removed_node_campaigns_for_a_member_that_cannot_win
         removed_node_is_found_at_its_new_address
+        node_that_has_applied_its_removal_is_found_at_its_new_address
         removed_node_with_a_longer_log_passes_on_the_commit
         removed_node_learns_of_it_by_a_notice
         removed_node_votes_for_a_member_that_forgot_the_removal

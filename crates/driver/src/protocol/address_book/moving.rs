@@ -1,9 +1,21 @@
 //! The addresses of members that have moved, until the log has them. `replica/moving.rs` exchanges them.
 
 use super::{AddressBook, LEARNED_MAX};
-use crate::model::NodeInfo;
+use crate::model::{Membership, NodeInfo};
 
 impl AddressBook {
+    /// Adopts the addresses of the next membership.
+    pub(super) fn follow_log(&mut self, membership: &Membership) {
+        // What the log says now is newer.
+        self.learned.retain(|id, _| {
+            let (old, new) = (self.membership.node(*id), membership.node(*id));
+            old.map(|node| &node.address) == new.map(|node| &node.address)
+        });
+        if let Some(own) = membership.node(self.identity.node_id) {
+            self.is_published = own.address == self.address;
+        }
+    }
+
     /// Returns the nodes with learned addresses, members or not.
     pub(crate) fn learned(&self) -> impl Iterator<Item = &NodeInfo> {
         self.learned.values()
