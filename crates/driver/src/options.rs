@@ -86,7 +86,7 @@ pub struct NodeOptions {
     /// Data about this node for all others, such as its address for clients: at most 16 KiB.
     pub context: Vec<u8>,
     /// Addresses at which a node that has moved looks for members, in addition to the stored ones: the
-    /// others may have moved too. Default: none.
+    /// others may have moved too, or have all been replaced. Default: none.
     pub seeds: Vec<String>,
     /// The options of the raft core.
     pub peer: PeerOptions,

@@ -116,6 +116,8 @@ pub(crate) struct Node<S: SimStore> {
     pub address: String,
     /// The seeds of its last start.
     pub seeds: Vec<String>,
+    /// An address that its operator adds to the seeds.
+    pub extra_seed: Option<String>,
     pub running: Option<Running<S>>,
     /// Its store while it is down.
     pub store: Option<S>,
@@ -158,6 +160,7 @@ impl<S: SimStore> Node<S> {
             id,
             address: String::new(),
             seeds: Vec::new(),
+            extra_seed: None,
             running: None,
             store: Some(store),
             disk: OwnDisk::default(),

@@ -198,6 +198,9 @@ impl<S: SimStore> World<S> {
             if self.now > deadline {
                 return Err(("a healed cluster comes to rest", self.describe()));
             }
+            if self.now > deadline - REST / 2 {
+                self.seed_stranded_node()?;
+            }
             self.next_event()?;
         }
         Ok(())
@@ -312,6 +315,7 @@ impl<S: SimStore> World<S> {
         let magnitude = options.peer.priority;
         options.peer.priority = self.rng.i64(-magnitude..=magnitude);
         (options.level, options.seeds) = (node.level, seeds);
+        options.seeds.extend(node.extra_seed.clone());
         node.address = address;
         if let Some(store) = &node.store {
             store.set_damaged(is_damaged);

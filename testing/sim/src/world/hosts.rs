@@ -66,6 +66,32 @@ impl<S: SimStore> World<S> {
         stored.is_none_or(|stored| stored.address != node.address) && node.seeds != self.seeds()
     }
 
+    /// Restarts a node with the leader as a seed, once, if it has moved and all members that it knows are gone. Neither
+    /// it nor its group has the address of the other.
+    pub(super) fn seed_stranded_node(&mut self) -> Step {
+        let nodes = &self.group.nodes;
+        let is_stranded = |node: &&Node<S>| {
+            let is_gone = |id| nodes.get(&id).is_some_and(|other| other.is_lost);
+            self.status(node.id).is_some_and(|status| {
+                let (stored, known) = (status.membership.node(node.id), &status.membership.nodes);
+                stored.is_some_and(|stored| stored.address != node.address)
+                    && known.iter().all(|one| one.id == node.id || is_gone(one.id))
+            })
+        };
+        let mut unseeded = nodes.values().filter(|node| node.extra_seed.is_none());
+        let stranded = unseeded.find(is_stranded).map(|node| node.id);
+        let pair = stranded.zip(self.leader());
+        let Some((id, leader)) = pair.filter(|(id, leader)| id != leader) else {
+            return Ok(());
+        };
+        let seed = self.address(leader);
+        if let Some(node) = self.group.nodes.get_mut(&id) {
+            node.extra_seed = Some(seed);
+        }
+        self.crash(id, false)?;
+        self.start(id)
+    }
+
     /// Schedules the turns of nodes that have waited for the memory of another group.
     pub(super) fn wake_at_free_memory(&mut self) -> Step {
         if self.other_groups.is_empty() {
