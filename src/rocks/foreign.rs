@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by name.
-//! 2. The caller cannot accept a value of the class [`Class::Unsafe`], or the breach of a
-//!    requirement that RocksDB documents.
+//! 2. The caller cannot accept a value of the class [`Class::Unsafe`], the breach of a
+//!    requirement that RocksDB documents, or a combination that is known to hide writes.
 //! 3. An option with restricted values does not pass by being absent: RocksDB omits a filter without
 //!    a name, and the file may be truncated.
 
@@ -62,6 +62,7 @@ pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()
         };
         doubts.check_values(field, &header, &section, rows)?;
         check_requirement(field, &header, &section)?;
+        check_memtable(field, &header, &section)?;
         let known: BTreeMap<_, _> = classes(rows).collect();
         for (name, value) in section {
             if !known.contains_key(name) {
@@ -75,6 +76,7 @@ pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()
     for (header, section) in sections {
         if header.starts_with("CFOptions ") {
             doubts.check_values("db", header, &section, table::OTHER_FAMILY)?;
+            check_memtable("db", header, &section)?;
         }
     }
     doubts.refuse_unless(accepted)
@@ -92,6 +94,28 @@ fn check_requirement(field: &'static str, header: &str, section: &Section<'_>) -
         return Err(Error::InvalidOptions { field, reason });
     }
     Ok(())
+}
+
+/// Refuses the checks that only the skip list implements. With any other memtable, RocksDB 11.8 discards the status
+/// "not supported" and treats the memtable as empty (`MemTable::GetFromTable`).
+fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
+    let checks = [
+        "paranoid_memory_checks",
+        "memtable_verify_per_key_checksum_on_seek",
+    ];
+    let check = checks
+        .into_iter()
+        .find(|name| section.get(name) == Some(&"true"));
+    match (check, section.get("memtable_factory")) {
+        (Some(check), Some(memtable)) if !memtable.contains("SkipListFactory") => {
+            let reason = format!(
+                "[{header}] has {check}=true and memtable_factory={memtable}: reads then miss the latest writes; \
+                 open the database with {check}=false"
+            );
+            Err(Error::InvalidOptions { field, reason })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The options that the caller has to accept, with their risks.

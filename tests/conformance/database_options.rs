@@ -401,3 +401,33 @@ fn other_families_are_refused_only_if_they_affect_the_store() {
         assert_unsafe(&with(options), first_name(options));
     }
 }
+
+/// An acknowledged put read as absent: RocksDB 11.8.1 skips a memtable that cannot validate its keys.
+#[test]
+fn memory_checks_are_refused_without_a_skip_list() {
+    let checks = [
+        "paranoid_memory_checks",
+        "memtable_verify_per_key_checksum_on_seek",
+    ];
+    for check in checks.iter().filter(exists) {
+        for (family, memtable) in [
+            ("other.", "vector"),
+            ("other.", "prefix_hash"),
+            ("", "vector"),
+        ] {
+            let dir = scratch().unwrap();
+            let open_with = |value: bool| {
+                let options = format!(
+                    "allow_concurrent_memtable_write=false;{family}prefix_extractor=capped:8;\
+                     {family}memtable_factory={memtable};{family}{check}={value}"
+                );
+                open_database(&dir.path().join("db"), &options).unwrap()
+            };
+            refusal(&open_with(true), check, &[check, "memtable_factory"]);
+            open(&open_with(false), &["memtable_factory"]).unwrap();
+        }
+        let dir = scratch().unwrap();
+        let db = open_database(&dir.path().join("db"), &format!("other.{check}=true"));
+        open(&db.unwrap(), &[]).unwrap();
+    }
+}
