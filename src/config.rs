@@ -188,8 +188,8 @@ pub struct StoreOptions {
     pub snapshot_payload: SnapshotPayload,
 
     /// The directory of the snapshot files, which belongs to one store: an open deletes files
-    /// without a record. Default: `snapshots` in the store's directory; with
-    /// [`with_db`](crate::RaftStore::with_db) the database's path, `.raft-snapshots-` and the
+    /// without a record, and refuses a directory with those of another store. Default: `snapshots` in the store's directory; with
+    /// [`with_db`](crate::RaftStore::with_db) the database's canonical path, `.raft-snapshots-` and the
     /// column family's name.
     pub snapshot_dir: Option<PathBuf>,
 
@@ -200,7 +200,7 @@ pub struct StoreOptions {
 
     /// A directory on another device for the write-ahead logs, so that flushes, compactions and snapshots
     /// do not delay syncs. Created if missing; several stores can name the same, because each makes a
-    /// subdirectory. The first open with another directory moves the logs there, and later ones must name it,
+    /// subdirectory, but not that of another database. The first open with another directory moves the logs there, and later ones must name it,
     /// too. To move them back, name the directory `db` of the store. Tools find the logs themselves. Default:
     /// `None`, next to the tables.
     pub wal_dir: Option<PathBuf>,

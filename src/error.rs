@@ -77,11 +77,11 @@ pub enum Error {
         path: PathBuf,
     },
 
-    /// An earlier write or sync failed. The state on disk is unknown, and nothing may be
+    /// An earlier write or sync failed, or the store's files were deleted. The state on disk is unknown, and nothing may be
     /// acknowledged until the store is opened again: after a failed fsync the kernel may drop the
     /// dirty pages and report success the next time ("fsyncgate").
     #[error(
-        "the store refuses writes after an earlier failure: {cause}; stop the node, then open the store again"
+        "the store refuses writes after an earlier failure: {cause}; stop the node, then open the store again with open_existing"
     )]
     Poisoned {
         /// The first failure.
@@ -131,6 +131,28 @@ pub enum Error {
         /// The bytes that the store could allocate. A quota or a lack of inodes can make them fewer
         /// than the disk has free.
         free: u64,
+    },
+
+    /// There is no store where one has to exist. Nothing was created.
+    #[error(
+        "no store in {}; mount its disk or correct the path; if the store is lost, replace the node with a new \
+         node that has a new id", path.display()
+    )]
+    StoreMissing {
+        /// The directory, or the database's directory and the column family.
+        path: PathBuf,
+    },
+
+    /// The directory holds other data and no store. A new store there would start a node without its log and its
+    /// vote, or overwrite the data. No file was created or changed.
+    #[error("{} {kind} ({}), and was left unchanged; {}", path.display(), found.display(), kind.remedy())]
+    ForeignDirectory {
+        /// The directory.
+        path: PathBuf,
+        /// The kind of the data.
+        kind: ForeignKind,
+        /// A file or directory of the data.
+        found: PathBuf,
     },
 
     /// The directory of the store's write-ahead logs does not exist: its device is not mounted, empty, or that
@@ -434,6 +456,56 @@ pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
+/// The data for which a directory is [refused](Error::ForeignDirectory).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ForeignKind {
+    /// A RocksDB or LevelDB that is not a store's own database.
+    RocksDb,
+    /// The files of raft-engine.
+    RaftEngine,
+    /// The log of another Raft implementation, such as etcd's.
+    OtherLog,
+    /// A store in a subdirectory.
+    InnerStore,
+    /// The database or the snapshots of the store in the parent directory.
+    EnclosingStore,
+    /// A file or directory under a name that the store needs.
+    TakenName,
+}
+
+impl ForeignKind {
+    fn remedy(self) -> &'static str {
+        match self {
+            ForeignKind::RocksDb | ForeignKind::RaftEngine => {
+                "copy a Raft log to a new directory with `raft-rocks-ctl import`, share a RocksDB of the \
+                 application with RaftStore::with_db, or name a new directory for a new node"
+            }
+            ForeignKind::OtherLog => {
+                "`raft-rocks-ctl import` cannot read it, so name a new directory and start a new node with a new id"
+            }
+            ForeignKind::InnerStore | ForeignKind::EnclosingStore => {
+                "name the directory of that store, or a new directory for a new node"
+            }
+            ForeignKind::TakenName => "name a new directory, or rename that file",
+        }
+    }
+}
+
+impl fmt::Display for ForeignKind {
+    /// Completes a sentence that begins with the directory.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ForeignKind::RocksDb => "holds another RocksDB",
+            ForeignKind::RaftEngine => "holds a log of raft-engine",
+            ForeignKind::OtherLog => "holds the log of another Raft library",
+            ForeignKind::InnerStore => "has a store in a subdirectory",
+            ForeignKind::EnclosingStore => "is a part of a store",
+            ForeignKind::TakenName => "has another file under a name that the store needs",
+        })
+    }
+}
+
 /// An operation of RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -555,6 +627,7 @@ impl Error {
             | Error::RandomSource { .. }
             | Error::Locked { .. }
             | Error::NoSpace { .. }
+            | Error::StoreMissing { .. }
             | Error::WalDirMissing { .. }
             | Error::SnapshotNotStaged { .. }
             | Error::Rocks {
@@ -568,6 +641,7 @@ impl Error {
             | Error::UnsupportedRocksDb { .. } => Class::Fatal,
             Error::Corruption { .. } | Error::AcknowledgedWritesLost { .. } => Class::Damage,
             Error::InvalidOptions { .. }
+            | Error::ForeignDirectory { .. }
             | Error::StillOpen { .. }
             | Error::Gap { .. }
             | Error::Compacted { .. }

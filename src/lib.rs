@@ -161,7 +161,7 @@ pub use config::{
     DamageCallback, DamageReport, FsyncPolicy, STATE_COLUMN_FAMILY, SnapshotPayload, StoreOptions,
     SyncMarkerPolicy, VerifyOnOpen,
 };
-pub use error::{CorruptionKind, Error, Result, RocksOp};
+pub use error::{CorruptionKind, Error, ForeignKind, Result, RocksOp};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;
 pub use rocksdb;

@@ -11,3 +11,4 @@ pub(crate) mod reclaim;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
 pub(crate) mod term_index;
+pub(crate) mod watchdog;

@@ -4,6 +4,7 @@ pub(crate) mod build_warnings;
 mod check;
 pub(crate) mod compactions;
 mod compatibility;
+pub(crate) mod contents;
 pub(crate) mod db;
 mod foreign;
 pub(crate) mod format_record;

@@ -5,6 +5,7 @@ mod builder;
 mod damage;
 mod groups;
 mod metadata;
+mod open;
 mod reads;
 pub(crate) mod sizes;
 pub(crate) mod store_batch;
@@ -12,7 +13,6 @@ pub(crate) mod supply;
 
 use std::fmt;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,7 +23,6 @@ use raft::{GetEntriesContext, Ready};
 use self::groups::Groups;
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
-use crate::files::fs::{default_snapshot_dir, snapshot_dir_of_family};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
@@ -36,9 +35,10 @@ use crate::log::raft_log::{RaftLog, metadata_of};
 use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
 use crate::log::scrub::Scrubber;
+use crate::log::watchdog::Watchdog;
 use crate::rocks::build_warnings;
 use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::db::{Counters, Database, Db};
+use crate::rocks::db::{Counters, Db};
 
 pub use self::builder::Batch;
 
@@ -50,7 +50,8 @@ pub struct RaftStore {
 }
 
 struct StoreInner {
-    /// These two are dropped first: their threads read from the rest.
+    /// These three are dropped first: their threads read from the rest.
+    _watchdog: Watchdog,
     scrubber: Option<Scrubber>,
     fetcher: Mutex<Option<Fetcher>>,
     db: Arc<Db>,
@@ -74,50 +75,7 @@ struct Group {
 }
 
 impl RaftStore {
-    /// Opens the store in `dir`, or creates it. Checks first that the database, its logs and
-    /// the sync marker agree; `docs/operations.md` describes the remedy of each error.
-    ///
-    /// # Errors
-    /// [`Error::Locked`]: another process, or another handle in this one, has the store open.
-    /// [`Error::NoSpace`]: the disk is full, and the reserve is used up.
-    /// [`Error::AcknowledgedWritesLost`]: the log ends before the last recorded sync.
-    /// [`Error::UnsupportedFormat`], [`Error::UnsupportedRocksDb`]: a newer version wrote the store;
-    /// nothing was changed.
-    /// [`Error::Corruption`], [`Error::Rocks`], [`Error::Io`]: a file is damaged or unreadable.
-    /// [`Error::InvalidOptions`]: nothing was changed.
-    pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        options.validate()?;
-        let dir = dir.as_ref();
-        let mut db = Db::open(dir, &options)?;
-        db.load_states()?;
-        RaftStore::start(db, default_snapshot_dir(dir), options)
-    }
-
-    /// Keeps the logs in a column family of a database that the caller opened. No other code may
-    /// write to this family. This store has no sync marker, and the checks before a writable open
-    /// are skipped, so the caller's recovery mode decides what damage is detected. A database that
-    /// [`open`](Self::open) has created needs its [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY) open, too.
-    ///
-    /// The database's options must be known to be safe, as RocksDB's defaults are
-    /// (`docs/durability.md`). They are checked once: later calls of `set_options` and families that
-    /// are created later are not checked.
-    ///
-    /// After large deletions the store flushes and compacts this family; a close waits for that.
-    ///
-    /// # Errors
-    /// As [`RaftStore::open`]; [`Error::Locked`]: another store uses the same column family or
-    /// snapshot directory. [`Error::InvalidOptions`]: the database has no such column family, or an
-    /// option is refused; nothing was written. If the error's field is `accepted_db_options`,
-    /// [`StoreOptions::accepted_db_options`] can accept the option.
-    pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
-        options.validate()?;
-        let snapshots = snapshot_dir_of_family(db.path(), column_family);
-        let db = Db::with_db(db, column_family, &options)?;
-        RaftStore::start(db, snapshots, options)
-    }
-
-    fn start(db: Db, snapshots: PathBuf, options: StoreOptions) -> Result<Self> {
-        let snapshots = SnapshotDir::open(options.snapshot_dir.clone().unwrap_or(snapshots))?;
+    fn start(db: Db, snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
         build_warnings::log_once(db.path());
         let known = db.groups()?;
         let is_absent = |group| recovery::check_absent(&db, group).is_ok();
@@ -131,6 +89,7 @@ impl RaftStore {
             Scrubber::start(Arc::clone(&db), snapshots.path(), Box::new(next_log), rate)
         });
         let inner = StoreInner {
+            _watchdog: Watchdog::start(Arc::clone(&db))?,
             scrubber: scrubber.transpose()?,
             fetcher: Mutex::new(None),
             _reclaimer: Reclaimer::start(Arc::clone(&db))?,
@@ -189,6 +148,14 @@ impl RaftStore {
         self.inner.commits.barrier(batch::Sync::Force)
     }
 
+    /// Returns the error that every write gets, `None` unless the store is poisoned. Touches no file.
+    ///
+    /// A failed write or sync poisons the store. So does the deletion, move or replacement of its directory, which a
+    /// thread notices within a second, also without writes.
+    pub fn failure(&self) -> Option<Error> {
+        self.inner.db.check_poison().err()
+    }
+
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
     /// opened again. The memtables are written to tables first, so that the next open has nothing to replay; not on
     /// a nearly full disk, during a rewrite of tables, or after [`with_db`](Self::with_db).
@@ -197,11 +164,12 @@ impl RaftStore {
     ///
     /// # Errors
     /// [`Error::StillOpen`]: other handles or staged snapshots exist; the store is closed when
-    /// the last of them is dropped. Otherwise as [`RaftStore::sync`].
+    /// the last of them is dropped. [`Error::Poisoned`]: also if its files were deleted. Otherwise as [`RaftStore::sync`].
     pub fn close(self) -> Result<()> {
         // The sync counts as a write.
         let synced_writes = self.commit_stats().writes + 1;
         self.sync()?;
+        self.inner.db.check_presence()?;
         let inner = self.inner;
         let lock = inner.snapshots.lock_handle();
         let handles = Arc::strong_count(&inner) - 1;
@@ -241,7 +209,7 @@ impl RaftStore {
 
     /// Returns the database itself, for tests that damage or flush it.
     #[cfg(feature = "tools")]
-    pub fn raw_database(&self) -> &Database {
+    pub fn raw_database(&self) -> &crate::rocks::db::Database {
         self.inner.db.rocks()
     }
 
@@ -294,15 +262,6 @@ pub struct RaftMachineStorage {
 }
 
 impl RaftMachineStorage {
-    /// Opens the store in `dir` and its group 0, for a node with one group.
-    ///
-    /// # Errors
-    /// As [`RaftStore::open`] and [`RaftStore::group`].
-    pub fn open(dir: impl AsRef<Path>, mut options: StoreOptions) -> Result<Self> {
-        options.is_for_group_zero = true;
-        RaftStore::open(dir, options)?.group(0)
-    }
-
     /// Closes the store, as [`RaftStore::close`] does.
     ///
     /// # Errors
@@ -732,6 +691,7 @@ impl Drop for SnapshotRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::Path;
 
     /// Returns a store whose group 1 has an entry and a snapshot file, and whose next sync fails.
     fn failing_store(dir: &Path) -> RaftStore {

@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{
-    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_vacant, check_whole, create_whole,
-    default_snapshot_dir, forget_file, list, remove_dir,
+    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, create_whole,
+    default_snapshot_dir, forget_file, list, remove_dir, remove_file,
 };
+use crate::files::reserve;
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
 use crate::files::sync_marker;
@@ -24,6 +25,7 @@ use crate::format::record::SnapshotRecord;
 use crate::format::write_batch::BatchEncoder;
 use crate::log::metadata;
 use crate::log::recovery::{self, Depth};
+use crate::rocks::contents::{check_destination, require_store};
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::tools::salvage;
@@ -31,6 +33,7 @@ use crate::rocks::tools::view::{self, write_current};
 use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{DamagedEntries, HealError};
+pub use crate::rocks::contents::{Contents, classify};
 pub use crate::rocks::tools::view::Current;
 
 /// Reads a store and prevents its opening meanwhile. A store that was never opened has no lock file,
@@ -69,9 +72,10 @@ impl View {
     /// default one; `scratch` is an empty directory for copies of logs.
     ///
     /// # Errors
-    /// [`Error::Locked`]: the store is in use. [`Error::Io`]: there is no store, or its files cannot
-    /// be read. Damage to the store is no error: [`refusal`](View::refusal) returns it.
+    /// [`Error::Locked`]: the store is in use. [`Error::StoreMissing`], [`Error::ForeignDirectory`]: there is no store.
+    /// [`Error::Io`]: its files cannot be read. Damage to the store is no error: [`refusal`](View::refusal) returns it.
     pub fn open(dir: &Path, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
+        require_store(dir)?;
         let lock = Lock::shared(&dir.join(LOCK_FILE))?;
         View::unlocked(dir, snapshots, scratch, lock)
     }
@@ -82,7 +86,6 @@ impl View {
         scratch: &Path,
         lock: Option<Lock>,
     ) -> Result<View> {
-        check_whole(dir)?;
         let mut view = view::View::open(dir, scratch)?;
         if let (None, Some(db)) = (&view.refusal, &view.db) {
             // The last check of an open.
@@ -278,8 +281,11 @@ impl Locked {
     /// Locks the store in `dir`.
     ///
     /// # Errors
-    /// [`Error::Locked`]: the store is in use. [`Error::Io`]: there is no store.
+    /// [`Error::Locked`]: the store is in use. [`Error::StoreMissing`], [`Error::ForeignDirectory`]: there is no store,
+    /// and no lock file was created. [`Error::Io`].
     pub fn take(dir: &Path) -> Result<Locked> {
+        require_store(dir)?;
+        let dir = &canonical(dir)?;
         // The original of a copy may be using the logs. The view reports their other problems.
         if let Err(e @ Error::Locked { .. }) = wal_dir::lock(dir) {
             return Err(e);
@@ -304,6 +310,7 @@ impl Locked {
     /// # Errors
     /// [`Error::Io`]: `dir` may hold a partial copy.
     pub fn copy_to(&self, dir: &Path) -> Result<()> {
+        check_destination("dir", dir)?;
         copy::copy_store(&self.dir, dir)
     }
 
@@ -524,9 +531,18 @@ pub fn forget_cached_pages(dir: &Path) {
 /// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
 ///
 /// # Errors
-/// [`Error::Io`]: some files may be deleted.
+/// [`Error::ForeignDirectory`]: nothing was deleted. [`Error::Io`]: some files may be deleted.
 pub fn delete(dir: &Path) -> Result<()> {
+    // An unfinished copy cannot be classified.
+    if let Ok(contents) = classify(dir) {
+        contents.has_store(dir)?;
+    }
     wal_dir::delete(dir)?;
+    // The sync marker goes last, so that the remains after a crash are recognised as those of a store.
+    remove_dir(&dir.join(DATABASE_DIR))?;
+    remove_dir(&default_snapshot_dir(dir))?;
+    remove_file(&dir.join(reserve::FILE))?;
+    remove_file(&dir.join(DAMAGE_FILE))?;
     remove_dir(dir)
 }
 
@@ -540,6 +556,7 @@ pub fn create<E: From<Error>>(
     dir: &Path,
     fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
 ) -> std::result::Result<(), E> {
+    check_destination("dir", dir)?;
     create_whole(dir, "dir", fill)
 }
 
@@ -562,10 +579,12 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 ///
 /// # Errors
 /// [`Error::Corruption`], [`Error::AcknowledgedWritesLost`]: the backup is damaged.
+/// [`Error::StoreMissing`], [`Error::ForeignDirectory`]: `backup` is none.
 /// [`Error::InvalidOptions`]: `dir` is not empty. [`Error::Io`], [`Error::Rocks`]. `dir` was not
 /// created.
 pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
     create(dir, |partial| {
+        require_store(backup)?;
         copy::copy_store(backup, partial)?;
         let lock = salvage::lock(partial)?;
         // Checks the backup with its own sync marker, which the new identity replaces.

@@ -22,6 +22,17 @@ pub(crate) fn default_snapshot_dir(dir: &Path) -> PathBuf {
     dir.join("snapshots")
 }
 
+/// Returns whether a store was once open in `dir`: its last step is the lock of the snapshots.
+pub(crate) fn was_opened(dir: &Path) -> bool {
+    let dirs = [dir.to_owned(), default_snapshot_dir(dir)];
+    dirs.iter().all(|dir| dir.join(LOCK_FILE).is_file())
+}
+
+/// Returns the one path of an existing file that depends neither on the working directory nor on symbolic links.
+pub(crate) fn canonical(path: &Path) -> Result<PathBuf> {
+    fs::canonicalize(path).map_err(|e| Error::io("find", path, e))
+}
+
 /// Returns the default snapshot directory of a column family in the caller's database.
 pub(crate) fn snapshot_dir_of_family(database: &Path, family: &str) -> PathBuf {
     let escaped: String = family

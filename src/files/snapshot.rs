@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::error::{Error, Result};
-use crate::files::fs::{LOCK_FILE, Lock, create_empty, list, make_dir, remove_file};
+use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir, remove_file};
 use crate::format::record;
 
 const MAGIC: [u8; 8] = *b"RRSNAP\0\x01";
@@ -144,8 +144,9 @@ impl Drop for Hold {
 }
 
 impl SnapshotDir {
-    pub(crate) fn open(path: PathBuf) -> Result<Self> {
-        make_dir(&path)?;
+    pub(crate) fn open(path: &Path) -> Result<Self> {
+        make_dir(path)?;
+        let path = canonical(path)?;
         let lock = Lock::exclusive(&path.join(LOCK_FILE))?;
         Ok(SnapshotDir {
             lock: Some(Arc::new(lock)),

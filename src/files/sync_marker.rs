@@ -110,7 +110,7 @@ struct State {
 }
 
 impl SyncMarker {
-    /// Creates the file of a store that has none, or replaces one that never recorded a sync.
+    /// Creates the file of a store that has none.
     pub(crate) fn create(dir: &Path, store_id: [u8; 16], policy: SyncMarkerPolicy) -> Result<Self> {
         let record = Record::new(store_id, 0);
         write_new(dir, &record)?;

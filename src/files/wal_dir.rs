@@ -25,7 +25,8 @@ use std::time::UNIX_EPOCH;
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{
-    DATABASE_DIR, Lock, list_if_present, make_dir, remove_dir, remove_file, sync_dir, write_whole,
+    DATABASE_DIR, Lock, canonical, list_if_present, make_dir, remove_dir, remove_file, sync_dir,
+    write_whole,
 };
 use crate::files::sync_marker::{self, slot::Record};
 
@@ -82,6 +83,15 @@ pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     Ok(Some(path))
 }
 
+/// Returns whether `wanted` holds the logs that are outside of the store's directory, or is their own subdirectory.
+pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
+    let Some(path) = outside(dir)? else {
+        return Ok(false);
+    };
+    let name = path.file_name().unwrap_or_default();
+    Ok(wanted.join(name).is_dir() || canonical(wanted).is_ok_and(|wanted| wanted.ends_with(name)))
+}
+
 /// Returns the directory to which the logs have to move, `None` if they are where `wanted` says. Finds
 /// them again after their device was mounted elsewhere.
 ///
@@ -101,16 +111,16 @@ pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<Pa
             return Err(Error::WalDirMissing { path: path.clone() });
         }
         Owner::of(dir)?.claim(&moved)?;
-        write(dir, &absolute(&moved)?)?;
+        write(dir, &canonical(&moved)?)?;
         return Ok(None);
     }
     if let Some(path) = &outside {
         Owner::of(dir)?.claim(path)?;
     }
     make_dir(wanted)?;
-    let wanted = absolute(wanted)?;
+    let wanted = canonical(wanted)?;
     // A part of the stored path may have become a symbolic link.
-    let is_there = match outside.as_deref().map(absolute).transpose()? {
+    let is_there = match outside.as_deref().map(canonical).transpose()? {
         // Also if `wanted` names the subdirectory itself.
         Some(path) => path.parent() == Some(&wanted) || wanted.starts_with(path),
         None => is_database(dir, &wanted)?,
@@ -204,7 +214,7 @@ impl Owner {
         Ok(Owner {
             id: format!("{} {created}", found.ino()),
             device: found.dev(),
-            path: absolute(dir)?,
+            path: canonical(dir)?,
         })
     }
 
@@ -307,7 +317,7 @@ fn remove_logs(path: &Path) -> Result<()> {
 
 fn is_database(dir: &Path, path: &Path) -> Result<bool> {
     let database = dir.join(DATABASE_DIR);
-    Ok(is_dir(&database)? && absolute(&database)? == *path)
+    Ok(is_dir(&database)? && canonical(&database)? == *path)
 }
 
 fn is_dir(path: &Path) -> Result<bool> {
@@ -316,8 +326,4 @@ fn is_dir(path: &Path) -> Result<bool> {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
         Err(e) => Err(Error::io("find", path, e)),
     }
-}
-
-fn absolute(path: &Path) -> Result<PathBuf> {
-    fs::canonicalize(path).map_err(|e| Error::io("find", path, e))
 }

@@ -6,7 +6,7 @@ use rocksdb::{DB, DBRecoveryMode};
 
 use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
-use crate::files::fs::list_if_present;
+use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, was_opened};
 use crate::files::sync_marker::{self, slot};
 use crate::files::wal_dir;
 use crate::format::keys;
@@ -21,20 +21,38 @@ use crate::rocks::{format_record, manifest};
 ///
 /// # Errors
 /// [`Error::Corruption`], [`Error::AcknowledgedWritesLost`]: there was a database.
-pub(super) fn check_absent(path: &Path, marker: Option<&slot::Record>) -> Result<()> {
-    for file in list_if_present(path)? {
-        let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let is_of_first_open = ["CURRENT", "MANIFEST-000001", "IDENTITY", "LOCK"].contains(&&*name)
-            || name.starts_with("LOG")
-            || name.ends_with(".dbtmp");
-        if !is_of_first_open {
+pub(super) fn check_absent(dir: &Path, marker: Option<&slot::Record>) -> Result<()> {
+    let path = dir.join(DATABASE_DIR);
+    for file in list_if_present(&path)? {
+        if !is_of_first_open(&file) {
+            let name = file.file_name().unwrap_or_default().display();
             let key = path.join("CURRENT").display().to_string();
             let found = format!("none, but a file {name}");
             let kind = CorruptionKind::CurrentMissing;
             return Err(Error::corruption(kind, key, "a file CURRENT", found));
         }
     }
+    if marker.is_none() && was_opened(dir) {
+        let (kind, key) = (CorruptionKind::Database, path.display().to_string());
+        let expected = "the database of a store that has been open";
+        return Err(Error::corruption(kind, key, expected, "none"));
+    }
     check_synced(0, marker.map(|record| record.sequence))
+}
+
+/// Returns whether a file can be in the directory of a database before that exists.
+pub(super) fn is_of_first_open(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    [
+        "CURRENT",
+        "MANIFEST-000001",
+        "IDENTITY",
+        "LOCK",
+        LOST_AND_FOUND,
+    ]
+    .contains(&&*name)
+        || name.starts_with("LOG")
+        || name.ends_with(".dbtmp")
 }
 
 /// Checks what the writable open would change or hide: the format is supported, the live
@@ -95,6 +113,7 @@ impl<'a> Check<'a> {
                 "none, although only some column families are flushed",
             ));
         }
+        self.check_format(&rocks)?;
         Ok(has_batches.then(|| rocks.latest_sequence_number()))
     }
 
@@ -120,6 +139,7 @@ impl<'a> Check<'a> {
             return Ok(None);
         }
         check_synced(sequences.end - 1, self.synced(&tables)?)?;
+        self.check_format(&tables)?;
         needed().try_for_each(Log::cut_tail)?;
         Ok(Some(sequences.end - 1))
     }
@@ -169,6 +189,17 @@ impl<'a> Check<'a> {
         ))
     }
 
+    /// Refuses a database that has as many writes as the sync marker, but no format record. It may be one of the
+    /// application in the place of the store's, which a writable open would change.
+    fn check_format(&self, rocks: &DB) -> Result<()> {
+        let is_synced = self.marker.is_some_and(|marker| marker.sequence > 0);
+        if is_synced && matches!(rocks.get(keys::FORMAT), Ok(None)) {
+            let expected = "the record of a store that has been synced";
+            return Err(format_record::corrupt(expected, "none"));
+        }
+        Ok(())
+    }
+
     /// Cuts off everything after the valid records of the logs that recovery needs. Changes nothing
     /// if a synced write is missing. Returns the last sequence number if RocksDB is now known to recover all records:
     /// every recycled log has such a tail, which must not cost another open.
@@ -195,6 +226,7 @@ impl<'a> Check<'a> {
             Some(damage) if checked.is_err() || synced.is_none() => return Err(damage),
             _ => checked?,
         }
+        self.check_format(&rocks)?;
         needed().try_for_each(Log::cut_tail)?;
         Ok(recovers_all.then_some(reached))
     }

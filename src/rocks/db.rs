@@ -15,10 +15,12 @@
 
 pub(crate) mod application;
 mod backup;
+mod claim;
 mod close;
 pub(crate) mod compaction;
 pub(crate) mod damage;
 mod open;
+mod presence;
 pub(crate) mod reader;
 mod scan;
 pub(crate) mod scrub;
@@ -28,7 +30,6 @@ mod suspensions;
 mod wal_switch;
 
 use std::borrow::Borrow;
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,12 +41,14 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::Ticker;
 use rocksdb::{AsColumnFamilyRef, DB, FlushOptions, WriteBatch, WriteOptions};
 
+use self::claim::FamilyClaim;
 use self::state_family::States;
 use self::suspensions::Suspensions;
 use self::wal_switch::WalSwitch;
 use crate::config::{DamageCallback, STATE_COLUMN_FAMILY};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::Lock;
+use crate::files::presence::Presence;
 use crate::files::reserve::Reserve;
 use crate::files::sync_marker::SyncMarker;
 use crate::format::compression;
@@ -92,6 +95,7 @@ pub(crate) struct Db {
     /// The buffer in which the writer joins batches.
     joined: Mutex<Vec<u8>>,
     poison: Poison,
+    presence: Presence,
     compactions: Compactions,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
     suspensions: Option<Suspensions>,
@@ -118,33 +122,6 @@ pub(crate) struct Db {
     _lock: Option<Lock>,
 }
 
-/// Exclusive use, within this process, of a column family in a caller's database: two stores on it
-/// could vote twice.
-struct FamilyClaim {
-    family: (usize, String),
-}
-
-static CLAIMED: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
-
-impl FamilyClaim {
-    fn new(rocks: &Arc<DB>, family: &str) -> Result<Self> {
-        // The store keeps the database alive, so the address stays unique.
-        let family = (Arc::as_ptr(rocks).addr(), family.to_owned());
-        if !CLAIMED.lock().insert(family.clone()) {
-            return Err(Error::Locked {
-                path: rocks.path().join(family.1),
-            });
-        }
-        Ok(FamilyClaim { family })
-    }
-}
-
-impl Drop for FamilyClaim {
-    fn drop(&mut self) {
-        CLAIMED.lock().remove(&self.family);
-    }
-}
-
 #[derive(Default)]
 struct Poison {
     cause: OnceLock<Arc<str>>,
@@ -162,13 +139,6 @@ impl Poison {
         let cause = self.cause.get().map(Arc::clone);
         Error::Poisoned {
             cause: cause.unwrap_or_else(|| "a write or sync failed".into()),
-        }
-    }
-
-    /// Keeps the first failure only: later ones follow from it.
-    fn set(&self, cause: &Error) {
-        if self.cause.set(cause.to_string().into()).is_ok() {
-            metrics::poisoned();
         }
     }
 }
@@ -190,6 +160,7 @@ impl Db {
             rocks,
             column_family: column_family.to_owned(),
             poison: Poison::default(),
+            presence: Presence::default(),
             compactions: Compactions::default(),
             suspensions: None,
             on_damage: None,
@@ -494,8 +465,18 @@ impl Db {
         }
     }
 
+    /// Keeps the first failure only: later ones follow from it.
+    fn poison_with(&self, cause: Arc<str>) {
+        if self.poison.cause.set(Arc::clone(&cause)).is_ok() {
+            metrics::poisoned();
+            if self.claim.is_some() {
+                claim::bar(&self.rocks, cause);
+            }
+        }
+    }
+
     fn fail(&self, error: Error) -> Error {
-        self.poison.set(&error);
+        self.poison_with(error.to_string().into());
         if error.is_damage() {
             // A compaction has found it, in an unknown family.
             self.suspensions.iter().for_each(Suspensions::create_file);
@@ -513,8 +494,7 @@ impl Db {
 
     /// Poisons the handle after a panic in a write or sync.
     pub(crate) fn panicked(&self) -> Error {
-        let cause = "a write or sync panicked, perhaps in the logger".into();
-        self.poison.set(&Error::Poisoned { cause });
+        self.poison_with("a write or sync panicked, perhaps in the logger".into());
         self.poison.error()
     }
 

@@ -30,7 +30,7 @@ use std::ops::Range;
 
 use crate::format::{keys, write_batch};
 
-const BLOCK_LEN: usize = 32 << 10;
+pub(crate) const BLOCK_LEN: usize = 32 << 10;
 const HEADER_LEN: usize = 7;
 const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + 4;
 
@@ -162,6 +162,12 @@ pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
         }
     }
     None
+}
+
+/// Returns whether the bytes begin with a valid record of log `number`, of any type.
+pub(crate) fn starts_with_record(bytes: &[u8], number: u64) -> bool {
+    let log = Log { bytes, number };
+    log.record(log.rest_of_block(0)).is_some() || is_foreign(log.rest_of_block(0))
 }
 
 /// Returns the offset of a torn write at the end of a file of plain records. Returns `None` if all

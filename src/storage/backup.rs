@@ -10,6 +10,7 @@ use crate::files::fs::{create_whole, default_snapshot_dir, list, make_dir, remov
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::batch::Sync;
 use crate::log::recovery;
+use crate::rocks::contents::check_destination;
 use crate::rocks::db::Db;
 
 /// RocksDB may rename a recycled log while it is copied; then the copy starts again.
@@ -42,6 +43,7 @@ impl RaftStore {
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
         self.inner.db.synced()?;
+        check_destination("backup", dir)?;
         create_whole(dir, "backup", |partial| {
             let mut attempts = 1..ATTEMPTS;
             loop {

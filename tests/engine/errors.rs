@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::io;
 
 use expect_test::expect_file;
-use raft_rocks::{CorruptionKind, Error, RocksOp};
+use raft_rocks::{CorruptionKind, Error, ForeignKind, RocksOp};
 
 const HEAD: &str = "# Errors
 
@@ -46,6 +46,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error::Io { op: "create", path: path(), source: full() }, "nothing of the call's own; a partial file is removed"),
         (Error::Locked { path: path() }, NOTHING),
         (Error::NoSpace { path: path(), needed: 70_000_000, free: 4096 }, "perhaps files that the next open removes"),
+        (Error::StoreMissing { path: path() }, NOTHING),
         (Error::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }, NOTHING),
         (Error::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }, NOTHING),
         (Error::RandomSource { source: io::ErrorKind::Unsupported.into() }, NOTHING),
@@ -59,6 +60,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error::UnsupportedFormat { found: 2, supported: 1 }, NOTHING),
         (Error::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }, NOTHING),
         (Error::InvalidOptions { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }, NOTHING),
+        (Error::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }, NOTHING),
         (Error::StillOpen { stores: 1, groups: 2, snapshots: 0 }, "everything submitted so far"),
         (Error::Gap { last: 4, first: 9 }, NOTHING),
         (Error::Compacted { index: 3, first: 5 }, NOTHING),

@@ -8,7 +8,6 @@
 
 #[path = "../common/mod.rs"]
 mod common;
-#[cfg(feature = "metrics")]
 #[path = "../common/process.rs"]
 mod process;
 
@@ -17,6 +16,7 @@ mod backpressure;
 mod backup;
 mod bounds;
 mod compression;
+mod directories;
 mod errors;
 mod families;
 mod fsync;

@@ -57,7 +57,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     assert_eq!(*cause, *first.to_string(), "the first failure");
     drop((one, two, store));
 
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_existing(dir.path(), unsynced()).unwrap();
     storage.append(&entries(4..6, 1)).unwrap();
     assert_eq!(storage.last_index().unwrap(), 5);
 }

@@ -403,7 +403,7 @@ fn open_refuses_a_marker_without_its_database() {
 
 /// Creation can be interrupted between marker and first record.
 #[test]
-fn open_replaces_a_marker_without_a_sync() {
+fn open_continues_after_a_marker_without_a_sync() {
     let dir = tempfile::tempdir().unwrap();
     // The layout in `docs/format.md`.
     let mut slot = b"RRWITN\0\x01an id of 16 byte".to_vec();

@@ -200,6 +200,32 @@ fn failure_at_any_io_point_loses_no_acknowledged_write_with_wal_dir() {
     every_point(true, false, true);
 }
 
+/// The next open must not take the remains for foreign data or for damage.
+#[test]
+fn creation_that_stops_at_any_io_point_is_completed() {
+    let Some(shim) = shim() else { return };
+    let setup = Setup {
+        seed: seed(),
+        recycle_wal: true,
+        strict: false,
+        has_wal_dir: false,
+    };
+    let points = points_of(&run(&shim, &setup, Task::Open, None, None).places);
+    let wanted = points_wanted(points.len());
+    let chosen = sample(points, wanted, &mut fastrand::Rng::with_seed(setup.seed));
+    let mut stops = cases(&chosen);
+    stops.retain(|case| case.fault.ends());
+    let seen = try_all(&stops, |case| {
+        let ran = run(&shim, &setup, Task::Open, None, Some(case));
+        let check = |left| ran.check_store(&setup, left);
+        let checked = ran.check_end(Some(case));
+        let checked = checked.and_then(|()| Left::ALL.into_iter().try_for_each(check));
+        checked.map_err(|wrong| format!("RAFT_ROCKS_SEED={} {case}: {wrong}", setup.seed))?;
+        Ok(ran.places.happened())
+    });
+    report("creation", chosen.len(), &seen);
+}
+
 /// A function that bypasses the shim would weaken all tests above.
 #[test]
 fn shim_covers_every_function_that_changes_files() {

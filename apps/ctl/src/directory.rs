@@ -8,24 +8,24 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
 use nix::unistd::{Uid, User};
+use raft_rocks::tools::{Contents, classify};
 
-/// Changes the `--dir` of a server to the store in it.
+/// Refuses a directory without a store, and changes the `--dir` of a server to the store in it.
 pub fn find_store(dir: &mut PathBuf) -> Result<()> {
-    // Reading the store reports other errors.
-    let may_be_store = |dir: &Path| {
-        let mut paths = ["db", "witness"].into_iter().map(|name| dir.join(name));
-        paths.any(|path| path.try_exists().unwrap_or(true))
-    };
-    if may_be_store(dir) {
+    let (contents, inner) = (classify(dir)?, dir.join("store"));
+    if contents != Contents::Store && classify(&inner).is_ok_and(|of| of == Contents::Store) {
+        eprintln!(
+            "raft-rocks-ctl: using the server's store {}",
+            inner.display()
+        );
+        *dir = inner;
         return Ok(());
     }
     ensure!(
-        may_be_store(&dir.join("store")),
+        contents.has_store(dir)?,
         "no store in {}; name the directory that contains `db`, or the --dir of a server",
         dir.display()
     );
-    dir.push("store");
-    eprintln!("raft-rocks-ctl: using the server's store {}", dir.display());
     Ok(())
 }
 

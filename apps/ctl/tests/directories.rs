@@ -8,7 +8,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use common::{contents, make_store, on};
+use common::{contents, fingerprint, make_store, on};
+use raft_engine::{Config, Engine, LogBatch};
+use raft_rocks::rocksdb::DB;
 use raft_rocks::{Error, RaftStore, StoreOptions};
 use raft_rocks_testkit::environment::skip;
 
@@ -117,9 +119,62 @@ fn commands_find_the_store_in_the_directory_of_a_server() {
 #[test]
 fn errors_name_their_cause_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (missing, new) = (dir.path().join("missing"), dir.path().join("new"));
-    let failed = on(&missing, &["restore", text(&new)]);
+    let (file, new) = (dir.path().join("file"), dir.path().join("new"));
+    fs::write(&file, "").unwrap();
+    let failed = on(&file, &["restore", text(&new)]);
     assert_eq!(failed.stderr.matches("os error").count(), 1, "{failed}");
     let failed = on(dir.path(), &["doctor"]);
     assert!(failed.stderr.contains("no store in"), "{failed}");
+}
+
+/// Creates a directory of raft-engine with a vote.
+fn make_engine(dir: &Path) {
+    let config = Config {
+        dir: text(dir).to_owned(),
+        ..Config::default()
+    };
+    let (engine, mut batch) = (Engine::open(config).unwrap(), LogBatch::default());
+    batch.put(1, b"vote".to_vec(), b"2".to_vec()).unwrap();
+    engine.write(&mut batch, true).unwrap();
+}
+
+fn make_database(dir: &Path) {
+    DB::open_default(dir).unwrap().put("vote", "2").unwrap();
+}
+
+/// `doctor` called a database of the application sound, `backup` rewrote it, and an open started without the vote.
+#[test]
+fn foreign_directories_are_named_and_stay_unchanged() {
+    let cases: [(fn(&Path), &str, &str); 4] = [
+        (make_engine, "", "raft-engine"),
+        (make_engine, "engine", "raft-engine"),
+        (make_database, "", "another RocksDB"),
+        (make_database, "db", "another RocksDB"),
+    ];
+    let other = tempfile::tempdir().unwrap();
+    let (store, new) = (other.path().join("store"), other.path().join("new"));
+    make_store(&store);
+    for (make, place, name) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        make(&dir.path().join(place));
+        let before = fingerprint(dir.path());
+        let opened = RaftStore::open(&dir, StoreOptions::default());
+        let error = opened.unwrap_err().to_string();
+        for part in [name, "raft-rocks-ctl import", "with_db"] {
+            assert!(error.contains(part), "{error}");
+        }
+        let reads =
+            ["doctor", "verify", "inspect", "dump"].map(|command| on(dir.path(), &[command]));
+        for refused in reads.into_iter().chain([
+            on(dir.path(), &["repair", "--yes", "--accept-loss"]),
+            on(dir.path(), &["backup", text(&new)]),
+            on(dir.path(), &["restore", text(&new)]),
+            on(&store, &["backup", text(dir.path())]),
+            on(&store, &["restore", text(dir.path())]),
+        ]) {
+            assert_eq!(refused.code, 1, "{refused}");
+            assert!(refused.stderr.contains(name), "{refused}");
+        }
+        assert!(fingerprint(dir.path()) == before && !new.exists(), "{name}");
+    }
 }

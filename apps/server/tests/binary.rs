@@ -530,9 +530,20 @@ fn unusable_directory_is_refused_with_its_cause() {
     let store = dir.path().join("store");
     fs::create_dir_all(store.join("lock")).unwrap();
     assert_eq!(refusal(dir.path()).matches("os error").count(), 1);
-    fs::create_dir(store.join("db")).unwrap();
-    fs::write(store.join("db/CURRENT"), "").unwrap();
+    fs::remove_dir(store.join("lock")).unwrap();
+    raft_rocks::RaftStore::open(&store, raft_rocks_testkit::small_files()).unwrap();
     assert!(refusal(&store).contains("is a store"));
+    for place in ["", "db", "store", "store/db"] {
+        let old = scratch();
+        raft_rocks::rocksdb::DB::open_default(old.path().join(place)).unwrap();
+        let files = || fs::read_dir(old.path()).unwrap().count();
+        let before = files();
+        assert!(
+            refusal(old.path()).contains("holds another RocksDB"),
+            "{place}"
+        );
+        assert_eq!(files(), before, "{place}");
+    }
     // Only root can do this.
     if chown(store.join("db"), Some(4321), None).is_ok() {
         assert!(refusal(dir.path()).contains("belongs to user 4321"));

@@ -5,6 +5,8 @@
 //! damage it stops the groups, applies a [`Remedy`], and calls the function again. `docs/recovery.md` has an example.
 
 #[cfg(feature = "recovery")]
+mod directory;
+#[cfg(feature = "recovery")]
 mod error;
 #[cfg(feature = "recovery")]
 mod exchange;
@@ -33,6 +35,7 @@ pub use self::remedy::{
 };
 #[cfg(feature = "recovery")]
 pub use self::{
+    directory::check_directory,
     error::RecoveryError,
     options::RecoveryOptions,
     store::{Origin, Store},

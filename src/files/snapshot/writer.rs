@@ -271,7 +271,7 @@ pub(super) mod tests {
 
     pub(in crate::files::snapshot) fn temp() -> (tempfile::TempDir, SnapshotDir) {
         let temp = tempfile::tempdir().unwrap();
-        let dir = SnapshotDir::open(temp.path().join("snapshots")).unwrap();
+        let dir = SnapshotDir::open(&temp.path().join("snapshots")).unwrap();
         (temp, dir)
     }
 

@@ -679,7 +679,13 @@ mod tests {
         let mut rocks = rocksdb::Options::default();
         rocks.create_if_missing(true);
         let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
-        let db = Db::with_db(rocks.into(), RAFT_COLUMN_FAMILY, &options).unwrap();
+        let db = Db::with_db(
+            rocks.into(),
+            RAFT_COLUMN_FAMILY,
+            &options,
+            crate::rocks::contents::IfMissing::Create,
+        )
+        .unwrap();
         assert_eq!(estimate(&db, &rewrite), Some((live, true)));
     }
 

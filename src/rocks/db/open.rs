@@ -10,8 +10,9 @@ use super::{Database, Db, FamilyClaim};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Result};
 use crate::files::fs::{
-    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, check_whole, make_dir, remove_file,
+    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file,
 };
+use crate::files::presence::Presence;
 use crate::files::reserve::{Reserve, files_len, open_with_room};
 use crate::files::sync_marker::{self, SyncMarker, slot};
 use crate::files::wal_dir;
@@ -19,14 +20,34 @@ use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::{Check, check_absent, check_recovered};
 use crate::rocks::compactions::Compactions;
+use crate::rocks::contents::IfMissing;
 use crate::rocks::options::{LevelZero, database_options, open, without_preallocation};
-use crate::rocks::{foreign, format_record, manifest, rocksdb_version};
+use crate::rocks::{contents, foreign, format_record, manifest, rocksdb_version};
+
+/// The file that RocksDB keeps open and locked while it can write.
+const ROCKSDB_LOCK_FILE: &str = "LOCK";
 
 impl Db {
     /// Opens or creates the database of a store that owns its directory.
+    #[cfg(any(test, feature = "tools"))]
     pub(crate) fn open(dir: &Path, options: &StoreOptions) -> Result<Db> {
-        check_whole(dir)?;
+        Db::open_or(dir, options, IfMissing::Create)
+    }
+
+    /// Opens the database of a store that owns its directory. Writes nothing before the directories are classified.
+    pub(crate) fn open_or(dir: &Path, options: &StoreOptions, if_missing: IfMissing) -> Result<Db> {
+        match if_missing {
+            IfMissing::Create => contents::classify(dir)?.has_store(dir).map(drop)?,
+            IfMissing::Refuse => contents::require_store(dir)?,
+        }
+        if let Some(wanted) = &options.wal_dir
+            && !wal_dir::is_in_use(dir, wanted)?
+        {
+            contents::check_beside("wal_dir", wanted, Some(dir))?;
+        }
         make_dir(dir)?;
+        // RocksDB creates files by their paths as long as it is open.
+        let dir = &canonical(dir)?;
         // RocksDB's own lock would come too late: the checks must not read a database that another
         // process writes to.
         let lock = Lock::exclusive(&dir.join(LOCK_FILE))?;
@@ -96,6 +117,8 @@ impl Db {
         let mut db = open_with_room(&reserves, &open)?;
         reserves.iter().for_each(Reserve::refill);
         db.reserves = reserves;
+        let (marker, lock) = (sync_marker::path(dir), path.join(ROCKSDB_LOCK_FILE));
+        db.presence = Presence::of([lock, marker, dir.join(LOCK_FILE), logs.clone()]);
         db.logs_dir = Some(logs);
         db._logs_lock = logs_lock;
         Ok(db)
@@ -108,7 +131,7 @@ impl Db {
         options: &StoreOptions,
         is_nearly_full: bool,
     ) -> Result<Db> {
-        let marker = sync_marker::read(dir)?;
+        let mut marker = sync_marker::read(dir)?;
         let recorded = marker.as_ref().map(|(record, _)| record);
         let (existing, last_logged) = if manifest::has_current(path)? {
             let torn = manifest::cut_torn_tail(path)?;
@@ -119,7 +142,11 @@ impl Db {
             }
             checked?
         } else {
-            check_absent(path, recorded)?;
+            check_absent(dir, recorded)?;
+            // The marker proves to later opens that the database is the store's.
+            let record = slot::Record::new(format_record::random_id()?, 0);
+            sync_marker::write_new(dir, &record)?;
+            marker = Some((record, slot::Slot::First));
             make_dir(path)?;
             // RocksDB would try to read an empty one.
             remove_file(&path.join("CURRENT"))?;
@@ -177,6 +204,7 @@ impl Db {
         rocks: Arc<Database>,
         column_family: &str,
         options: &StoreOptions,
+        if_missing: IfMissing,
     ) -> Result<Db> {
         if rocks.cf_handle(column_family).is_none() {
             return Err(Error::InvalidOptions {
@@ -200,7 +228,13 @@ impl Db {
         db.suspensions = Some(Suspensions::new(None));
         db.compress_bytes_min = options.compress_bytes_min;
         db.on_damage.clone_from(&options.on_damage);
+        let path = canonical(db.path()).unwrap_or_else(|_| db.path().to_owned());
+        db.presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
         let found = db.format()?;
+        if found.is_none() && if_missing == IfMissing::Refuse {
+            let path = db.path().join(column_family);
+            return Err(Error::StoreMissing { path });
+        }
         // Only now is the family known to have no keys of the application.
         let is_writable = foreign::check_range_deletion(&db.rocks, column_family)?;
         let is_new = found.is_none();
@@ -215,8 +249,8 @@ impl Db {
         Ok(db)
     }
 
-    /// Opens the checked sync marker, or creates it for a new store and for one that predates sync
-    /// markers. The format record mentions the marker only after its creation.
+    /// Opens the checked sync marker, or creates it for a store that predates sync markers. A new store takes its id
+    /// from the marker. The format record mentions the marker only after its creation.
     fn start_marker(
         &mut self,
         dir: &Path,
@@ -225,11 +259,14 @@ impl Db {
     ) -> Result<()> {
         let stored = self.format_of_synced(found.as_ref().map(|(record, _)| record))?;
         let is_new = stored.is_none();
-        let format = stored.map_or_else(format_record::generate, Ok)?;
+        let mut format = stored.map_or_else(format_record::generate, Ok)?;
+        if let Some((record, _)) = found.as_ref().filter(|_| is_new) {
+            format.store_id = record.store_id.to_vec();
+        }
         let has_wal_dir = wal_dir::outside(dir)?.is_some();
         let marker = match found {
             // After an interrupted move, or in a copy.
-            Some((found, _)) if !is_new && found.has_wal_dir != has_wal_dir => {
+            Some((found, _)) if found.has_wal_dir != has_wal_dir => {
                 let record = slot::Record {
                     has_wal_dir,
                     ..slot::Record::new(found.store_id, found.sequence)
@@ -237,8 +274,8 @@ impl Db {
                 sync_marker::write_new(dir, &record)?;
                 SyncMarker::open(dir, (record, slot::Slot::First), policy)?
             }
-            Some(found) if !is_new => SyncMarker::open(dir, found, policy)?,
-            _ => SyncMarker::create(dir, format_record::store_id(&format)?, policy)?,
+            Some(found) => SyncMarker::open(dir, found, policy)?,
+            None => SyncMarker::create(dir, format_record::store_id(&format)?, policy)?,
         };
         // The open has put all recovered writes into synced tables, and callers may act on them.
         marker.record(self.rocks.latest_sequence_number())?;

@@ -81,7 +81,7 @@ impl View {
             )
         };
         let check = || check(dir, scratch).map_err(explain).err();
-        let check_without_current = || check_without_current(dir, &source).map_err(explain).err();
+        let check_without_current = || check_without_current(dir).map_err(explain).err();
         let refusal = match &mut current {
             Current::Present => check(),
             Current::Unknown { .. } => check_without_current(),
@@ -192,9 +192,9 @@ fn check(dir: &Path, scratch: &Path) -> Result<()> {
 }
 
 /// Checks the store as an open that finds no `CURRENT`.
-fn check_without_current(dir: &Path, path: &Path) -> Result<()> {
+fn check_without_current(dir: &Path) -> Result<()> {
     let marker = sync_marker::read(dir)?;
-    check_absent(path, marker.as_ref().map(|(record, _)| record))
+    check_absent(dir, marker.as_ref().map(|(record, _)| record))
 }
 
 /// Links the tables and copies all other files, except the write-ahead logs and RocksDB's info log.

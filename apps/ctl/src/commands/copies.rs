@@ -12,20 +12,13 @@ use crate::exit::Exit;
 use crate::output::hex;
 
 pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
-    // An open would create a store where there is none.
-    if !args.from.join("db").join("CURRENT").exists() {
-        bail!(
-            "no store, or a damaged one, in {}; run `raft-rocks-ctl doctor`",
-            args.from.display()
-        );
-    }
     // An open writes to the store.
     check_owner(&args.from)?;
     check_format(common, &args.from)?;
     let mut options = StoreOptions::default();
     options.snapshot_dir.clone_from(&common.snapshots);
     options.wal_dir = Some(tools::wal_dir(&args.from).context("opening the store")?);
-    let store = RaftStore::open(&args.from, options).context("opening the store")?;
+    let store = RaftStore::open_existing(&args.from, options).context("opening the store")?;
     for group in store.groups()? {
         store.group(group).context("checking the store")?;
     }
@@ -55,8 +48,8 @@ fn check_format(common: &Common, dir: &Path) -> Result<()> {
 pub fn restore(args: &CopyArgs) -> Result<Exit> {
     check_destination(&args.to)?;
     tools::restore(&args.from, &args.to).context("restoring the backup")?;
-    let store =
-        RaftStore::open(&args.to, StoreOptions::default()).context("opening the new store")?;
+    let store = RaftStore::open_existing(&args.to, StoreOptions::default())
+        .context("opening the new store")?;
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
     store.close()?;
     eprintln!(

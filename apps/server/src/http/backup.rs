@@ -45,6 +45,11 @@ impl Backups {
         }
     }
 
+    /// Returns the error that has poisoned the store.
+    pub fn store_failure(&self) -> Option<raft_rocks::Error> {
+        self.storage.lock().as_ref()?.store().failure()
+    }
+
     /// Releases the store, after a backup in progress.
     pub async fn close(&self) {
         self.storage.lock().take();

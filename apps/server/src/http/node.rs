@@ -112,6 +112,10 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
     if let Some(cause) = stopped {
         return Some(format!("stopped: {cause}"));
     }
+    // The node stops only at its next write. The cause has paths, and this response needs no token.
+    if served.backups.store_failure().is_some() {
+        return Some("the store has failed; the log names the cause".to_owned());
+    }
     let status = match node.status().await {
         Ok(status) => status,
         Err(e) => return Some(e.to_string()),

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
+use raft_rocks_driver::recovery;
 use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::config::Settings;
+use crate::store::lift;
 
 /// How long a start waits for a port that is in use.
 const BIND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -112,15 +114,11 @@ pub(super) fn advertised(
     Ok(address)
 }
 
-/// Refuses a data directory that is a store itself, or whose store root would take from its owner.
+/// Refuses a data directory that is a store itself or holds other data, or whose store root would take from its owner.
 pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
     let (store, name) = (dir.join("store"), dir.display());
-    ensure!(
-        store.exists() || !dir.join("db/CURRENT").exists(),
-        "--dir {name} is a store, and the node would start without its data; move its contents to {}, or \
-         correct --dir",
-        store.display()
-    );
+    let checked = recovery::check_directory(dir).map_err(lift);
+    checked.with_context(|| format!("--dir {name}"))?;
     let found = store.join("db").metadata().or_else(|_| dir.metadata());
     let owner = found.map_or(0, |found| found.uid());
     ensure!(

@@ -116,6 +116,19 @@ async fn removed_node_is_not_ready() {
     cluster.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn node_whose_store_is_deleted_is_not_ready() {
+    let mut cluster = Cluster::of(1).await;
+    let url = cluster.url(1, "/readyz");
+    std::fs::remove_dir_all(cluster.settings(1).config.dir.join("store")).unwrap();
+    until("an unready node", || async {
+        let text = reqwest::get(&url).await.unwrap().text().await.unwrap();
+        (text.starts_with("the store has failed") || text.starts_with("stopped")).then_some(())
+    })
+    .await;
+    cluster.kill(1).await;
+}
+
 /// A learner does not count for a majority, and raft never makes it doubt its leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn learner_is_ready_only_for_those_who_ask() {

@@ -11,6 +11,7 @@ use raft_rocks::tools::{Editor, describe};
 use raft_rocks::{RaftStore, WeakStore};
 use tokio::sync::RwLock;
 
+use super::directory::STORE_DIR;
 use super::error::{Result, blocking, damage_of};
 use super::exchange::Exchange;
 use super::options::RecoveryOptions;
@@ -97,7 +98,7 @@ impl Site {
     }
 
     pub fn store_dir(&self) -> PathBuf {
-        self.dir.join("store")
+        self.dir.join(STORE_DIR)
     }
 
     pub fn open_store(&self) -> Option<RaftStore> {

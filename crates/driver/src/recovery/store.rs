@@ -12,6 +12,7 @@ use raft_rocks::{RaftMachineStorage, RaftStore};
 use tokio::sync::{RwLock, watch};
 use tokio::time::{sleep, timeout};
 
+use super::directory::check_directory;
 use super::error::{RecoveryError, Result, blocking, joined};
 use super::record::GroupRecord;
 use super::remedy::Damage;
@@ -308,10 +309,7 @@ impl Store {
         }
         let site = Arc::clone(&self.site);
         let store = blocking(move || {
-            // A new store next to it would start empty groups, and a founder would create its clusters again.
-            if site.dir.join("db").join("CURRENT").exists() && !site.store_dir().exists() {
-                return Err(RecoveryError::UnsupervisedStore(site.dir.clone()));
-            }
+            check_directory(&site.dir)?;
             let store =
                 RaftStore::open(site.store_dir(), store_options(site.options.store.clone()))?;
             let is_unknown =

@@ -79,7 +79,9 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
             RecoveryError::from(raft_rocks::Error::InvalidOptions { field, reason }).into(),
         );
     }
-    let (host, dir) = (host.clone(), dir.as_ref().to_owned());
+    let (host, dir) = (host.clone(), dir.as_ref());
+    // The remedies must find the same directory after a change of the working directory.
+    let dir = std::path::absolute(dir).map_err(RecoveryError::io("find", dir))?;
     let site = blocking(move || Ok(Arc::new(Site::new(host, &dir, options)))).await?;
     responder::install(&site);
     let result = tokio::select! {

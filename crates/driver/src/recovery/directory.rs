@@ -1,0 +1,33 @@
+//! The check of a supervised directory before anything is written to it.
+
+use std::path::Path;
+
+use raft_rocks::ForeignKind;
+use raft_rocks::tools::{Contents, classify};
+
+use super::error::{RecoveryError, Result};
+
+/// The subdirectory of the store.
+pub(super) const STORE_DIR: &str = "store";
+
+/// Checks that [`supervise`](super::supervise) can use `dir`, and returns whether it has its store. Changes nothing,
+/// and blocks.
+///
+/// # Errors
+/// [`RecoveryError::UnsupervisedStore`]. [`RecoveryError::Store`]: the directory holds other data, or cannot be read.
+pub fn check_directory(dir: &Path) -> Result<bool> {
+    let store = dir.join(STORE_DIR);
+    if classify(&store)?.has_store(&store)? {
+        return Ok(true);
+    }
+    // A new store next to the data would start empty groups, and a founder would create its clusters again.
+    match classify(dir)? {
+        Contents::Store => Err(RecoveryError::UnsupervisedStore(dir.to_owned())),
+        // Stores that were set aside, copies, and names that matter only in the store's own directory.
+        Contents::Foreign {
+            kind: ForeignKind::InnerStore | ForeignKind::TakenName,
+            ..
+        } => Ok(false),
+        other => Ok(other.has_store(dir)?),
+    }
+}

@@ -1,0 +1,306 @@
+//! Classifies a directory before anything is written to it.
+//!
+//! Invariants:
+//! 1. [`classify`] creates, changes and locks nothing.
+//! 2. A creation makes the sync marker durable before the database. A database without a marker therefore belongs to a
+//!    store only if it has a format record, or if the lock files show that a store was open there.
+//! 3. A store stays one however damaged it is, as long as any of this evidence remains. Its open reports the damage.
+//! 4. Files of the application may be next to a store. Only a directory without a store is searched for other logs.
+
+mod signatures;
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use rocksdb::DBRecoveryMode;
+
+use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
+use crate::error::{Error, ForeignKind, Result};
+use crate::files::fs::{
+    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, check_whole, default_snapshot_dir, list_if_present,
+    was_opened,
+};
+use crate::files::{reserve, sync_marker, wal_dir};
+use crate::format::{keys, record};
+use crate::rocks::check::{is_of_first_open, list_families};
+use crate::rocks::options::{database_options, open_read_only};
+use crate::rocks::{live_logs, manifest};
+
+/// The contents of a directory, as far as they concern a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Contents {
+    /// The directory is missing or empty, or has only files of the application.
+    Nothing,
+    /// The creation of a store was interrupted before its first write. The next open completes it.
+    InterruptedCreation,
+    /// A store or a backup, which may be damaged.
+    Store,
+    /// Other data, for which a new store must not be mistaken.
+    Foreign {
+        /// The kind of the data.
+        kind: ForeignKind,
+        /// A file or directory of the data.
+        found: PathBuf,
+    },
+}
+
+impl Contents {
+    /// Returns whether there is a store; `dir` is the directory with these contents.
+    ///
+    /// # Errors
+    /// [`Error::ForeignDirectory`].
+    pub fn has_store(self, dir: &Path) -> Result<bool> {
+        match self {
+            Contents::Store => Ok(true),
+            Contents::Nothing | Contents::InterruptedCreation => Ok(false),
+            Contents::Foreign { kind, found } => {
+                let path = dir.to_owned();
+                Err(Error::ForeignDirectory { path, kind, found })
+            }
+        }
+    }
+}
+
+/// The response to a directory or column family without a store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfMissing {
+    Create,
+    Refuse,
+}
+
+/// Returns what a directory holds. Changes nothing, and also works while a store is open there.
+///
+/// # Errors
+/// [`Error::InvalidOptions`]: a backup, restore or import into the directory is unfinished. [`Error::Io`].
+pub fn classify(dir: &Path) -> Result<Contents> {
+    check_whole(dir)?;
+    let path = dir.join(DATABASE_DIR);
+    // Before the marker: a concurrent creation writes them in the other order.
+    let files = match list_if_present(&path) {
+        Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotADirectory => Vec::new(),
+        listed => listed?,
+    };
+    let marker = match Marker::read(dir)? {
+        Marker::Synced => return Ok(Contents::Store),
+        _ if matches!(wal_dir::outside(dir), Ok(Some(_))) => return Ok(Contents::Store),
+        marker => marker,
+    };
+    let foreign = |kind, found| Ok(Contents::Foreign { kind, found });
+    let (is_begun, was_opened) = (marker == Marker::Unsynced, was_opened(dir));
+    match Database::examine(&path, &files)? {
+        Database::OfStore => Ok(Contents::Store),
+        Database::Absent | Database::Unwritten if is_begun => Ok(Contents::InterruptedCreation),
+        Database::Unreadable if is_begun => Ok(Contents::Store),
+        Database::Absent | Database::Unreadable if was_opened => Ok(Contents::Store),
+        Database::Unwritten if was_opened && marker == Marker::Damaged => Ok(Contents::Store),
+        Database::Unwritten if marker == Marker::Absent && was_begun_without_marker(dir) => {
+            Ok(Contents::InterruptedCreation)
+        }
+        Database::Absent => Ok(
+            find_foreign(dir)?.map_or(Contents::Nothing, |(kind, found)| Contents::Foreign {
+                kind,
+                found,
+            }),
+        ),
+        Database::Unwritten | Database::Unreadable | Database::Other => {
+            let kind = signatures::find(&files).map_or(ForeignKind::TakenName, |(kind, _)| kind);
+            foreign(kind, path)
+        }
+    }
+}
+
+/// Refuses a directory without a store.
+///
+/// # Errors
+/// [`Error::StoreMissing`], [`Error::ForeignDirectory`]; otherwise as [`classify`].
+pub(crate) fn require_store(dir: &Path) -> Result<()> {
+    let path = dir.to_owned();
+    let has_store = classify(dir)?.has_store(dir)?;
+    has_store.then_some(()).ok_or(Error::StoreMissing { path })
+}
+
+/// Refuses the value of the option `field` if its directory holds another log, or is a part of another store than that
+/// in `store`. Subdirectories are not examined: the store's own files are in one, or have distinct names.
+///
+/// # Errors
+/// [`Error::InvalidOptions`], [`Error::Io`].
+pub(crate) fn check_beside(field: &'static str, dir: &Path, store: Option<&Path>) -> Result<()> {
+    // A directory that does not exist yet holds nothing.
+    let Ok(resolved) = dir.canonicalize() else {
+        return Ok(());
+    };
+    let own = store.map(|store| [store.join(DATABASE_DIR), default_snapshot_dir(store)]);
+    if own
+        .iter()
+        .flatten()
+        .any(|own| own.canonicalize().is_ok_and(|own| own == resolved))
+    {
+        return Ok(());
+    }
+    let found = match enclosing_store(dir) {
+        Some(owner) => Some((ForeignKind::EnclosingStore, owner)),
+        None => signatures::find(&list_if_present(dir)?),
+    };
+    found.map_or(Ok(()), |(kind, found)| {
+        let (dir, found) = (dir.display(), found.display());
+        let reason = format!("{dir} {kind} ({found}); name a directory for this store alone");
+        Err(Error::InvalidOptions { field, reason })
+    })
+}
+
+/// Refuses the destination of a copy if it holds a store or foreign data, and says which.
+///
+/// # Errors
+/// [`Error::InvalidOptions`].
+pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
+    let found = match classify(dir) {
+        Ok(Contents::Store) => "holds a store".to_owned(),
+        Ok(Contents::Foreign { kind, found }) => format!("{kind} ({})", found.display()),
+        // The copy refuses any other file, and replaces an unfinished copy.
+        _ => return Ok(()),
+    };
+    let reason = format!("{} {found}; name a new or empty directory", dir.display());
+    Err(Error::InvalidOptions { field, reason })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Marker {
+    Absent,
+    /// Or a file of the application.
+    Damaged,
+    /// It records no sync. A power cut can have undone the first ones.
+    Unsynced,
+    /// It records a sync, or has a later format.
+    Synced,
+}
+
+impl Marker {
+    fn read(dir: &Path) -> Result<Marker> {
+        if sync_marker::path(dir).is_dir() {
+            return Ok(Marker::Damaged);
+        }
+        match sync_marker::read(dir) {
+            Ok(None) => Ok(Marker::Absent),
+            Ok(Some((record, _))) if record.sequence == 0 => Ok(Marker::Unsynced),
+            Ok(Some(_)) | Err(Error::UnsupportedFormat { .. }) => Ok(Marker::Synced),
+            Err(e) if e.is_damage() => Ok(Marker::Damaged),
+            Err(e) => Err(e),
+        }
+    }
+}
+
+/// The contents of the subdirectory for the database.
+enum Database {
+    /// At most the files that precede a database.
+    Absent,
+    /// A database that never had a write.
+    Unwritten,
+    OfStore,
+    /// A database with other data, or with a store that the application opens through `with_db`.
+    Other,
+    /// A damaged database, one that needs other options, or other files.
+    Unreadable,
+}
+
+impl Database {
+    fn examine(path: &Path, files: &[PathBuf]) -> Result<Database> {
+        if files.is_empty() || !manifest::has_current(path)? {
+            let is_absent = files.iter().all(|file| is_of_first_open(file));
+            return Ok(match is_absent {
+                true => Database::Absent,
+                false => Database::Unreadable,
+            });
+        }
+        let has_writes = |file: &PathBuf| {
+            let is_data = |end: &std::ffi::OsStr| end == "sst" || end == "ldb" || end == "log";
+            file.extension().is_some_and(is_data) && !file.metadata().is_ok_and(|of| of.len() == 0)
+        };
+        // RocksDB cannot read a MANIFEST with a torn tail, which an interrupted creation may leave.
+        if !files.iter().any(has_writes) {
+            return Ok(Database::Unwritten);
+        }
+        match Database::read(path) {
+            Ok(found) => Ok(found),
+            Err(Error::Io { op, path, source }) if source.kind() != ErrorKind::NotFound => {
+                Err(Error::Io { op, path, source })
+            }
+            Err(_) => Ok(Database::Unreadable),
+        }
+    }
+
+    /// Looks for the format record. A read-only open creates no file, not even RocksDB's lock or info log.
+    fn read(path: &Path) -> Result<Database> {
+        // RocksDB would loop forever on some damage.
+        manifest::check(path)?;
+        live_logs::scan(path)?;
+        let options = StoreOptions::default().for_tools();
+        let mut rocks_options = database_options(&options, path);
+        rocks_options.create_if_missing(false);
+        rocks_options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        let rocks = open_read_only(path, &rocks_options, &options, &[])?;
+        let Ok(format) = rocks.get(keys::FORMAT) else {
+            return Ok(Database::Unreadable);
+        };
+        Ok(match format.map(|bytes| record::decode_format(&bytes)) {
+            // Only format 1 had neither in a store's own database.
+            Some(Ok(of)) if of.witness || of.has_state_family || of.version == 1 => {
+                Database::OfStore
+            }
+            Some(Err(_)) => Database::Unreadable,
+            None if rocks.latest_sequence_number() == 0 => Database::Unwritten,
+            _ => Database::Other,
+        })
+    }
+}
+
+/// Returns whether a database without writes is the interrupted creation of an earlier version, which wrote the marker
+/// last.
+fn was_begun_without_marker(dir: &Path) -> bool {
+    let has_states = |families: Vec<String>| families.iter().any(|of| of == STATE_COLUMN_FAMILY);
+    dir.join(LOCK_FILE).is_file()
+        && !was_opened(dir)
+        && list_families(&dir.join(DATABASE_DIR)).is_ok_and(has_states)
+}
+
+/// Searches a directory without a store, and its subdirectories, for data that a new store would hide or overwrite.
+fn find_foreign(dir: &Path) -> Result<Option<(ForeignKind, PathBuf)>> {
+    if let Some(store) = enclosing_store(dir) {
+        return Ok(Some((ForeignKind::EnclosingStore, store)));
+    }
+    let files = list_if_present(dir)?;
+    let below = || files.iter().find_map(|file| signatures::find_below(file));
+    let inner_store = || {
+        let store = files.iter().find(|file| has_marker(file))?;
+        Some((ForeignKind::InnerStore, store.clone()))
+    };
+    let taken_name = || {
+        let names = [reserve::FILE, DAMAGE_FILE, wal_dir::FILE].map(|name| dir.join(name));
+        let mut names = names.into_iter().chain([sync_marker::path(dir)]);
+        let mut dirs = [dir.join(DATABASE_DIR), default_snapshot_dir(dir)].into_iter();
+        // An earlier version, or a tool, may have been interrupted with the reserve in place.
+        let is_locked = dir.join(LOCK_FILE).is_file();
+        let is_own = |path: &PathBuf| is_locked && path.ends_with(reserve::FILE);
+        let exists = |path: &PathBuf| fs::symlink_metadata(path).is_ok();
+        let taken = names.find(|path| exists(path) && !is_own(path));
+        let taken = taken.or_else(|| dirs.find(|path| exists(path) && !path.is_dir()))?;
+        Some((ForeignKind::TakenName, taken))
+    };
+    Ok(signatures::find(&files)
+        .or_else(below)
+        .or_else(inner_store)
+        .or_else(taken_name))
+}
+
+/// Returns the store whose database or snapshots are in `dir`.
+fn enclosing_store(dir: &Path) -> Option<PathBuf> {
+    let dir = dir.canonicalize().ok()?;
+    let store = dir.parent()?;
+    let is_part = dir == store.join(DATABASE_DIR) || dir == default_snapshot_dir(store);
+    (is_part && has_marker(store)).then(|| store.to_owned())
+}
+
+fn has_marker(dir: &Path) -> bool {
+    matches!(Marker::read(dir), Ok(Marker::Synced | Marker::Unsynced))
+}

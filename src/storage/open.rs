@@ -1,0 +1,193 @@
+//! The ways to open a store, and the choice of its snapshot directory.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::{RaftMachineStorage, RaftStore};
+use crate::config::StoreOptions;
+use crate::error::{Error, Result};
+use crate::files::fs::{
+    canonical, default_snapshot_dir, list_if_present, snapshot_dir_of_family, write_whole,
+};
+use crate::files::snapshot::{SnapshotDir, is_final};
+use crate::log::recovery;
+use crate::rocks::contents::{self, IfMissing};
+use crate::rocks::db::{Database, Db};
+
+/// The file in a [`StoreOptions::snapshot_dir`] with the id of its store.
+const OWNER_FILE: &str = "store-id";
+
+impl RaftStore {
+    /// Opens the store in `dir`, or creates it. Checks first that the database, its logs and
+    /// the sync marker agree; `docs/operations.md` describes the remedy of each error.
+    ///
+    /// A new store may share `dir` with files of the application, but not with another RocksDB or Raft log. A node
+    /// that has run before should use [`open_existing`](Self::open_existing).
+    ///
+    /// # Errors
+    /// [`Error::ForeignDirectory`]: `dir` holds other data and no store; nothing was changed.
+    /// [`Error::Locked`]: another process, or another handle in this one, has the store open.
+    /// [`Error::NoSpace`]: the disk is full, and the reserve is used up.
+    /// [`Error::AcknowledgedWritesLost`]: the log ends before the last recorded sync.
+    /// [`Error::UnsupportedFormat`], [`Error::UnsupportedRocksDb`]: a newer version wrote the store;
+    /// nothing was changed.
+    /// [`Error::Corruption`], [`Error::Rocks`], [`Error::Io`]: a file is damaged or unreadable.
+    /// [`Error::InvalidOptions`]: no data was changed.
+    pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        RaftStore::in_directory(dir.as_ref(), options, IfMissing::Create)
+    }
+
+    /// Opens the store in `dir`, and never creates one. After a wrong path, or with a disk that is not mounted, a new
+    /// store would let the node vote a second time.
+    ///
+    /// # Errors
+    /// [`Error::StoreMissing`]: nothing was created. Otherwise as [`open`](Self::open).
+    pub fn open_existing(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        RaftStore::in_directory(dir.as_ref(), options, IfMissing::Refuse)
+    }
+
+    /// Keeps the logs in a column family of a database that the caller opened. No other code may
+    /// write to this family. This store has no sync marker, and the checks before a writable open
+    /// are skipped, so the caller's recovery mode decides what damage is detected. A database that
+    /// [`open`](Self::open) has created needs its [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY) open, too.
+    ///
+    /// The database's options must be known to be safe, as RocksDB's defaults are
+    /// (`docs/durability.md`). They are checked once: later calls of `set_options` and families that
+    /// are created later are not checked.
+    ///
+    /// After large deletions the store flushes and compacts this family; a close waits for that.
+    ///
+    /// # Errors
+    /// As [`RaftStore::open`]; [`Error::Locked`]: another store uses the same column family or
+    /// snapshot directory. [`Error::InvalidOptions`]: the database has no such column family, an
+    /// option is refused, or a store was poisoned since the database was opened; nothing was written. If the error's
+    /// field is `accepted_db_options`, [`StoreOptions::accepted_db_options`] can accept the option.
+    pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
+        RaftStore::in_family(db, column_family, options, IfMissing::Create)
+    }
+
+    /// Opens the store in a column family as [`with_db`](Self::with_db) does, and never creates one.
+    ///
+    /// # Errors
+    /// [`Error::StoreMissing`]: the family is empty; nothing was written. Otherwise as [`with_db`](Self::with_db).
+    pub fn with_existing_db(
+        db: Arc<Database>,
+        column_family: &str,
+        options: StoreOptions,
+    ) -> Result<Self> {
+        RaftStore::in_family(db, column_family, options, IfMissing::Refuse)
+    }
+
+    fn in_directory(dir: &Path, options: StoreOptions, if_missing: IfMissing) -> Result<Self> {
+        options.validate()?;
+        check_snapshot_dir(&options, Some(dir))?;
+        let mut db = Db::open_or(dir, &options, if_missing)?;
+        db.load_states()?;
+        let default = default_snapshot_dir(db.path().parent().unwrap_or(dir));
+        let snapshots = open_snapshot_dir(&db, &options, default)?;
+        RaftStore::start(db, snapshots, options)
+    }
+
+    fn in_family(
+        rocks: Arc<Database>,
+        family: &str,
+        options: StoreOptions,
+        if_missing: IfMissing,
+    ) -> Result<Self> {
+        options.validate()?;
+        // The caller's own database is not foreign.
+        let is_database = |dir: &Path| canonical(dir).ok() == canonical(rocks.path()).ok();
+        if !options.snapshot_dir.as_deref().is_some_and(is_database) {
+            check_snapshot_dir(&options, rocks.path().parent())?;
+        }
+        let db = Db::with_db(rocks, family, &options, if_missing)?;
+        let snapshots = open_snapshot_dir(&db, &options, default_of_family(db.path(), family))?;
+        RaftStore::start(db, snapshots, options)
+    }
+}
+
+impl RaftMachineStorage {
+    /// Opens or creates the store in `dir` and its group 0, for a node with one group.
+    ///
+    /// # Errors
+    /// As [`RaftStore::open`] and [`RaftStore::group`].
+    pub fn open(dir: impl AsRef<Path>, mut options: StoreOptions) -> Result<Self> {
+        options.is_for_group_zero = true;
+        RaftStore::open(dir, options)?.group(0)
+    }
+
+    /// Opens the store in `dir` and its group 0, and never creates a store.
+    ///
+    /// # Errors
+    /// As [`RaftStore::open_existing`] and [`RaftStore::group`].
+    pub fn open_existing(dir: impl AsRef<Path>, mut options: StoreOptions) -> Result<Self> {
+        options.is_for_group_zero = true;
+        RaftStore::open_existing(dir, options)?.group(0)
+    }
+}
+
+fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()> {
+    let named = options.snapshot_dir.as_deref();
+    named.map_or(Ok(()), |dir| {
+        contents::check_beside("snapshot_dir", dir, store)
+    })
+}
+
+/// Returns the default snapshot directory of a column family, which does not depend on the spelling of `database`.
+/// That of earlier versions did, and stays in use while it has files.
+fn default_of_family(database: &Path, family: &str) -> PathBuf {
+    let resolved = canonical(database).unwrap_or_else(|_| database.to_owned());
+    let default = snapshot_dir_of_family(&resolved, family);
+    let spellings = [
+        &resolved,
+        &resolved.join(""),
+        database.components().as_path(),
+    ];
+    let mut dirs = spellings
+        .map(|path| snapshot_dir_of_family(path, family))
+        .into_iter();
+    let is_in_use = |dir: &PathBuf| snapshot_files(dir).is_ok_and(|names| !names.is_empty());
+    dirs.find(is_in_use).unwrap_or(default)
+}
+
+/// Opens the snapshot directory. The store deletes files without a record there, so it refuses a directory from the
+/// options whose files belong to another store.
+fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Result<SnapshotDir> {
+    let Some(dir) = &options.snapshot_dir else {
+        return SnapshotDir::open(&default);
+    };
+    let id = format!("{:032x}\n", u128::from_be_bytes(db.store_id()?));
+    let owner = dir.join(OWNER_FILE);
+    if std::fs::read(&owner).is_ok_and(|found| found == id.as_bytes()) {
+        return SnapshotDir::open(dir);
+    }
+    // A repair or a restore changes the id, so the records decide.
+    let (files, groups) = (snapshot_files(dir)?, db.groups()?);
+    let is_named = |group: &u64| match recovery::snapshot_file(db, *group) {
+        Ok(file) => file.is_some_and(|file| files.contains(&file.name)),
+        // The open of the group reports the damage.
+        Err(_) => true,
+    };
+    if !files.is_empty() && !groups.iter().any(is_named) {
+        let reason = format!(
+            "{} holds snapshot files of another store; name a directory for this store alone, or delete \
+             the files if their store no longer exists",
+            dir.display()
+        );
+        let field = "snapshot_dir";
+        return Err(Error::InvalidOptions { field, reason });
+    }
+    let snapshots = SnapshotDir::open(dir)?;
+    // A full disk must not prevent the open.
+    if let Err(e) = write_whole(&owner, ".tmp", id.as_bytes()) {
+        log::warn!("the snapshot directory does not name its store: {e}");
+    }
+    Ok(snapshots)
+}
+
+/// Returns the names of the complete snapshot files in a directory.
+fn snapshot_files(dir: &Path) -> Result<Vec<String>> {
+    let paths = list_if_present(dir)?.into_iter();
+    let names = paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
+    Ok(names.filter(|name| is_final(name)).collect())
+}

@@ -1,0 +1,549 @@
+//! Directories that hold no store, other data, or a store that disappears while it is open.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use raft_rocks::rocksdb::{DB, Options};
+use raft_rocks::tools::{self, Contents, Locked, View};
+use raft_rocks::{
+    Error, ForeignKind, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, StoreOptions,
+};
+use raft_rocks_testkit::until_blocking;
+
+use crate::common::{
+    conf_state, copy_store, entries, hard_state, snapshot_files, unsynced, wal_files, witness_file,
+};
+use crate::process::{test_name, test_process};
+
+/// Is set in a process that a test has started.
+const CHILD: &str = "RAFT_ROCKS_DIRECTORY_CHILD";
+
+/// Returns the bytes and the time of the last change of everything in a directory.
+fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
+    let (mut found, mut pending) = (BTreeMap::new(), vec![dir.to_owned()]);
+    while let Some(path) = pending.pop() {
+        let listing = fs::read_dir(&path).into_iter().flatten();
+        pending.extend(listing.map(|file| file.unwrap().path()));
+        let changed = path.symlink_metadata().unwrap().modified().unwrap();
+        found.insert(path.clone(), (fs::read(path).unwrap_or_default(), changed));
+    }
+    found
+}
+
+/// Returns the error of a call that changes nothing in `root`.
+fn refusal<T>(root: &Path, call: impl FnOnce() -> raft_rocks::Result<T>) -> Error {
+    let before = fingerprint(root);
+    let error = call().map(drop).expect_err("the call was not refused");
+    assert!(fingerprint(root) == before, "files have changed: {error}");
+    error
+}
+
+/// Asserts that every way into `dir` refuses it for `expected`.
+fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
+    let scratch = tempfile::tempdir().unwrap();
+    for error in [
+        refusal(root, || RaftStore::open(dir, StoreOptions::default())),
+        refusal(root, || RaftMachineStorage::open_existing(dir, unsynced())),
+        refusal(root, || View::open(dir, None, scratch.path())),
+        refusal(root, || Locked::take(dir)),
+        refusal(root, || tools::restore(dir, &root.join("restored"))),
+        refusal(root, || tools::delete(dir)),
+    ] {
+        assert!(
+            matches!(error, Error::ForeignDirectory { kind, .. } if kind == expected),
+            "{expected:?}: {error}"
+        );
+    }
+}
+
+fn assert_invalid(error: &Error, expected: &str) {
+    assert!(
+        matches!(error, Error::InvalidOptions { field, .. } if *field == expected),
+        "{error}"
+    );
+}
+
+fn database(path: &Path, families: &[&str]) -> Arc<DB> {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let families = families.iter().chain(&["default"]);
+    Arc::new(DB::open_cf(&options, path, families).unwrap())
+}
+
+/// Creates a database of an application, with a vote in `family` if there is one.
+fn foreign_database(path: &Path, family: Option<&str>, is_flushed: bool) -> Arc<DB> {
+    let db = database(path, &Vec::from_iter(family.filter(|of| *of != "default")));
+    if let Some(handle) = family.and_then(|family| db.cf_handle(family)) {
+        db.put_cf(&handle, "/raft/hard_state", "term 2").unwrap();
+        if is_flushed {
+            db.flush_cf(&handle).unwrap();
+        }
+    }
+    db
+}
+
+fn with_snapshot_files() -> StoreOptions {
+    let mut options = unsynced();
+    options.snapshot_inline_bytes_max = 0;
+    options
+}
+
+/// Writes a vote, entries and a snapshot.
+fn fill(storage: &RaftMachineStorage) {
+    storage.append(&entries(1..6, 2)).unwrap();
+    storage.set_hard_state(&hard_state(2, 3, 5)).unwrap();
+    let voters = conf_state(&[1]);
+    storage.create_snapshot(4, &voters, b"state").unwrap();
+}
+
+fn make_store(dir: &Path, options: StoreOptions) {
+    let storage = RaftMachineStorage::open(dir, options).unwrap();
+    fill(&storage);
+    storage.close().unwrap();
+}
+
+fn assert_has_vote(dir: &Path, options: StoreOptions) {
+    let storage = RaftMachineStorage::open_existing(dir, options).unwrap();
+    assert_eq!(storage.hard_state().vote, 3);
+}
+
+/// A node that had changed its library started with term 0, and a database in `db` was rewritten.
+#[test]
+fn another_rocksdb_is_refused_without_changes() {
+    let families = [None, Some("default"), Some("kv"), Some(STATE_COLUMN_FAMILY)];
+    for (place, family) in ["", "db", "raft-log"]
+        .map(|of| families.map(|to| (of, to)))
+        .concat()
+    {
+        for (is_flushed, is_open) in [(false, false), (true, false), (false, true)] {
+            let root = raft_rocks_testkit::scratch().unwrap();
+            let dir = root.path().join("data");
+            let db = foreign_database(&dir.join(place), family, is_flushed);
+            let _db = is_open.then_some(db);
+            assert_foreign(root.path(), &dir, ForeignKind::RocksDb);
+        }
+    }
+}
+
+#[test]
+fn unusual_databases_are_refused_without_changes() {
+    let makers: [fn(&Path); 5] = [
+        |path| drop(database(path, &[STATE_COLUMN_FAMILY])),
+        |path| database(path, &[]).put("/format", "3").unwrap(),
+        |path| {
+            let mut options = Options::default();
+            options.create_if_missing(true);
+            options.set_comparator("reverse", Box::new(|a, b| b.cmp(a)));
+            DB::open(&options, path).unwrap().put("a", "b").unwrap();
+        },
+        // The WAL directory of a database.
+        |path| {
+            let (tables, mut options) = (tempfile::tempdir().unwrap(), Options::default());
+            options.create_if_missing(true);
+            options.set_wal_dir(path);
+            fs::create_dir_all(path).unwrap();
+            DB::open(&options, &tables).unwrap().put("a", "b").unwrap();
+        },
+        // The application's database with a store in it.
+        |path| {
+            let store = RaftStore::with_db(database(path, &["kv"]), "default", unsynced());
+            fill(&store.unwrap().group(0).unwrap());
+        },
+    ];
+    for (make, place) in makers.map(|make| [(make, ""), (make, "db")]).concat() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("data");
+        make(&dir.join(place));
+        assert_foreign(root.path(), &dir, ForeignKind::RocksDb);
+    }
+}
+
+/// The tests of `raft-rocks-ctl` use real directories of raft-engine. These files have only the names.
+#[test]
+fn other_logs_and_taken_names_are_refused_without_changes() {
+    use ForeignKind::{OtherLog, RaftEngine, TakenName};
+    for (file, kind) in [
+        ("0000000000000001.rewrite", RaftEngine),
+        ("engine/0000000000000007.raftlog", RaftEngine),
+        ("member/wal/0000000000000000-0000000000000000.wal", OtherLog),
+        ("raft/raft.db", OtherLog),
+        ("raft_state.json", OtherLog),
+        ("db", TakenName),
+        ("db/users.sqlite", TakenName),
+        ("reserve", TakenName),
+        ("witness", TakenName),
+        ("damaged", TakenName),
+        ("snapshots", TakenName),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        let (dir, file) = (
+            root.path().join("data"),
+            root.path().join("data").join(file),
+        );
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(&file, "of the application").unwrap();
+        assert_foreign(root.path(), &dir, kind);
+        // The remedies.
+        RaftStore::open(root.path().join("new"), unsynced()).unwrap();
+        if kind == TakenName {
+            let name = file.strip_prefix(&dir).unwrap().iter().next().unwrap();
+            fs::rename(dir.join(name), dir.join("renamed")).unwrap();
+            RaftStore::open(&dir, unsynced()).unwrap();
+        }
+    }
+}
+
+#[test]
+fn files_of_the_application_are_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    for inner in ["lost+found", "db/lost+found", "logs", "snapshots"] {
+        fs::create_dir_all(dir.path().join(inner)).unwrap();
+    }
+    let files = [
+        "node.toml",
+        "20260101.log",
+        "logs/000001.log",
+        "LOCK",
+        "snapshots/1.snap",
+    ];
+    for file in files {
+        fs::write(dir.path().join(file), "of the application").unwrap();
+    }
+    let machine = foreign_database(&dir.path().join("state"), Some("kv"), true);
+    assert_eq!(tools::classify(dir.path()).unwrap(), Contents::Nothing);
+    make_store(dir.path(), unsynced());
+    // Anything may be added next to a store.
+    drop(foreign_database(&dir.path().join("raft"), None, false));
+    assert_has_vote(dir.path(), unsynced());
+    assert!(files.iter().all(|file| dir.path().join(file).exists()));
+    drop(machine);
+}
+
+#[test]
+fn database_of_the_application_can_be_shared_as_the_error_says() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(foreign_database(dir.path(), Some("kv"), false));
+    let text = RaftStore::open(&dir, unsynced()).unwrap_err().to_string();
+    assert!(
+        text.contains("raft-rocks-ctl import") && text.contains("with_db"),
+        "{text}"
+    );
+    let db = database(dir.path(), &["kv", "raft"]);
+    let snapshots = tempfile::tempdir().unwrap();
+    let options = unsynced().with_snapshot_dir(snapshots.path());
+    let store = RaftStore::with_db(db, "raft", options).unwrap();
+    fill(&store.group(0).unwrap());
+    assert!(
+        store
+            .database()
+            .get("kv", b"/raft/hard_state")
+            .unwrap()
+            .is_some()
+    );
+}
+
+#[test]
+fn parent_and_parts_of_a_store_are_refused_and_name_it() {
+    let root = tempfile::tempdir().unwrap();
+    let (parent, store) = (root.path().join("node"), root.path().join("node/store"));
+    make_store(&store, unsynced());
+    symlink(store.join("db"), root.path().join("link")).unwrap();
+    for (dir, kind) in [
+        (parent, ForeignKind::InnerStore),
+        (store.join("db"), ForeignKind::EnclosingStore),
+        (store.join("snapshots"), ForeignKind::EnclosingStore),
+        (root.path().join("link"), ForeignKind::EnclosingStore),
+    ] {
+        assert_foreign(root.path(), &dir, kind);
+        let Err(Error::ForeignDirectory { found, .. }) = RaftStore::open(dir, unsynced()) else {
+            panic!("{kind:?}");
+        };
+        assert_has_vote(&found, unsynced());
+    }
+}
+
+#[test]
+fn database_in_the_place_of_that_of_a_store_is_not_written() {
+    for is_flushed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        make_store(dir.path(), unsynced());
+        fs::remove_dir_all(dir.path().join("db")).unwrap();
+        let db = foreign_database(&dir.path().join("db"), Some("default"), false);
+        (0..100).for_each(|key| db.put([key], "value").unwrap());
+        if is_flushed {
+            db.flush().unwrap();
+        }
+        drop(db);
+        let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
+        assert!(error.is_damage(), "{error}");
+    }
+}
+
+#[test]
+fn store_without_database_and_marker_is_not_created_again() {
+    let dir = tempfile::tempdir().unwrap();
+    make_store(dir.path(), with_snapshot_files());
+    fs::remove_dir_all(dir.path().join("db")).unwrap();
+    fs::remove_file(witness_file(dir.path())).unwrap();
+    let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
+    assert!(error.is_damage(), "{error}");
+}
+
+/// Earlier versions wrote the sync marker after the database.
+#[test]
+fn interrupted_creation_without_a_marker_is_completed() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(database(&dir.path().join("db"), &[STATE_COLUMN_FAMILY]));
+    fs::write(dir.path().join("lock"), "").unwrap();
+    let error = refusal(dir.path(), || RaftStore::open_existing(&dir, unsynced()));
+    assert!(matches!(error, Error::StoreMissing { .. }), "{error}");
+    make_store(dir.path(), unsynced());
+}
+
+#[test]
+fn open_existing_creates_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, disk) = (root.path().join("mount/raft"), root.path().join("disk"));
+    make_store(&disk.join("raft"), unsynced());
+    let options = unsynced().with_wal_dir(root.path().join("wal"));
+    let options = options.with_snapshot_dir(root.path().join("snapshots"));
+    for _ in ["missing", "empty"] {
+        let error = refusal(root.path(), || {
+            RaftStore::open_existing(&dir, options.clone())
+        });
+        assert!(
+            matches!(&error, Error::StoreMissing { path } if *path == dir),
+            "{error}"
+        );
+        fs::create_dir_all(&dir).unwrap();
+    }
+    // The disk is mounted.
+    fs::remove_dir_all(root.path().join("mount")).unwrap();
+    fs::rename(disk, root.path().join("mount")).unwrap();
+    assert_has_vote(&dir, unsynced());
+}
+
+#[test]
+fn with_existing_db_creates_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let db = database(&root.path().join("application"), &["raft"]);
+    let open = || RaftStore::with_existing_db(Arc::clone(&db), "raft", unsynced());
+    let error = refusal(root.path(), open);
+    assert!(matches!(error, Error::StoreMissing { .. }), "{error}");
+    RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    open().unwrap();
+}
+
+#[test]
+fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
+    let root = tempfile::tempdir().unwrap();
+    let path = |name: &str| root.path().join(name);
+    drop(foreign_database(&path("old"), Some("kv"), false));
+    make_store(&path("other"), with_snapshot_files());
+    make_store(&path("own"), unsynced());
+    for named in ["old", "other/db", "other/snapshots"].map(path) {
+        for dir in ["new", "own"].map(path) {
+            let open = |options| refusal(root.path(), || RaftStore::open(&dir, options));
+            assert_invalid(&open(unsynced().with_wal_dir(&named)), "wal_dir");
+            assert_invalid(&open(unsynced().with_snapshot_dir(&named)), "snapshot_dir");
+        }
+        let restored = refusal(root.path(), || tools::restore(&path("own"), &named));
+        assert_invalid(&restored, "dir");
+    }
+    assert_has_vote(&path("own"), unsynced().with_wal_dir(path("wal")));
+}
+
+/// The open deleted the files as unreferenced, which damaged the other store.
+#[test]
+fn snapshot_directory_of_another_store_is_refused() {
+    let root = tempfile::tempdir().unwrap();
+    let path = |name: &str| root.path().join(name);
+    let options = || with_snapshot_files().with_snapshot_dir(path("snapshots"));
+    make_store(&path("first"), options());
+    let before = fingerprint(&path("snapshots"));
+    for _ in ["new", "existing"] {
+        let error = RaftStore::open(path("second"), options()).unwrap_err();
+        assert_invalid(&error, "snapshot_dir");
+    }
+    assert!(fingerprint(&path("snapshots")) == before);
+    // As after a change of the store's id.
+    fs::write(path("snapshots/store-id"), "").unwrap();
+    assert_has_vote(&path("first"), options());
+    fs::remove_file(snapshot_files(root.path()).pop().unwrap()).unwrap();
+    RaftStore::open(path("second"), options()).unwrap();
+}
+
+/// The snapshot directory was `s.raft-snapshots-raft` for one spelling, and in `s/` for another.
+#[test]
+fn with_db_finds_its_snapshots_under_every_spelling_of_the_path() {
+    let root = tempfile::tempdir().unwrap();
+    let group = |path: &str| {
+        let db = database(&root.path().join(path), &["raft"]);
+        let store = RaftStore::with_db(db, "raft", with_snapshot_files());
+        store.unwrap().group(0).unwrap()
+    };
+    fill(&group("s"));
+    symlink(root.path().join("s"), root.path().join("link")).unwrap();
+    let check = |path| assert!(group(path).open_snapshot().unwrap().is_some(), "{path}");
+    ["s/", "s/.", "./s//", "link", "link/", "s/../s"]
+        .into_iter()
+        .for_each(check);
+    // The places of earlier versions.
+    let (inner, beside) = ("s/.raft-snapshots-raft", "link.raft-snapshots-raft");
+    fs::rename(
+        root.path().join("s.raft-snapshots-raft"),
+        root.path().join(inner),
+    )
+    .unwrap();
+    ["s", "s/"].into_iter().for_each(check);
+    fs::rename(root.path().join(inner), root.path().join(beside)).unwrap();
+    check("link");
+}
+
+/// Runs a test in a new process, with `dir` as its working directory.
+fn run_child(test: &str, variables: &[(&str, &str)], dir: &Path) {
+    let mut command = test_process(test);
+    command
+        .arg("--test-threads=1")
+        .current_dir(dir)
+        .env(CHILD, "1");
+    let output = command.envs(variables.iter().copied()).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
+    let options = with_snapshot_files().with_memtable_bytes(64 << 10);
+    if std::env::var_os(CHILD).is_none() {
+        let root = tempfile::tempdir().unwrap();
+        run_child(test_name!(), &[], root.path());
+        assert_has_vote(&root.path().join("one/raft"), options.clone());
+        let options = options.with_snapshot_dir(root.path().join("files"));
+        assert_has_vote(&root.path().join("relative"), options);
+        assert_eq!(fs::read_dir(root.path().join("two")).unwrap().count(), 0);
+        return;
+    }
+    ["one", "two"]
+        .into_iter()
+        .for_each(|dir| fs::create_dir(dir).unwrap());
+    symlink("one", "link").unwrap();
+    let linked = std::path::absolute("link/raft").unwrap();
+    let stores = [
+        RaftMachineStorage::open(linked, options.clone()).unwrap(),
+        RaftMachineStorage::open("relative", options.with_snapshot_dir("files")).unwrap(),
+    ];
+    fs::remove_file("link").unwrap();
+    symlink("two", "link").unwrap();
+    std::env::set_current_dir("two").unwrap();
+    for storage in stores {
+        fill(&storage);
+        storage.append(&entries(6..4000, 2)).unwrap();
+        storage.append(&entries(4000..4001, 2)).unwrap();
+        storage.close().unwrap();
+    }
+}
+
+/// The system cannot give a thread a stack of this size.
+#[test]
+fn open_can_be_repeated_after_a_thread_did_not_start() {
+    if std::env::var_os(CHILD).is_some() {
+        let error = RaftStore::open("raft", unsynced()).unwrap_err();
+        assert!(matches!(error, Error::Thread { .. }), "{error}");
+        return;
+    }
+    let (root, stack) = (tempfile::tempdir().unwrap(), (1_u64 << 60).to_string());
+    for _ in ["new", "interrupted"] {
+        run_child(test_name!(), &[("RUST_MIN_STACK", &stack)], root.path());
+    }
+    make_store(&root.path().join("raft"), unsynced());
+    run_child(test_name!(), &[("RUST_MIN_STACK", &stack)], root.path());
+    assert_has_vote(&root.path().join("raft"), unsynced());
+}
+
+#[test]
+fn open_can_be_repeated_after_its_path_was_unusable() {
+    let root = tempfile::tempdir().unwrap();
+    let (link, dir) = (root.path().join("link"), root.path().join("link/raft"));
+    symlink(root.path().join("disk"), &link).unwrap();
+    let error = refusal(root.path(), || RaftStore::open(&dir, unsynced()));
+    assert!(matches!(error, Error::Io { .. }), "{error}");
+    fs::create_dir(root.path().join("disk")).unwrap();
+    make_store(&dir, unsynced());
+}
+
+fn assert_poisoned(storage: RaftMachineStorage) {
+    until_blocking("the store is poisoned", || storage.store().failure());
+    let error = storage.set_hard_state(&hard_state(9, 1, 5)).unwrap_err();
+    assert!(matches!(error, Error::Poisoned { .. }), "{error}");
+    assert!(matches!(storage.close(), Err(Error::Poisoned { .. })));
+}
+
+/// Every vote was acknowledged, although no restart would have found it.
+#[test]
+fn store_is_poisoned_when_its_files_disappear() {
+    let losses: [fn(&Path); 7] = [
+        |dir| fs::remove_dir_all(dir).unwrap(),
+        |dir| fs::remove_dir_all(dir.join("db")).unwrap(),
+        |dir| fs::remove_file(witness_file(dir)).unwrap(),
+        |dir| wal_files(dir).iter().try_for_each(fs::remove_file).unwrap(),
+        |dir| fs::rename(dir, dir.with_extension("moved")).unwrap(),
+        |dir| {
+            fs::rename(dir, dir.with_extension("moved")).unwrap();
+            copy_store(&dir.with_extension("moved"), dir);
+        },
+        |dir| fs::remove_dir_all(dir.with_extension("wal")).unwrap(),
+    ];
+    let root = tempfile::tempdir().unwrap();
+    let dir = |case: usize| root.path().join(case.to_string());
+    let mut stores = Vec::new();
+    for (case, lose) in losses.into_iter().enumerate() {
+        let mut options = unsynced();
+        options.wal_dir = (case == 6).then(|| dir(case).with_extension("wal"));
+        let storage = RaftMachineStorage::open(dir(case), options).unwrap();
+        fill(&storage);
+        assert!(storage.store().failure().is_none());
+        lose(&dir(case));
+        stores.push(storage);
+    }
+    stores.into_iter().for_each(assert_poisoned);
+    // The remedy of the error creates no empty store, and finds a moved one that has returned.
+    let reopened = RaftStore::open_existing(dir(0), unsynced());
+    assert!(matches!(reopened, Err(Error::StoreMissing { .. })));
+    fs::rename(dir(4).with_extension("moved"), dir(4)).unwrap();
+    assert_has_vote(&dir(4), unsynced());
+}
+
+#[test]
+fn close_reports_a_deletion_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    dir.close().unwrap();
+    assert!(matches!(storage.close(), Err(Error::Poisoned { .. })));
+}
+
+#[test]
+fn store_in_a_moved_database_is_poisoned_until_the_database_is_opened_again() {
+    let root = tempfile::tempdir().unwrap();
+    let (path, moved) = (root.path().join("application"), root.path().join("moved"));
+    let db = database(&path, &["raft"]);
+    let open = |db: &Arc<DB>| RaftStore::with_existing_db(Arc::clone(db), "raft", unsynced());
+    let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    let storage = store.group(0).unwrap();
+    drop(store);
+    fill(&storage);
+    fs::rename(&path, &moved).unwrap();
+    copy_store(&moved, &path);
+    assert_poisoned(storage);
+    assert_invalid(&open(&db).unwrap_err(), "db");
+    drop(db);
+    let storage = open(&database(&moved, &["raft"]))
+        .unwrap()
+        .group(0)
+        .unwrap();
+    assert_eq!(storage.hard_state().vote, 3);
+}
