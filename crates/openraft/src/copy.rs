@@ -1,56 +1,96 @@
 //! The steps that copy the log of a stopped node from another storage.
+//!
+//! A copy is complete, or it is refused. The first write marks the group, and the last one replaces the mark by the
+//! vote. A marked group does not open, because its node would start without votes or entries that it has
+//! acknowledged.
 
 use std::ops::Range;
 
 use raft_rocks::{Error, Result};
 
-use crate::log_storage::{Bounds, GroupLog, acknowledgement};
+use crate::encoding::{COPYING, VOTE, encode_record};
+use crate::log_storage::{Bounds, GroupLog, acknowledgement, submit};
 use crate::types::Types;
 
 /// Entries per write.
 const ENTRIES: u64 = 1000;
 
+/// The records of the source other than its entries.
+pub(crate) struct Source<T: Types> {
+    pub bounds: Bounds<T::LogId>,
+    pub committed: Option<T::LogId>,
+    pub vote: Option<T::Vote>,
+}
+
 impl<T: Types> GroupLog<T> {
     /// Moves the start of an empty log to that of the source, and returns the ranges to copy.
-    pub(crate) async fn begin_copy(&self, source: &Bounds<T::LogId>) -> Result<Vec<Range<u64>>> {
+    pub(crate) async fn begin_copy(&self, source: &Source<T>) -> Result<Vec<Range<u64>>> {
         if self.bounds()?.last.is_some() || self.vote()?.is_some() {
             let group = self.group_id();
             return Err(Error::AlreadyInitialized { group });
         }
-        if let Some(purged) = &source.purged {
+        let after = |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id).saturating_add(1));
+        let end = after(&source.bounds.last);
+        // A node votes before it receives entries, but it writes entry 0 itself.
+        if source.vote.is_none() && end > 1 {
+            return Err(damaged("it has entries, but no vote"));
+        }
+        submit(self.batch().put_metadata(COPYING, [])).await?;
+        if let Some(purged) = &source.bounds.purged {
             self.purge(purged).await?;
         }
-        let after = |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id) + 1);
-        let end = after(&source.last);
-        let starts = (after(&source.purged)..end).step_by(ENTRIES as usize);
+        let starts = (after(&source.bounds.purged)..end).step_by(ENTRIES as usize);
         Ok(starts
-            .map(|start| start..end.min(start + ENTRIES))
+            .map(|start| start..end.min(start.saturating_add(ENTRIES)))
             .collect())
     }
 
-    pub(crate) async fn copy_entries(&self, entries: Vec<T::Entry>) -> Result<()> {
+    /// Appends the entries that the source has returned for `range`.
+    pub(crate) async fn copy_entries(
+        &self,
+        range: Range<u64>,
+        entries: Vec<T::Entry>,
+    ) -> Result<()> {
+        let indexes = entries.iter().map(|entry| T::index(&T::log_id(entry)));
+        if !indexes.eq(range.clone()) {
+            return Err(damaged(&format!("it lacks some of the entries {range:?}")));
+        }
         let (on_durable, outcome) = acknowledgement();
         self.append(entries, on_durable)?;
         outcome.await
     }
 
-    /// Checks that the log is complete, and stores the other records of the source.
-    pub(crate) async fn finish_copy(
-        &self,
-        source: &Bounds<T::LogId>,
-        committed: Option<T::LogId>,
-        vote: Option<T::Vote>,
-    ) -> Result<()> {
-        let copied = self.bounds()?;
-        if copied != *source {
-            let (expected, found) = (format!("{source:?}"), format!("{copied:?}"));
-            return Err(Error::Inconsistent { expected, found });
+    /// Checks that the log is complete and that the source is as it was `before`, and stores its other records.
+    pub(crate) async fn finish_copy(&self, before: &Source<T>, source: &Source<T>) -> Result<()> {
+        let encode = |vote: &T::Vote| encode_record(VOTE, vote);
+        let vote = source.vote.as_ref().map(encode).transpose()?;
+        let earlier_vote = before.vote.as_ref().map(encode).transpose()?;
+        if (&before.bounds, &before.committed, &earlier_vote)
+            != (&source.bounds, &source.committed, &vote)
+        {
+            return Err(Error::InvalidOptions {
+                field: "source",
+                reason: "it has changed during the copy; stop its node, delete this storage and repeat the copy".into(),
+            });
         }
-        self.save_committed(committed.as_ref())?;
+        if self.bounds()? != source.bounds {
+            return Err(damaged(
+                "its last entry has another log id than its log state",
+            ));
+        }
+        self.save_committed(source.committed.as_ref())?;
         // The last write, which also makes the others durable.
-        match vote {
-            Some(vote) => self.save_vote(&vote).await,
-            None => Ok(()),
+        let mut batch = self.batch().delete_metadata(COPYING);
+        if let Some(vote) = vote {
+            batch = batch.put_metadata(VOTE, vote);
         }
+        submit(batch.must_sync(true)).await
+    }
+}
+
+fn damaged(evidence: &str) -> Error {
+    Error::InvalidOptions {
+        field: "source",
+        reason: format!("{evidence}; replace the node instead of copying its log"),
     }
 }

@@ -22,6 +22,8 @@ use crate::types::{Record, Types};
 pub(crate) const VOTE: &str = "openraft/vote";
 /// The key of the last purged log id.
 pub(crate) const PURGED: &str = "openraft/purged";
+/// The name of the empty record that marks an incomplete copy of another storage.
+pub(crate) const COPYING: &str = "openraft/copying";
 
 /// The first byte of these records, for each encoding.
 const POSTCARD: u8 = 0;

@@ -30,8 +30,8 @@ use raft_rocks::{Batch, Error, RaftMachineStorage, Result, SnapshotProducer, Sna
 
 use crate::codec::{Codec, check_name};
 use crate::encoding::{
-    PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record, engine_index,
-    engine_range, engine_term,
+    COPYING, PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record,
+    engine_index, engine_range, engine_term,
 };
 use crate::types::{Record, Types};
 use crate::upgrade::{convert_entries, move_records, warn_of_postcard};
@@ -62,6 +62,16 @@ pub(crate) struct Bounds<I> {
 impl<T: Types> GroupLog<T> {
     pub(crate) fn open(group: RaftMachineStorage, codec: impl Codec<T::Entry>) -> Result<Self> {
         check_name(&codec)?;
+        if group.metadata(COPYING)?.is_some() {
+            let id = group.group_id();
+            return Err(Error::InvalidOptions {
+                field: "group",
+                reason: format!(
+                    "group {id} is an incomplete copy without its vote; delete the store or destroy the group, \
+                     and repeat the copy"
+                ),
+            });
+        }
         let Range { start, end } = group.log_range();
         for last in group.read_entries(start.max(end - 1)..end, None)? {
             codec_of::<T>(&codec, group.group_id(), &last)?;
@@ -83,6 +93,10 @@ impl<T: Types> GroupLog<T> {
     pub(crate) fn convert_entries(&self) -> Result<bool> {
         let _exclusive = self.rewrites.write();
         convert_entries::<T>(&self.group, &*self.codec)
+    }
+
+    pub(crate) fn batch(&self) -> Batch<'_> {
+        self.group.batch()
     }
 
     pub(crate) fn group_id(&self) -> u64 {
@@ -258,7 +272,7 @@ impl<T: Types> GroupLog<T> {
 }
 
 /// Submits a write. The future waits until it is acknowledged, without blocking the thread.
-fn submit(batch: Batch<'_>) -> impl Future<Output = Result<()>> + use<> {
+pub(crate) fn submit(batch: Batch<'_>) -> impl Future<Output = Result<()>> + use<> {
     let (on_durable, outcome) = acknowledgement();
     let submitted = batch.submit(on_durable);
     async move {

@@ -66,6 +66,7 @@ use raft_rocks::Error;
 use raft_rocks::{RaftMachineStorage, Result, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
+use crate::copy::Source;
 use crate::log_storage::{Bounds, GroupLog};
 use crate::types::Types;
 
@@ -171,19 +172,18 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// continue with this one under its id. The state machine and its snapshots stay as they are.
     ///
     /// # Errors
-    /// [`Error::AlreadyInitialized`] within the error: this storage is not empty. After any other error or a
-    /// crash, delete this storage and repeat the copy: it lacks the vote.
+    /// [`Error::AlreadyInitialized`] within the error: this storage is not empty.
+    /// [`Error::InvalidOptions`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
+    /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> io::Result<()> {
-        let state = other.get_log_state().await?;
-        let (purged, last) = (state.last_purged_log_id, state.last_log_id);
-        let bounds = Bounds { purged, last };
+        let before = read_source(other).await?;
         let mut reader = other.get_log_reader().await;
-        for range in to_io(self.log.begin_copy(&bounds).await)? {
-            let entries = reader.try_get_log_entries(range).await?;
-            to_io(self.log.copy_entries(entries).await)?;
+        for range in to_io(self.log.begin_copy(&before).await)? {
+            let entries = reader.try_get_log_entries(range.clone()).await?;
+            to_io(self.log.copy_entries(range, entries).await)?;
         }
-        let (committed, vote) = (other.read_committed().await?, reader.read_vote().await?);
-        to_io(self.log.finish_copy(&bounds, committed, vote).await)
+        let after = read_source(other).await?;
+        to_io(self.log.finish_copy(&before, &after).await)
     }
 
     /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, and returns whether none
@@ -196,6 +196,19 @@ impl<C: SupportedConfig> LogStorage<C> {
     pub fn convert_entries(&mut self) -> Result<bool> {
         self.log.convert_entries()
     }
+}
+
+/// Reads the records of the source of a copy.
+async fn read_source<C: SupportedConfig>(
+    other: &mut impl RaftLogStorage<C>,
+) -> io::Result<Source<TypesOf<C>>> {
+    let state = other.get_log_state().await?;
+    let (purged, last) = (state.last_purged_log_id, state.last_log_id);
+    Ok(Source {
+        bounds: Bounds { purged, last },
+        committed: other.read_committed().await?,
+        vote: other.get_log_reader().await.read_vote().await?,
+    })
 }
 
 fn to_io<T>(result: Result<T>) -> io::Result<T> {

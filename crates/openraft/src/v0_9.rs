@@ -14,6 +14,7 @@ use openraft::{
 use raft_rocks::{Error, RaftMachineStorage, Result, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
+use crate::copy::Source;
 use crate::log_storage::{Bounds, GroupLog};
 use crate::types::Types;
 
@@ -104,23 +105,35 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// continue with this one under its id. The state machine and its snapshots stay as they are.
     ///
     /// # Errors
-    /// [`Error::AlreadyInitialized`] as the source: this storage is not empty. After any other error or a crash,
-    /// delete this storage and repeat the copy: it lacks the vote.
+    /// [`Error::AlreadyInitialized`] as the source: this storage is not empty.
+    /// [`Error::InvalidOptions`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
+    /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
-        let state = other.get_log_state().await?;
-        let (purged, last) = (state.last_purged_log_id, state.last_log_id);
-        let bounds = Bounds { purged, last };
+        let before = read_source(other).await?;
         let mut reader = other.get_log_reader().await;
-        let ranges = self.log.begin_copy(&bounds).await;
+        let ranges = self.log.begin_copy(&before).await;
         for range in ranges.map_err(write_error::<C>)? {
-            let entries = reader.try_get_log_entries(range).await?;
-            let copied = self.log.copy_entries(entries).await;
+            let entries = reader.try_get_log_entries(range.clone()).await?;
+            let copied = self.log.copy_entries(range, entries).await;
             copied.map_err(write_error::<C>)?;
         }
-        let (committed, vote) = (other.read_committed().await?, other.read_vote().await?);
-        let finished = self.log.finish_copy(&bounds, committed, vote).await;
+        let after = read_source(other).await?;
+        let finished = self.log.finish_copy(&before, &after).await;
         finished.map_err(write_error::<C>)
     }
+}
+
+/// Reads the records of the source of a copy.
+async fn read_source<C: RaftTypeConfig>(
+    other: &mut impl RaftLogStorage<C>,
+) -> StorageResult<C, Source<TypesOf<C>>> {
+    let state = other.get_log_state().await?;
+    let (purged, last) = (state.last_purged_log_id, state.last_log_id);
+    Ok(Source {
+        bounds: Bounds { purged, last },
+        committed: other.read_committed().await?,
+        vote: other.read_vote().await?,
+    })
 }
 
 fn read_error<C: RaftTypeConfig>(error: Error) -> StorageError<C::NodeId> {

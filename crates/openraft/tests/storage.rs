@@ -118,6 +118,7 @@ async fn purged_and_empty_logs_can_be_copied() {
                 .await
                 .unwrap();
             source.purge(log_id(1, last)).await.unwrap();
+            source.save_vote(&Vote::new(1, 1)).await.unwrap();
         }
         let mut copy = Log::open(copy_dir.path(), small_files()).unwrap();
         copy.copy_from(&mut source).await.unwrap();
