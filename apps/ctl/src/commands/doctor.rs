@@ -11,13 +11,14 @@ use crate::exit::Exit;
 use crate::output;
 
 const REPAIR: &str =
-    "repair the store (`raft-rocks-ctl repair --yes`); no acknowledged data is lost";
+    "repair the store (`raft-rocks-ctl repair STORE --yes`); no acknowledged data is lost";
 const REPLACE: &str = "replace the node: remove it from the cluster, then add a new node with a new \
     id and an empty directory, as a learner; a cluster with a majority of healthy nodes loses \
     nothing";
-const BACKUP: &str = "restore a backup into a new directory (`raft-rocks-ctl restore`) and start a \
-    new node with a new id on it, as a learner; it has less to catch up with";
-const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair --yes --accept-loss`) if this is the \
+const BACKUP: &str = "restore a backup into a new directory (`raft-rocks-ctl restore BACKUP DIR`) and start a \
+    new node with a new id on it, as a learner; the driver and the server refuse this, and need an \
+    empty directory";
+const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair STORE --yes --accept-loss`) if this is the \
     only node of its cluster or a majority of the nodes is lost; the node may then vote twice in a \
     term and lack committed entries";
 
@@ -74,6 +75,9 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
     match diagnosis.plan.exit {
         Exit::Sound => vec!["start the node"],
         Exit::Newer => vec!["run the version of raft-rocks that wrote the store, or a newer one"],
+        Exit::Failed => {
+            vec!["resolve the error, and run this command again; the store may be intact"]
+        }
         Exit::Damaged => vec![REPAIR, REPLACE],
         _ if diagnosis.opens => vec![REPLACE, BACKUP],
         _ => {
@@ -95,11 +99,12 @@ fn remedy(code: Code) -> Option<&'static str> {
             Some("if this is a copy of a closed store without the file `witness`, copy that too")
         }
         Code::SyncMarkerForeign => Some("copy this store's own file `witness` back"),
-        Code::SnapshotFile => {
-            Some("copy the snapshot file back from a backup of this store that has the same file")
-        }
+        Code::SnapshotFile => Some(
+            "if the store has its own snapshot directory, name it with --snapshots; otherwise copy the snapshot \
+             file back from a backup of this store that has the same file",
+        ),
         Code::Hole | Code::EntryDamaged | Code::TableDamaged => Some(
-            "copy the entries from another node of the cluster (`raft-rocks-ctl repair --from \
+            "copy the entries from another node of the cluster (`raft-rocks-ctl repair STORE --from \
              HOST:PORT --yes`); nothing is lost",
         ),
         _ => None,
