@@ -20,6 +20,7 @@ PROST_TESTS := --lib --test conformance --test engine --test driver --test scrip
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys peer_frames resp storage_ops transactions
 CRASH_ROUNDS ?= 160
+IMPORT_SEEDS ?= 300
 CARGO_TARGET_DIR ?= target
 NEMESIS_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-nemesis
 # Tests mostly wait for disks and elections.
@@ -85,8 +86,10 @@ nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (
 sharded: nemesis-program ## Checks 50 histories of the sharded counter: 64 groups under faults and moves (SHARDED="--histories 5")
 	@$(STAGE) "nemesis: hosts of many groups under faults" $(NEMESIS_PROGRAM) sharded $(SHARDED)
 
-damage: nemesis-program ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes")
+damage: nemesis-program ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes"), then checks IMPORT_SEEDS imports per source
 	@$(STAGE) "damage to one node of three" $(NEMESIS_PROGRAM) damage $(or $(DAMAGE),--cases 10000)
+	@$(STAGE) "imports against a model" env RAFT_ROCKS_IMPORT_SEEDS=$(IMPORT_SEEDS) cargo test --workspace $(FEATURES) \
+		--test import --test copies equals_the_model
 
 crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
 	@$(STAGE) "fault harness" $(NEMESIS_PROGRAM) crash --rounds $(CRASH_ROUNDS) $(CRASH)

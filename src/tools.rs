@@ -34,6 +34,7 @@ use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{DamagedEntries, HealError};
 pub use crate::rocks::contents::{Contents, classify};
+pub use crate::rocks::tools::foreign_wal::{ForeignWal, WalTail};
 pub use crate::rocks::tools::view::Current;
 
 /// Reads a store and prevents its opening meanwhile. A store that was never opened has no lock file,

@@ -15,8 +15,8 @@ use crate::rocks::wal_scan::{self, Damage, ValidPrefix};
 /// A write-ahead log and the result of its scan.
 pub(crate) struct Log {
     pub number: u64,
-    path: PathBuf,
-    len: usize,
+    pub path: PathBuf,
+    pub len: usize,
     scanned: std::result::Result<ValidPrefix, Damage>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 impl Log {
-    fn prefix(&self) -> &ValidPrefix {
+    pub(super) fn prefix(&self) -> &ValidPrefix {
         match &self.scanned {
             Ok(prefix) => prefix,
             Err(damage) => &damage.prefix,

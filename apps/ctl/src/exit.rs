@@ -37,7 +37,7 @@ Exit codes for closed stores:
   1  usage error, or files could not be read or written; the store's state is unknown
   2  the store is damaged; `repair --yes` repairs it without loss
   3  acknowledged data is lost or may be lost; replace the node or accept the loss
-  4  the store is in use
+  4  the store, or the source of an import, is in use
   5  a newer raft-rocks wrote the store
 
 Exit codes for running clusters:
@@ -99,6 +99,12 @@ impl Failure {
     /// Returns the error of a command that changed nothing.
     pub fn refused(message: impl Into<String>) -> anyhow::Error {
         let (exit, message) = (Exit::Refused, message.into());
+        Failure { exit, message }.into()
+    }
+
+    /// Returns the error of a command whose directory another process has open.
+    pub fn in_use(message: impl Into<String>) -> anyhow::Error {
+        let (exit, message) = (Exit::InUse, message.into());
         Failure { exit, message }.into()
     }
 

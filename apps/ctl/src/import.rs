@@ -1,5 +1,6 @@
 //! `import`: creates a store from another storage layout.
 //!
+//! An import is right, or it is refused. The source is locked, checked and never changed.
 //! States that the other layout does not store are required options, never guesses. The new store
 //! is opened as a node opens it, and compared with the source, before it gets its name.
 
@@ -25,8 +26,8 @@ pub struct ImportArgs {
 enum LayoutArgs {
     /// A RocksDB with `/raft/entry/<decimal>` keys and JSON values, opened read-only
     Json(json::JsonArgs),
-    /// A raft-engine directory, read from a temporary copy
-    RaftEngine(engine::EngineArgs),
+    /// A raft-engine directory, read from a temporary copy; if it has a spill-dir, give --spill-dir
+    RaftEngine(Box<engine::EngineArgs>),
 }
 
 pub fn run(common: &Common, args: &ImportArgs) -> Result<Exit> {

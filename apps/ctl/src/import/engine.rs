@@ -1,261 +1,227 @@
 //! A raft-engine directory, as TiKV and others write it.
 //!
-//! raft-engine stores entries and application-defined keys. The keys of the hard state and the
-//! configuration, if they exist, are therefore options.
+//! raft-engine stores entries and application-defined keys, so the user gives the states or their keys.
+//!
+//! The library (0.4.2) also forgets compactions. A purge moves old entries to a second sequence of files, and
+//! later deletes the file with the command that compacted them. The next open returns these entries again,
+//! even if a leader had replaced them. Therefore:
+//!
+//! 1. The user gives the truncated entry, and no entry up to it is imported.
+//! 2. If the real log has an entry after the truncated one, all entries after it are right: the write of
+//!    that entry is not purged, and replaces the suffix again at each open.
+//! 3. If the real log is empty, the library may return replaced entries after the truncated one. Unless the
+//!    source has the truncated entry with the given term, its later entries need proof ([`RaftEngine::last`]).
 
-use std::fs;
-use std::path::Path;
+mod files;
+mod states;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::panic::{self, AssertUnwindSafe};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
-use prost::Message as _;
 use protobuf::Message as _;
 use protobuf::well_known_types::Empty;
-use raft_engine::{Config, Engine, MessageExt};
+use raft_engine::{Config, Engine, MessageExt, RecoveryMode};
 use raft_rocks::raft::eraftpb::Entry;
-use raft_rocks::record::{ConfState, HardState};
 use tempfile::TempDir;
 
-use super::layout::{Group, Layout, Paths, base_at};
+use self::files::FileArgs;
+use self::states::{Region, StateArgs, States};
+use super::layout::{Group, Layout, Paths, REPLACE};
 use crate::args::Common;
-
-/// The field number of an entry's index.
-const INDEX: u32 = 3;
 
 #[derive(Args)]
 pub struct EngineArgs {
     #[command(flatten)]
     pub paths: Paths,
 
-    /// Import only this region, as the group with the same id unless --group is given
-    #[arg(long, value_name = "ID")]
-    region: Option<u64>,
+    #[command(flatten)]
+    states: StateArgs,
 
-    /// The group id for the region
-    #[arg(long, value_name = "ID", requires = "region")]
-    group: Option<u64>,
-
-    /// The key of a region's hard state, an eraftpb.HardState, in hexadecimal
-    #[arg(long, value_name = "HEX", conflicts_with_all = ["term", "vote", "commit"])]
-    hard_state_key: Option<String>,
-
-    /// The node's current term, if no key contains the hard state
-    #[arg(long, requires_all = ["vote", "commit", "region"])]
-    term: Option<u64>,
-
-    /// The node's vote in this term, 0 for none
-    #[arg(long, requires = "term")]
-    vote: Option<u64>,
-
-    /// The commit index
-    #[arg(long, requires = "term")]
-    commit: Option<u64>,
-
-    /// The key of a region's configuration, an eraftpb.ConfState, in hexadecimal
-    #[arg(long, value_name = "HEX", conflicts_with_all = ["voters", "learners"])]
-    conf_state_key: Option<String>,
-
-    /// The voters at the applied index, if no key contains the configuration
-    #[arg(long, value_name = "ID", value_delimiter = ',')]
-    voters: Vec<u64>,
-
-    /// The learners at the applied index
-    #[arg(long, value_name = "ID", value_delimiter = ',', requires = "voters")]
-    learners: Vec<u64>,
-
-    /// The index up to which the state machine's state is durable, or "commit"
-    #[arg(long, value_name = "INDEX|commit")]
-    applied: Option<String>,
+    #[command(flatten)]
+    files: FileArgs,
 }
 
 /// An open copy of the directory: raft-engine writes to every directory that it opens.
-pub struct RaftEngine {
+pub struct RaftEngine<'a> {
     engine: Engine,
-    states: GivenStates,
-    regions: Vec<(u64, u64)>,
+    states: &'a StateArgs,
+    /// The id and the given values of the region for each group id.
+    regions: BTreeMap<u64, (u64, Region)>,
     _scratch: TempDir,
-}
-
-/// The states by the options.
-struct GivenStates {
-    hard_state: Given<HardState>,
-    conf_state: Given<ConfState>,
-    /// `None` for the commit index.
-    applied: Option<u64>,
-}
-
-enum Given<T> {
-    Key(Vec<u8>),
-    Value(T),
+    _locks: Vec<File>,
 }
 
 /// Reads any message without decoding its fields: raft's entries implement raft-engine's traits
 /// only under one of raft's two codecs.
 struct AnyEntry;
 
+thread_local! {
+    /// The index that is being read. The library asserts that the message has it.
+    static READING: Cell<u64> = const { Cell::new(0) };
+}
+
 impl MessageExt for AnyEntry {
     type Entry = Empty;
 
-    fn index(entry: &Empty) -> u64 {
-        let field = entry.get_unknown_fields().get(INDEX);
-        field
-            .and_then(|values| values.varint.last().copied())
-            .unwrap_or(0)
+    fn index(_: &Empty) -> u64 {
+        READING.get()
     }
 }
 
-impl RaftEngine {
-    pub fn open(args: &EngineArgs, common: &Common) -> Result<RaftEngine> {
-        let states = GivenStates::from_args(args)?;
+impl RaftEngine<'_> {
+    pub fn open<'a>(args: &'a EngineArgs, common: &Common) -> Result<RaftEngine<'a>> {
         let scratch = TempDir::new_in(&common.scratch)?;
-        copy_files(&args.paths.source, scratch.path())?;
+        let locks = files::copy(&args.paths.source, &args.files, scratch.path())?;
         let config = Config {
             dir: scratch.path().to_string_lossy().into_owned(),
+            recovery_mode: RecoveryMode::AbsoluteConsistency,
             ..Config::default()
         };
-        let engine = Engine::open(config).context("opening a copy of the source")?;
-        let mut regions = engine.raft_groups();
-        regions.sort_unstable();
-        let regions = match args.region {
-            None => regions.into_iter().map(|region| (region, region)).collect(),
-            Some(region) => {
-                ensure!(
-                    regions.contains(&region),
-                    "no region {region}; the source has {regions:?}"
-                );
-                vec![(region, args.group.unwrap_or(region))]
-            }
-        };
+        let engine =
+            without_panic(|| Engine::open(config)).context("opening a copy of the source")?;
+        let mut found = engine.raft_groups();
+        found.retain(|region| has_data(&engine, *region));
+        found.sort_unstable();
+        let mut regions = BTreeMap::new();
+        for (id, region) in args.states.regions(&found)? {
+            ensure!(
+                found.binary_search(&id).is_ok() || region.last_index.is_some(),
+                "no region {id}; the source has {found:?}; if the region has no keys and is compacted to its \
+                 end, confirm that with --last-index"
+            );
+            regions.insert(region.group.unwrap_or(id), (id, region));
+        }
         Ok(RaftEngine {
             engine,
-            states,
+            states: &args.states,
             regions,
             _scratch: scratch,
+            _locks: locks,
         })
     }
 
-    fn group(&self, region: u64, id: u64) -> Result<Group> {
-        let at = |key: &[u8]| {
-            let value = self.engine.get(region, key);
-            value.with_context(|| format!("region {region} does not have the given key"))
-        };
-        let hard_state = match &self.states.hard_state {
-            Given::Value(state) => state.clone(),
-            Given::Key(key) => {
-                HardState::decode(at(key)?.as_slice()).context("decoding the hard state")?
-            }
-        };
-        let conf_state = match &self.states.conf_state {
-            Given::Value(state) => state.clone(),
-            Given::Key(key) => {
-                ConfState::decode(at(key)?.as_slice()).context("decoding the configuration")?
-            }
-        };
-        let applied = self.states.applied.unwrap_or(hard_state.commit);
-        let (base, last) = match (
-            self.engine.first_index(region),
-            self.engine.last_index(region),
-        ) {
-            (Some(1), Some(last)) => ((0, 0), last),
-            (Some(first), Some(last)) => (base_at(&self.read(region, first)?, applied)?, last),
-            _ => ((0, 0), 0),
-        };
+    fn group(&self, id: u64, region: u64, given: &Region) -> Result<Group> {
+        let states = self
+            .states
+            .states(given, |key| self.engine.get(region, key))?;
         let mut group = Group {
             id,
-            base,
-            last,
-            hard_state,
-            conf_state,
-            applied,
+            base: states.truncated,
+            last: self.last(region, &states, given.last_index)?,
+            hard_state: states.hard_state,
+            conf_state: states.conf_state,
+            applied: states.applied,
             snapshot: None,
         };
-        group.check().with_context(|| format!("region {region}"))?;
+        group.check()?;
         Ok(group)
     }
 
-    fn read(&self, region: u64, index: u64) -> Result<Entry> {
-        let read = self.engine.get_entry::<AnyEntry>(region, index);
-        let message = read
-            .with_context(|| format!("region {region}: reading entry {index}"))?
-            .with_context(|| format!("region {region}: entry {index} is missing"))?;
-        let entry = Entry::parse_from_bytes(&message.write_to_bytes()?);
-        entry.with_context(|| format!("region {region}: decoding entry {index}"))
+    /// Returns the last index of the real log, and checks that the source has the entries up to it.
+    fn last(&self, region: u64, states: &States, given: Option<u64>) -> Result<u64> {
+        let (index, term) = states.truncated;
+        let first = self.engine.first_index(region).unwrap_or(0);
+        let last = self.engine.last_index(region).unwrap_or(0).max(index);
+        let stored = self.term(region, index)?;
+        // Replaced entries do not follow the real truncated entry.
+        if (1..last).contains(&index) && given == Some(index) && stored != Some(term) {
+            eprintln!(
+                "raft-rocks-ctl: region {region}: left out the replaced entries up to {last}"
+            );
+            return Ok(index);
+        }
+        if let Some(given) = given.filter(|given| *given != last) {
+            bail!(
+                "the log ends at {last}, not at {given}; correct --last-index, or name the directory with the \
+                 newest files with --spill-dir"
+            );
+        }
+        if last == index {
+            return Ok(last);
+        }
+        let next = self.term(region, index + 1)?.with_context(|| {
+            format!(
+                "the entries [{}, {first}) are missing; if they are applied, give index and term of the last \
+                 applied entry as --truncated-index and --truncated-term",
+                index + 1
+            )
+        })?;
+        let found = match stored {
+            Some(stored) if stored != term => format!("entry {index} has term {stored}"),
+            Some(_) => return Ok(last),
+            None if index > 0 => format!("entry {} has term {next}", index + 1),
+            None => return Ok(last),
+        };
+        // The leader of one term writes one sequence of entries.
+        let is_replaced = next < term || Some(next) == stored;
+        let is_proven =
+            next == term || given.is_some() || states.hard_state.commit.max(states.applied) > index;
+        ensure!(
+            is_proven && !is_replaced,
+            "{found} in the source, but the truncated term is {term}; if --truncated-term is right, the entries \
+             after {index} may be replaced ones: give the application's --last-index, which is {index} if its \
+             log is empty"
+        );
+        Ok(last)
+    }
+
+    fn term(&self, region: u64, index: u64) -> Result<Option<u64>> {
+        Ok(self.read(region, index)?.map(|entry| entry.term))
+    }
+
+    fn read(&self, region: u64, index: u64) -> Result<Option<Entry>> {
+        READING.set(index);
+        let read = without_panic(|| self.engine.get_entry::<AnyEntry>(region, index));
+        let Some(message) = read.with_context(|| format!("reading entry {index}"))? else {
+            return Ok(None);
+        };
+        let entry = Entry::parse_from_bytes(&message.write_to_bytes()?).ok();
+        let entry = entry.filter(|entry| entry.index == index);
+        let entry = entry.with_context(|| format!("entry {index} is no eraftpb.Entry; {REPLACE}"));
+        entry.map(Some)
     }
 }
 
-impl Layout for RaftEngine {
+impl Layout for RaftEngine<'_> {
     fn groups(&self) -> Result<Vec<Group>> {
-        self.regions
-            .iter()
-            .map(|(region, id)| self.group(*region, *id))
-            .collect()
+        let groups = self.regions.iter().map(|(id, (region, given))| {
+            let group = self.group(*id, *region, given);
+            group.with_context(|| format!("region {region}"))
+        });
+        groups.collect()
     }
 
     fn entry(&self, group: &Group, index: u64) -> Result<Entry> {
-        let region = self.regions.iter().find(|(_, id)| *id == group.id);
-        let (region, _) = region.context("unknown group")?;
-        self.read(*region, index)
+        let (region, _) = self.regions.get(&group.id).context("unknown group")?;
+        let entry = self.read(*region, index);
+        let entry =
+            entry.and_then(|entry| entry.with_context(|| format!("entry {index} is missing")));
+        entry.with_context(|| format!("region {region}"))
     }
 }
 
-impl GivenStates {
-    fn from_args(args: &EngineArgs) -> Result<GivenStates> {
-        let hard_state = match (&args.hard_state_key, args.term, args.vote, args.commit) {
-            (Some(key), ..) => Given::Key(unhex(key)?),
-            (None, Some(term), Some(vote), Some(commit)) => {
-                Given::Value(HardState { term, vote, commit })
-            }
-            _ => bail!(
-                "the hard state is unknown; give --hard-state-key, or --region, --term, --vote and \
-                 --commit (a node without its vote may vote twice in a term)"
-            ),
-        };
-        let conf_state = match &args.conf_state_key {
-            Some(key) => Given::Key(unhex(key)?),
-            None if !args.voters.is_empty() => Given::Value(ConfState {
-                voters: args.voters.clone(),
-                learners: args.learners.clone(),
-                ..ConfState::default()
-            }),
-            None => bail!("the members are unknown; give --conf-state-key or --voters"),
-        };
-        let applied = match args.applied.as_deref() {
-            Some("commit") => None,
-            Some(index) => Some(
-                index
-                    .parse()
-                    .context("parsing --applied, an index or \"commit\"")?,
-            ),
-            None => bail!("the applied index is unknown; give --applied, an index or \"commit\""),
-        };
-        Ok(GivenStates {
-            hard_state,
-            conf_state,
-            applied,
-        })
-    }
-}
-
-fn unhex(text: &str) -> Result<Vec<u8>> {
-    let digits: Option<Vec<u32>> = text.chars().map(|digit| digit.to_digit(16)).collect();
-    let digits = digits
-        .filter(|digits| digits.len() % 2 == 0)
-        .context("a key must consist of pairs of hexadecimal digits")?;
-    let pairs = digits.chunks_exact(2).map(|pair| match pair {
-        [high, low] => u8::try_from(high * 16 + low),
-        _ => Ok(0),
+/// Returns whether a region has an entry or a key. The library also lists those that only a command names.
+fn has_data(engine: &Engine, region: u64) -> bool {
+    let mut has_key = false;
+    let scanned = engine.scan_raw_messages(region, None, None, false, |_, _| {
+        has_key = true;
+        false
     });
-    Ok(pairs.collect::<Result<_, _>>()?)
+    has_key || scanned.is_err() || engine.last_index(region).is_some()
 }
 
-fn copy_files(from: &Path, to: &Path) -> Result<()> {
-    let listing = fs::read_dir(from).with_context(|| format!("listing {}", from.display()))?;
-    for file in listing {
-        let file = file?;
-        if file.file_type()?.is_file() && file.file_name() != "LOCK" {
-            let copied = fs::copy(file.path(), to.join(file.file_name()));
-            copied.with_context(|| format!("copying {}", file.path().display()))?;
-        }
+/// Calls the library, which panics if batches with valid checksums contradict each other or their headers.
+fn without_panic<T>(call: impl FnOnce() -> raft_engine::Result<T>) -> Result<T> {
+    let hook = panic::take_hook();
+    panic::set_hook(Box::new(|_| {}));
+    let result = panic::catch_unwind(AssertUnwindSafe(call));
+    panic::set_hook(hook);
+    match result {
+        Ok(result) => Ok(result?),
+        Err(_) => Err(anyhow!("the files contradict each other; {REPLACE}")),
     }
-    Ok(())
 }

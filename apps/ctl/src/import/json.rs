@@ -11,21 +11,30 @@
 //! Entries after `last_index` remain from a replaced tail or a crash and are ignored; those before
 //! `first_index` remain from a compaction. The applied index is not stored: committed entries are
 //! applied. After a commit the hard state contains the term of the last committed entry instead of
-//! the node's term, so a vote may be lost.
+//! the node's term, so a vote may be lost. A snapshot has the term of the hard state, which may be
+//! later than that of its entry.
 
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use clap::Args;
-use prost::Message as _;
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 use protobuf::Message as _;
+use raft_rocks::Error;
 use raft_rocks::raft::eraftpb::{Entry, Snapshot};
-use raft_rocks::record::{ConfState, HardState, SnapshotRecord};
+use raft_rocks::record::{HardState, SnapshotRecord};
 use raft_rocks::rocksdb::{self, DB};
+use raft_rocks::tools::ForeignWal;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
-use super::layout::{Group, Layout, Paths, base_at};
+use super::layout::{
+    Group, Layout, Paths, REPLACE, TornTail, base_at, decode_conf_state, decode_hard_state, in_use,
+    open_lock,
+};
 use crate::args::Common;
 
 const FIRST_INDEX: &str = "/raft/first_index";
@@ -55,21 +64,35 @@ pub struct JsonArgs {
     /// have lost votes
     #[arg(long)]
     term: Option<u64>,
+
+    /// Keep the stored term and vote, because the node is known to have had no later term
+    #[arg(long, conflicts_with = "term")]
+    keep_term: bool,
+
+    /// Leave out the stored snapshot
+    #[arg(long)]
+    skip_snapshot: bool,
+
+    /// The `wal_dir` of the source's RocksDB [default: the source]
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+
+    #[command(flatten)]
+    torn_tail: TornTail,
 }
 
 /// A database with this layout, opened read-only.
-pub struct Json {
+pub struct Json<'a> {
     db: DB,
     family: String,
-    group: u64,
-    applied: Option<u64>,
-    term: Option<u64>,
+    args: &'a JsonArgs,
+    _lock: Option<File>,
     /// For RocksDB's info log, which it would otherwise write into the source.
     _scratch: TempDir,
 }
 
-impl Json {
-    pub fn open(args: &JsonArgs, common: &Common) -> Result<Json> {
+impl Json<'_> {
+    pub fn open<'a>(args: &'a JsonArgs, common: &Common) -> Result<Json<'a>> {
         let source = &args.paths.source;
         let scratch = TempDir::new_in(&common.scratch)?;
         let mut options = rocksdb::Options::default();
@@ -79,11 +102,22 @@ impl Json {
             "no RocksDB in {}",
             source.display()
         );
+        let lock = lock(source)?;
+        let wal_dir = args.wal_dir.as_ref().unwrap_or(source);
+        options.set_wal_dir(wal_dir);
+        let wal = ForeignWal::scan(source, wal_dir).map_err(damaged)?;
+        let wal = wal.with_context(|| {
+            let dir = wal_dir.display();
+            format!("no WAL file in {dir}; name the source's wal_dir with --wal-dir")
+        })?;
         let families = DB::list_cf(&options, source).context("reading the source")?;
         let db = DB::open_cf_for_read_only(&options, source, &families, false);
         let db = db
             .map_err(explained)
             .with_context(|| format!("opening {}", source.display()))?;
+        for tail in wal.check(&db).map_err(damaged)? {
+            args.torn_tail.accept(&tail.path, tail.kept, tail.len)?;
+        }
         let family = match &args.family {
             Some(family) => family.clone(),
             None => find_family(&db, &families, source)?,
@@ -92,9 +126,8 @@ impl Json {
         Ok(Json {
             db,
             family,
-            group: args.group,
-            applied: args.applied,
-            term: args.term,
+            args,
+            _lock: lock,
             _scratch: scratch,
         })
     }
@@ -116,22 +149,18 @@ impl Json {
     }
 
     /// Reads a message of raft.
-    fn message<M, E: std::error::Error + Send + Sync + 'static>(
-        &self,
-        key: &str,
-        decode: impl FnOnce(&[u8]) -> Result<M, E>,
-    ) -> Result<Option<M>> {
+    fn message<M>(&self, key: &str, decode: impl FnOnce(&[u8]) -> Option<M>) -> Result<Option<M>> {
         let Some(bytes) = self.get::<Vec<u8>>(key, "an array of bytes")? else {
             return Ok(None);
         };
         decode(&bytes)
             .map(Some)
-            .with_context(|| format!("decoding {key} as a message of raft"))
+            .with_context(|| format!("{key} contains another message than raft's"))
     }
 
     fn find_entry(&self, index: u64) -> Result<Option<Entry>> {
         let key = format!("/raft/entry/{index}");
-        let Some(entry) = self.message(&key, Entry::parse_from_bytes)? else {
+        let Some(entry) = self.message(&key, |bytes| Entry::parse_from_bytes(bytes).ok())? else {
             return Ok(None);
         };
         ensure!(entry.index == index, "{key} contains entry {}", entry.index);
@@ -139,13 +168,22 @@ impl Json {
     }
 
     /// Returns the index before the log, and its term.
-    fn base(&self, first: u64, last: u64, applied: u64) -> Result<(u64, u64)> {
+    fn base(
+        &self,
+        (first, last): (u64, u64),
+        applied: u64,
+        snapshot: Option<&Snapshot>,
+    ) -> Result<(u64, u64)> {
         if first <= 1 {
             return Ok((0, 0));
         }
         // This layout never deletes entries before the first one.
         if let Some(before) = self.find_entry(first - 1)? {
             return Ok((before.index, before.term));
+        }
+        let snapshot = snapshot.map(|snapshot| snapshot.get_metadata());
+        if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index == first - 1) {
+            return Ok((snapshot.index, snapshot.term));
         }
         let Some(entry) = self.find_entry(first)?.filter(|_| first <= last) else {
             bail!(
@@ -157,17 +195,17 @@ impl Json {
     }
 }
 
-impl Layout for Json {
+impl Layout for Json<'_> {
     fn groups(&self) -> Result<Vec<Group>> {
-        let hard_state: HardState = self
-            .message(HARD_STATE, |bytes| HardState::decode(bytes))?
+        let hard_state = self
+            .message(HARD_STATE, decode_hard_state)?
             .with_context(|| {
                 format!("{HARD_STATE} is missing; without its vote a node may vote twice in a term")
             })?;
-        let conf_state: ConfState = self
-            .message(CONF_STATE, |bytes| ConfState::decode(bytes))?
+        let conf_state = self
+            .message(CONF_STATE, decode_conf_state)?
             .with_context(|| format!("{CONF_STATE} is missing"))?;
-        let snapshot = self.message(SNAPSHOT, Snapshot::parse_from_bytes)?;
+        let snapshot = self.message(SNAPSHOT, |bytes| Snapshot::parse_from_bytes(bytes).ok())?;
         let snapshot_index = snapshot
             .as_ref()
             .map_or(0, |snapshot| snapshot.get_metadata().index);
@@ -175,20 +213,20 @@ impl Layout for Json {
         let first = self
             .number(FIRST_INDEX)?
             .unwrap_or(snapshot_index.saturating_add(1));
-        let applied = self.applied.unwrap_or(hard_state.commit);
-        let hard_state = self.with_new_term(hard_state)?;
-        let base = self.base(first, last, applied)?;
+        let applied = self.args.applied.unwrap_or(hard_state.commit);
+        let base = self.base((first, last), applied, snapshot.as_ref())?;
         let mut group = Group {
-            id: self.group,
+            id: self.args.group,
             base,
             last: last.max(base.0),
-            hard_state,
+            hard_state: hard_state.clone(),
             conf_state,
             applied,
             snapshot: None,
         };
         group.check()?;
-        group.snapshot = self.snapshot(&group, snapshot)?;
+        (group.hard_state.term, group.hard_state.vote) = self.term_and_vote(&hard_state)?;
+        group.snapshot = self.snapshot(&group, snapshot.filter(|_| !self.args.skip_snapshot))?;
         Ok(vec![group])
     }
 
@@ -198,36 +236,40 @@ impl Layout for Json {
     }
 }
 
-impl Json {
-    /// Replaces the term by the given one, in which no node has voted.
-    fn with_new_term(&self, hard_state: HardState) -> Result<HardState> {
-        let Some(term) = self.term else {
-            return Ok(hard_state);
-        };
+impl Json<'_> {
+    /// Returns the stored term and vote if no commit can have lowered the term, or the given term, in which no
+    /// node has voted.
+    fn term_and_vote(&self, hard_state: &HardState) -> Result<(u64, u64)> {
         let stored = hard_state.term;
+        let Some(term) = self.args.term else {
+            let committed = self.find_entry(hard_state.commit)?;
+            let is_own = committed.map_or(hard_state.commit == 0, |entry| entry.term < stored);
+            ensure!(
+                is_own || self.args.keep_term,
+                "this layout replaces the node's term with that of the last committed entry, so a vote after \
+                 term {stored} may be lost; give a --term above that of every node, or --keep-term if this node \
+                 is known to have had no later term"
+            );
+            return Ok((stored, hard_state.vote));
+        };
         ensure!(
             term > stored,
             "--term {term} must be higher than the stored term, {stored}"
         );
-        Ok(HardState {
-            term,
-            vote: 0,
-            commit: hard_state.commit,
-        })
+        Ok((term, 0))
     }
 
-    /// Returns the snapshot if it fits the log.
+    /// Returns the snapshot, which must fit the log.
     fn snapshot(
         &self,
         group: &Group,
         snapshot: Option<Snapshot>,
     ) -> Result<Option<SnapshotRecord>> {
-        let Some(snapshot) = snapshot else {
+        let Some(snapshot) = snapshot.filter(|snapshot| snapshot.get_metadata().index > 0) else {
             return Ok(None);
         };
         let (index, term) = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         let known = match index {
-            0 => None,
             index if index == group.base.0 => Some(group.base.1),
             index if index > group.base.0 && index <= group.applied => {
                 Some(self.entry(group, index)?.term)
@@ -235,13 +277,11 @@ impl Json {
             index if index < group.base.0 => Some(term),
             _ => None,
         };
-        if known != Some(term) {
-            eprintln!(
-                "raft-rocks-ctl: skipped the snapshot at {index}, term {term}, which contradicts \
-                 the log; create a new one"
-            );
-            return Ok(None);
-        }
+        ensure!(
+            known == Some(term),
+            "the snapshot at {index}, term {term}, contradicts the log or the applied index; if this node has \
+             created it, add --skip-snapshot and create a new one later; if it has received it, {REPLACE}"
+        );
         Ok(Some(SnapshotRecord {
             index,
             term,
@@ -249,6 +289,41 @@ impl Json {
             data: snapshot.data.to_vec(),
             file: None,
         }))
+    }
+}
+
+/// Takes the lock that a running RocksDB holds, with `fcntl`. A read-only open does not take it. The process
+/// loses the lock when it closes any descriptor of the file.
+fn lock(dir: &Path) -> Result<Option<File>> {
+    let Some(file) = open_lock(dir)? else {
+        return Ok(None);
+    };
+    let whole_file = libc::flock {
+        l_type: libc::F_RDLCK as _,
+        l_whence: libc::SEEK_SET as _,
+        l_start: 0,
+        l_len: 0,
+        l_pid: 0,
+    };
+    match fcntl(&file, FcntlArg::F_SETLK(&whole_file)) {
+        Ok(_) => Ok(Some(file)),
+        Err(Errno::EACCES | Errno::EAGAIN) => Err(in_use(dir)),
+        Err(e) => Err(e).context(format!("locking {}", dir.display())),
+    }
+}
+
+/// Replaces the remedy of an error, which is that for a store.
+fn damaged(error: Error) -> anyhow::Error {
+    match error {
+        Error::Corruption {
+            key,
+            expected,
+            found,
+            ..
+        } => {
+            anyhow!("the source is damaged at {key}: expected {expected}, found {found}; {REPLACE}")
+        }
+        other => other.into(),
     }
 }
 
@@ -266,18 +341,26 @@ fn explained(error: rocksdb::Error) -> anyhow::Error {
 }
 
 fn find_family(db: &DB, families: &[String], source: &Path) -> Result<String> {
+    let mut found = Vec::new();
     for family in families {
         let Some(handle) = db.cf_handle(family) else {
             continue;
         };
         for key in [HARD_STATE, LAST_INDEX] {
             if db.get_cf(&handle, key).map_err(explained)?.is_some() {
-                return Ok(family.clone());
+                found.push(family);
+                break;
             }
         }
     }
-    bail!(
-        "no column family of {} has a {HARD_STATE} or {LAST_INDEX}",
-        source.display()
-    )
+    match found[..] {
+        [family] => Ok(family.clone()),
+        [] => bail!(
+            "no column family of {} has a {HARD_STATE} or {LAST_INDEX}",
+            source.display()
+        ),
+        _ => bail!(
+            "the column families {found:?} each have a log; name the current one with --family"
+        ),
+    }
 }

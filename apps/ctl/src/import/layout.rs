@@ -1,11 +1,21 @@
 //! What every foreign layout provides.
 
-use std::path::PathBuf;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
-use raft_rocks::raft::eraftpb::Entry;
+use prost::Message as _;
+use protobuf::Message as _;
+use raft_rocks::raft::eraftpb::{self, Entry};
 use raft_rocks::record::{ConfState, HardState, SnapshotRecord};
+
+use crate::exit::Failure;
+
+/// The remedy for a source that cannot be imported.
+pub const REPLACE: &str = "replace the node instead of importing it (docs/migration.md)";
 
 #[derive(Args)]
 pub struct Paths {
@@ -13,6 +23,64 @@ pub struct Paths {
     pub source: PathBuf,
     /// The store's directory, which must be missing or empty
     pub store: PathBuf,
+}
+
+#[derive(Args)]
+pub struct TornTail {
+    /// Leave out an incomplete write at the end of the newest file. Use this only if the node was killed or lost
+    /// power: after a clean stop such an end is damage, and contained acknowledged writes
+    #[arg(long)]
+    accept_torn_tail: bool,
+}
+
+impl TornTail {
+    /// Reports that only the first `kept` of the `len` bytes of a file are imported, or refuses that.
+    pub fn accept(&self, path: &Path, kept: u64, len: u64) -> Result<()> {
+        let tail = format!(
+            "the last {} of {len} bytes of {}",
+            len - kept,
+            path.display()
+        );
+        ensure!(
+            self.accept_torn_tail,
+            "{tail} are no complete write; if the node was killed or lost power, add --accept-torn-tail; \
+             otherwise the file is damaged: {REPLACE}"
+        );
+        eprintln!("raft-rocks-ctl: dropped {tail}");
+        Ok(())
+    }
+}
+
+/// Opens the file that a running source locks, without changing it. A copy may lack it.
+pub fn open_lock(dir: &Path) -> Result<Option<File>> {
+    let path = dir.join("LOCK");
+    match File::open(&path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
+        file => Ok(Some(
+            file.with_context(|| format!("opening {}", path.display()))?,
+        )),
+    }
+}
+
+/// Returns the error for a source whose lock another process holds.
+pub fn in_use(dir: &Path) -> anyhow::Error {
+    let dir = dir.display();
+    Failure::in_use(format!(
+        "{dir} is in use, so its node can still vote; stop the node first"
+    ))
+}
+
+/// Decodes a hard state that encodes back to `bytes`. Protobuf alone accepts many other messages.
+pub fn decode_hard_state(bytes: &[u8]) -> Option<HardState> {
+    let state = HardState::decode(bytes).ok()?;
+    (state.encode_to_vec() == bytes).then_some(state)
+}
+
+/// Decodes a configuration that encodes back to `bytes` with one of raft's codecs: only prost packs lists.
+pub fn decode_conf_state(bytes: &[u8]) -> Option<ConfState> {
+    let state = ConfState::decode(bytes).ok()?;
+    let unpacked = eraftpb::ConfState::from(&state).write_to_bytes().ok()?;
+    (state.encode_to_vec() == bytes || unpacked == bytes).then_some(state)
 }
 
 /// A foreign storage layout, opened for reading.
@@ -58,6 +126,21 @@ impl Group {
         ensure!(
             (base == 0) == (base_term == 0),
             "group {id}: index {base} cannot have term {base_term}"
+        );
+        self.check_members()
+    }
+
+    fn check_members(&self) -> Result<()> {
+        let (id, conf) = (self.id, &self.conf_state);
+        let members = || conf.voters.iter().chain(&conf.learners);
+        let distinct: BTreeSet<_> = members().filter(|member| **member != 0).collect();
+        // A node that has applied nothing may not know its members yet.
+        let has_voters = !conf.voters.is_empty() || self.applied == 0;
+        ensure!(
+            has_voters && distinct.len() == members().count(),
+            "group {id}: the voters {:?} and the learners {:?} are no configuration",
+            conf.voters,
+            conf.learners
         );
         Ok(())
     }

@@ -67,6 +67,13 @@ fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -
             bar.inc(high - next + 1);
             next = high + 1;
         }
+        ensure!(
+            group.hard_state.term >= last_term,
+            "group {}: the node's term, {}, is below term {last_term} of its last entry, so a vote may be lost; \
+             give --term instead of the stored hard state",
+            group.id,
+            group.hard_state.term
+        );
         editor.write(&states(group, last_term))?;
     }
     Ok(())

@@ -55,7 +55,7 @@ impl std::fmt::Display for Output {
 }
 
 /// A child process of another test inherits locks between its fork and its exec.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the tool, again if the store is in use.
 pub fn ctl<I: AsRef<OsStr>>(args: impl IntoIterator<Item = I>) -> Output {

@@ -1,0 +1,211 @@
+//! The remedies that the commands for closed stores print, followed literally.
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+mod common;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use common::{copy_store, damage, entries, make_store, members, on, open};
+use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeType};
+use raft_rocks::raft::{Config, RawNode};
+use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks_testkit::small_files;
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn new_store(dir: &Path) -> PathBuf {
+    let store = dir.join("store");
+    make_store(&store);
+    store
+}
+
+/// Returns the choices of `doctor`, best first.
+fn choices(store: &Path) -> Vec<String> {
+    let choices = on(store, &["doctor", "--json"]).json()["choices"].clone();
+    serde_json::from_value(choices).unwrap()
+}
+
+fn assert_sound(store: &Path, dump: &str) {
+    assert_eq!(choices(store), ["start the node"]);
+    assert_eq!(on(store, &["dump"]).stdout, dump);
+}
+
+#[test]
+fn commands_that_doctor_quotes_repair_the_store() {
+    for name in ["current_missing", "newest_log_cut"] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("store");
+        damage::make(name, &store);
+        let choices = choices(&store).concat();
+        let mut quoted = choices
+            .split('`')
+            .filter_map(|part| part.strip_prefix("raft-rocks-ctl "));
+        let command = quoted
+            .find(|command| command.starts_with("repair"))
+            .unwrap();
+        let output = common::ctl(command.replace("STORE", text(&store)).split(' '));
+        assert_eq!(output.code, 0, "{output}");
+        assert_eq!(on(&store, &["verify"]).code, 0);
+    }
+}
+
+#[test]
+fn own_sync_marker_completes_a_copy() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, copy) = (new_store(dir.path()), dir.path().join("copy"));
+    let (dump, marker) = (on(&store, &["dump"]).stdout, copy.join("witness"));
+    copy_store(&store, &copy);
+    fs::remove_file(&marker).unwrap();
+    assert!(choices(&copy).remove(0).ends_with("copy that too"));
+    fs::copy(new_store(other.path()).join("witness"), &marker).unwrap();
+    assert!(
+        choices(&copy)
+            .remove(0)
+            .ends_with("own file `witness` back")
+    );
+    fs::copy(store.join("witness"), &marker).unwrap();
+    assert_sound(&copy, &dump);
+}
+
+/// For a sound store with its own `snapshot_dir`, the best choice was a backup, and the last one deleted the snapshot.
+#[test]
+fn snapshot_file_is_named_or_copied_from_a_backup() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, backup) = (new_store(dir.path()), dir.path().join("backup"));
+    let dump = on(&store, &["dump"]).stdout;
+    assert_eq!(on(&store, &["backup", text(&backup)]).code, 0);
+    let elsewhere = dir.path().join("elsewhere");
+    fs::rename(store.join("snapshots"), &elsewhere).unwrap();
+    let choice = choices(&store).remove(0);
+    assert!(
+        choice.contains("--snapshots") && choice.contains("from a backup"),
+        "{choice}"
+    );
+    assert_eq!(
+        on(&store, &["doctor", "--snapshots", text(&elsewhere)]).code,
+        0
+    );
+    copy_store(&backup.join("snapshots"), &store.join("snapshots"));
+    assert_sound(&store, &dump);
+}
+
+/// Moves the WAL of a store to another directory, and appends entries 6 to 8 to group 7.
+fn move_wal(store: &Path) -> PathBuf {
+    let wal = store.with_file_name("wal");
+    let opened = RaftStore::open(store, small_files().with_wal_dir(&wal)).unwrap();
+    opened.group(7).unwrap().append(&entries(6..9, 1)).unwrap();
+    // A close would flush the entries to tables.
+    drop(opened);
+    wal
+}
+
+#[test]
+fn unreadable_store_is_not_given_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = new_store(dir.path());
+    let (dump, marker, moved) = (
+        on(&store, &["dump"]).stdout,
+        store.join("witness"),
+        dir.path().join("moved"),
+    );
+    // Unlike permissions, a directory in place of the file also stops root.
+    fs::rename(&marker, &moved).unwrap();
+    fs::create_dir(&marker).unwrap();
+    let output = on(&store, &["doctor"]);
+    assert_eq!(output.code, 1, "{output}");
+    assert!(!output.stdout.contains("replace the node"), "{output}");
+    assert!(output.stdout.contains("run this command again"), "{output}");
+    fs::remove_dir(&marker).unwrap();
+    fs::rename(&moved, &marker).unwrap();
+    assert_sound(&store, &dump);
+}
+
+#[test]
+fn store_without_its_wal_device_keeps_its_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = new_store(dir.path());
+    fs::remove_dir_all(move_wal(&store)).unwrap();
+    fs::remove_file(store.join("wal-dir")).unwrap();
+    assert_eq!(on(&store, &["doctor"]).code, 3);
+    let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
+    assert_eq!(repaired.code, 0, "{repaired}");
+    assert_eq!(open(&store).group(7).unwrap().log_range(), 1..6);
+}
+
+#[test]
+fn undo_copy_replaces_a_store_with_a_wal_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, undo) = (new_store(dir.path()), dir.path().join("undo"));
+    let wal = move_wal(&store);
+    let marker = fs::read(store.join("witness")).unwrap();
+    fs::remove_file(store.join("witness")).unwrap();
+    let repair = ["repair", "--yes", "--accept-loss", "--undo", text(&undo)];
+    assert_eq!(on(&store, &repair).code, 0);
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(&undo, &store).unwrap();
+    fs::write(store.join("witness"), marker).unwrap();
+    let opened = RaftStore::open(&store, small_files().with_wal_dir(wal)).unwrap();
+    assert_eq!(opened.group(7).unwrap().log_range(), 1..9);
+}
+
+fn start(id: u64, storage: RaftMachineStorage) -> RawNode<RaftMachineStorage> {
+    let mut config = Config::new(id);
+    config.applied = storage.applied_index();
+    RawNode::new(
+        &config,
+        storage,
+        &slog::Logger::root(slog::Discard, slog::o!()),
+    )
+    .unwrap()
+}
+
+/// Stores and delivers the output of the nodes until they have none.
+fn settle(nodes: &mut [RawNode<RaftMachineStorage>]) {
+    while let Some(node) = nodes.iter_mut().find(|node| node.has_ready()) {
+        let mut ready = node.ready();
+        node.store().write_ready(&ready).unwrap();
+        let mut messages = [ready.take_messages(), ready.take_persisted_messages()].concat();
+        messages.extend(node.advance(ready).take_messages());
+        for message in messages {
+            let receiver = nodes.iter_mut().find(|node| node.raft.id == message.to);
+            receiver.unwrap().step(message).unwrap();
+        }
+    }
+}
+
+#[test]
+fn restored_backup_catches_up_as_a_learner() {
+    let dir = tempfile::tempdir().unwrap();
+    let [store, backup, restored] =
+        ["store", "backup", "restored"].map(|name| dir.path().join(name));
+    let lead = || {
+        let mut leader = [start(1, open(&store).group(0).unwrap())];
+        leader[0].campaign().unwrap();
+        settle(&mut leader);
+        leader
+    };
+    let mut founders = members();
+    founders.voters = vec![1];
+    open(&store)
+        .group(0)
+        .unwrap()
+        .initialize_with_conf_state(founders)
+        .unwrap();
+    drop(lead());
+    assert_eq!(on(&store, &["backup", text(&backup)]).code, 0);
+    assert_eq!(on(&backup, &["restore", text(&restored)]).code, 0);
+
+    let [mut leader] = lead();
+    let mut change = ConfChange::default();
+    change.node_id = 2;
+    change.set_change_type(ConfChangeType::AddLearnerNode);
+    leader.apply_conf_change(&change).unwrap();
+    leader.propose(Vec::new(), b"command".to_vec()).unwrap();
+    let mut nodes = [leader, start(2, open(&restored).group(0).unwrap())];
+    settle(&mut nodes);
+    let [leader, learner] = nodes.map(|node| node.store().read_entries(1..4, None).unwrap());
+    assert_eq!(leader, learner);
+}
