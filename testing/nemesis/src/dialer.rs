@@ -1,10 +1,11 @@
 //! Finds the node that has opened a connection.
 //!
-//! The kernel knows: the source port identifies a socket (`/proc/net/tcp`), and a process has that
+//! The kernel knows: the two ends of a connection identify a socket (`/proc/net/tcp`), and a process has that
 //! socket open (`/proc/<pid>/fd`). So the result does not depend on what nodes claim to be.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -24,11 +25,11 @@ impl Dialers {
         self.0.lock().remove(&node);
     }
 
-    /// Returns the node that has connected from `port` of this machine; `None` if no node has, or
+    /// Returns the node that has connected from `from` to `to`; `None` if no node has, or
     /// if it has closed the connection already.
-    pub fn find(&self, port: u16) -> Option<usize> {
+    pub fn find(&self, from: SocketAddr, to: SocketAddr) -> Option<usize> {
         let table = fs::read_to_string("/proc/net/tcp").ok()?;
-        let socket = format!("socket:[{}]", inode(&table, port)?);
+        let socket = format!("socket:[{}]", inode(&table, from, to)?);
         let processes = self.0.lock().clone();
         let mut processes = processes.into_iter();
         let (node, _) = processes.find(|(_, pid)| has_open(*pid, &socket))?;
@@ -36,16 +37,25 @@ impl Dialers {
     }
 }
 
-/// Returns the inode of the connected socket at this port of 127.0.0.1.
-fn inode(table: &str, port: u16) -> Option<&str> {
-    // The table prints addresses in the machine's byte order.
-    let local = format!("0100007F:{port:04X}");
+/// Returns the inode of a connected socket. Connections to different addresses can share their source port.
+fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
+    let ends = [in_table(from)?, in_table(to)?];
     table.lines().find_map(|line| {
-        let mut fields = line.split_whitespace();
-        let is_local = fields.nth(1) == Some(&local);
-        let inode = fields.nth(7).filter(|inode| *inode != "0");
-        inode.filter(|_| is_local)
+        let mut fields = line.split_whitespace().skip(1);
+        let has_ends = fields.by_ref().take(2).eq(&ends);
+        let inode = fields.nth(6).filter(|inode| *inode != "0");
+        inode.filter(|_| has_ends)
     })
+}
+
+/// Prints an IPv4 address as the table does, in the machine's byte order.
+#[expect(clippy::host_endian_bytes, reason = "the kernel's format")]
+fn in_table(address: SocketAddr) -> Option<String> {
+    let SocketAddr::V4(address) = address else {
+        return None;
+    };
+    let ip = u32::from_ne_bytes(address.ip().octets());
+    Some(format!("{ip:08X}:{:04X}", address.port()))
 }
 
 fn has_open(pid: i32, socket: &str) -> bool {
@@ -66,14 +76,27 @@ mod tests {
     fn find_returns_process_that_opened_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let port = stream.local_addr().unwrap().port();
+        let (from, to) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
         let dialers = Dialers::default();
-        assert_eq!(dialers.find(port), None);
+        assert_eq!(dialers.find(from, to), None);
         dialers.set(1, 1);
         dialers.set(2, std::process::id().try_into().unwrap());
-        assert_eq!(dialers.find(port), Some(2));
+        assert_eq!(dialers.find(from, to), Some(2));
         drop(stream);
         dialers.remove(2);
-        assert_eq!(dialers.find(port), None);
+        assert_eq!(dialers.find(from, to), None);
+    }
+
+    /// The proxy took the socket of another process, and closed the connection of a node.
+    #[test]
+    fn connections_with_the_same_source_port_are_told_apart() {
+        let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let line = |to, inode| {
+            let (from, to) = (in_table(at(40_000)).unwrap(), in_table(at(to)).unwrap());
+            format!("7: {from} {to} 01 00000000:00000000 00:00000000 00000000 1000 0 {inode} 1\n")
+        };
+        let table = line(7001, 11) + &line(7002, 22);
+        let found = [7001, 7002, 7003].map(|to| inode(&table, at(40_000), at(to)));
+        assert_eq!(found, [Some("11"), Some("22"), None]);
     }
 }

@@ -152,8 +152,8 @@ impl Proxy {
                 continue;
             };
             // On a busy machine it takes so long that connections would time out meanwhile.
-            let (dialers, port) = (self.dialers.clone(), from.port());
-            let found = tokio::task::spawn_blocking(move || dialers.find(port));
+            let (dialers, to) = (self.dialers.clone(), stream.local_addr());
+            let found = tokio::task::spawn_blocking(move || dialers.find(from, to.ok()?));
             let Ok(Some(from)) = found.await else {
                 continue;
             };
