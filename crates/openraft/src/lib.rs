@@ -74,9 +74,11 @@
 //! - Votes, truncations and acknowledged entries survive process kills and power cuts.
 //! - A power cut can undo the last [`save_committed`] and [`purge`]. The node then learns the
 //!   committed log id from the leader, and purges the entries again.
-//! - After a failed write or sync, the storage acknowledges nothing and refuses all writes.
-//!   openraft stops the node; open the storage again to continue. Errors contain the one of
-//!   raft-rocks.
+//! - A node starts only from durable state: `Raft::new` waits for the writes of an earlier node of the group.
+//! - After a failed write or sync, the storage acknowledges nothing and refuses all writes. openraft stops the
+//!   node, and no node starts on the group while its store stays open. Shut down the nodes of all groups, drop all
+//!   handles of the store, and open it again; that fails with [`Locked`](raft_rocks::Error::Locked) until the
+//!   tasks of openraft have ended. Errors contain the one of raft-rocks.
 //!
 //! [`save_committed`]: openraft::storage::RaftLogStorage::save_committed
 //! [`purge`]: openraft::storage::RaftLogStorage::purge

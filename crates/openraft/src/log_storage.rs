@@ -18,6 +18,8 @@
 //!    undoes is therefore the last write, or followed by lost ones only.
 //! 8. Entries of an application's codec are followed by no others, because a log opens only with a codec
 //!    that can read its last entry.
+//! 9. A node starts only from durable state. It may get a clone of its predecessor's storage, whose submitted
+//!    entries are readable, so the reads of a start call [`GroupLog::wait_until_durable`].
 
 use std::future::Future;
 use std::ops::{Range, RangeBounds};
@@ -62,6 +64,8 @@ pub(crate) struct Bounds<I> {
 impl<T: Types> GroupLog<T> {
     pub(crate) fn open(group: RaftMachineStorage, codec: impl Codec<T::Entry>) -> Result<Self> {
         check_name(&codec)?;
+        // Refuses a failed store. The caller may be an executor, so the first read does the waiting.
+        after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
             let id = group.group_id();
             return Err(Error::InvalidOptions {
@@ -107,6 +111,14 @@ impl<T: Types> GroupLog<T> {
     #[cfg(feature = "openraft-0-9")]
     pub(crate) fn rewrites(&self) -> u64 {
         *self.rewrites.read()
+    }
+
+    /// Waits until the submitted entries, votes and truncations are durable, without blocking the thread.
+    /// Fails after a failed write or sync.
+    pub(crate) async fn wait_until_durable(&self) -> Result<()> {
+        let (on_durable, outcome) = acknowledgement();
+        after_writes(&self.group, on_durable)?;
+        outcome.await
     }
 
     pub(crate) fn bounds(&self) -> Result<Bounds<T::LogId>> {
@@ -269,6 +281,20 @@ impl<T: Types> GroupLog<T> {
         let batch = batch.snapshot(&start).truncate(index.saturating_add(1));
         Ok(submit(batch))
     }
+}
+
+/// Calls `on_durable` once all earlier writes of the group are acknowledged. Those that openraft relies on are
+/// synced before that, so this needs no sync of its own.
+fn after_writes(
+    group: &RaftMachineStorage,
+    on_durable: impl FnOnce(Result<()>) + Send + 'static,
+) -> Result<()> {
+    if group.creation_id().is_none() {
+        // The group has no writes, and an empty one would cost a sync.
+        on_durable(Ok(()));
+        return Ok(());
+    }
+    group.batch().submit_unbounded(on_durable)
 }
 
 /// Submits a write. The future waits until it is acknowledged, without blocking the thread.

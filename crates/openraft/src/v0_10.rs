@@ -136,6 +136,8 @@ impl<C: SupportedConfig> Types for TypesOf<C> {
 #[derive(Clone, Debug)]
 pub struct LogStorage<C: SupportedConfig> {
     log: GroupLog<TypesOf<C>>,
+    /// Whether this handle has waited for the writes of earlier nodes.
+    has_waited: bool,
 }
 
 impl<C: SupportedConfig> LogStorage<C> {
@@ -164,8 +166,12 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
     /// leader ids of another type, or the name of the codec is empty or reserved.
     /// [`Error::Corruption`], [`Error::Rocks`]: the group cannot be read or upgraded.
+    /// [`Error::Poisoned`]: a write or sync of the store has failed; drop all its handles, and open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
-        GroupLog::open(group, codec).map(|log| LogStorage { log })
+        Ok(LogStorage {
+            log: GroupLog::open(group, codec)?,
+            has_waited: false,
+        })
     }
 
     /// Copies entries, vote and committed log id of a stopped node from another storage, so that the node can
@@ -241,6 +247,7 @@ impl<C: SupportedConfig> RaftLogStorage<C> for LogStorage<C> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
+        to_io(self.log.wait_until_durable().await)?;
         let bounds = to_io(self.log.bounds())?;
         Ok(LogState {
             last_purged_log_id: bounds.purged,
@@ -249,6 +256,9 @@ impl<C: SupportedConfig> RaftLogStorage<C> for LogStorage<C> {
     }
 
     async fn get_log_reader(&mut self) -> Self {
+        // A start reads the vote from its first reader. `read_vote` cannot wait, because replication calls it
+        // for each message. After a failure, `get_log_state` ends the start.
+        self.has_waited = self.has_waited || self.log.wait_until_durable().await.is_ok();
         self.clone()
     }
 

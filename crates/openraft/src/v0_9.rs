@@ -80,6 +80,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
     /// leader ids of another type, or the name of the codec is empty or reserved.
     /// [`Error::Corruption`], [`Error::Rocks`]: reading or moving failed.
+    /// [`Error::Poisoned`]: a write or sync of the store has failed; drop all its handles, and open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {
             log: GroupLog::open(group, codec)?,
@@ -175,7 +176,9 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> StorageResult<C, LogState<C>> {
-        let bounds = self.log.bounds().map_err(read_error::<C>)?;
+        let durable = self.log.wait_until_durable().await;
+        let bounds = durable.and_then(|()| self.log.bounds());
+        let bounds = bounds.map_err(read_error::<C>)?;
         Ok(LogState {
             last_purged_log_id: bounds.purged,
             last_log_id: bounds.last,
@@ -195,7 +198,8 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     }
 
     async fn read_vote(&mut self) -> StorageResult<C, Option<Vote<C::NodeId>>> {
-        let vote = self.log.vote();
+        let durable = self.log.wait_until_durable().await;
+        let vote = durable.and_then(|()| self.log.vote());
         vote.map_err(|e| StorageIOError::read_vote(&e).into())
     }
 

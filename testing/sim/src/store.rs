@@ -40,6 +40,8 @@ pub(crate) trait SimStore: LogStore {
     fn after_crash(self, kept: usize) -> io::Result<Self>;
     /// Returns the term of a durable entry, or `Some(None)` if a snapshot contains it.
     fn durable_term(&self, index: u64) -> Option<Option<u64>>;
+    /// Returns the latest hard state. `initial_state` would make it durable.
+    fn hard_state(&self) -> HardState;
     /// Returns the durable hard state.
     fn durable_hard_state(&self) -> HardState;
 }
@@ -81,6 +83,10 @@ impl SimStore for MemoryLog {
 
     fn durable_term(&self, index: u64) -> Option<Option<u64>> {
         MemoryLog::durable_term(self, index)
+    }
+
+    fn hard_state(&self) -> HardState {
+        MemoryLog::hard_state(self)
     }
 
     fn durable_hard_state(&self) -> HardState {
@@ -186,6 +192,10 @@ impl SimStore for DurableLog {
             return Some(None);
         }
         self.storage.term_at(index).ok().map(Some)
+    }
+
+    fn hard_state(&self) -> HardState {
+        self.storage.hard_state()
     }
 
     fn durable_hard_state(&self) -> HardState {

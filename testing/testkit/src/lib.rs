@@ -5,6 +5,7 @@
 mod address;
 mod damage;
 pub mod environment;
+mod full_wal;
 mod local;
 mod memory_log;
 pub mod model;
@@ -17,6 +18,7 @@ mod wait;
 
 pub use address::free_address;
 pub use damage::Damage;
+pub use full_wal::fail_wal_writes;
 pub use local::{Faults, LocalNetwork, Traffic};
 pub use memory_log::{MemoryLog, MemorySnapshot, MemoryStaged};
 pub use nodes::{Member, Nodes};

@@ -3,6 +3,7 @@
 //! Invariants:
 //! 1. Reads see the latest write. A crash keeps a prefix of the writes, at least the synced ones.
 //! 2. Callbacks run in the order of the writes, and outside of the lock.
+//! 3. As in the engine, `initial_state` first makes all writes durable, and refuses a failed log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Cursor, Write};
@@ -322,6 +323,11 @@ impl MemoryLog {
         }
     }
 
+    /// Returns the latest hard state, without a sync.
+    pub fn hard_state(&self) -> HardState {
+        self.inner.lock().image.hard_state.clone()
+    }
+
     /// Returns the durable hard state.
     pub fn durable_hard_state(&self) -> HardState {
         let inner = self.inner.lock();
@@ -365,6 +371,8 @@ fn poisoned() -> Error {
 
 impl raft::Storage for MemoryLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
+        let durable = self.wait_until_durable();
+        durable.map_err(|e| StorageError::Other(Box::new(e)))?;
         let image = &self.inner.lock().image;
         Ok(RaftState::new(
             image.hard_state.clone(),

@@ -78,8 +78,9 @@ pub struct Applier<S, M> {
 }
 
 impl<S: LogStore, M: StateMachine> Applier<S, M> {
-    /// Brings the machine to the state in the store, from the stored snapshot if necessary.
+    /// Brings the machine to the durable state in the store, from the stored snapshot if necessary.
     pub fn open(store: S, machine: M) -> Result<Self> {
+        store.wait_until_durable()?;
         let mut applier = Applier {
             machine,
             applied: 0,

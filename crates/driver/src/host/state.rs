@@ -33,7 +33,8 @@ pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 /// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates nothing.
 /// 2. A group's task blocks its thread neither for the disk, nor for a machine, nor for a snapshot. For the
 ///    application's own writes to the group, see [`submit_unbounded`](raft_rocks::Batch::submit_unbounded).
-/// 3. An error or a panic stops only its group. A failed store stops each group at its next write.
+/// 3. An error or a panic stops only its group. A failed store stops each group at its next write, and no
+///    node starts on it.
 /// 4. All groups tick at the same instants, so that their heartbeats leave together.
 #[derive(Clone)]
 pub struct Host(pub(crate) Arc<HostState>);

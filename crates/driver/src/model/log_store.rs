@@ -157,6 +157,13 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Makes all earlier writes durable.
     fn sync(&self) -> Result<()>;
 
+    /// Waits until everything that can be read from this log is durable, and fails after a failed write or
+    /// sync. Each start calls it first: an earlier node may have submitted entries that are readable but not
+    /// on the disk, and the new one would acknowledge them. By default it calls [`sync`](Self::sync).
+    fn wait_until_durable(&self) -> Result<()> {
+        self.sync()
+    }
+
     /// Deletes log, states, snapshot and the keys of [`METADATA`] atomically and durably. Returns
     /// the empty log in their place; the keys of other families remain.
     fn destroy(self) -> Result<Self>;

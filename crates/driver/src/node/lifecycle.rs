@@ -5,6 +5,8 @@
 //! 2. A store takes part only under its own id and in one cluster. A restored copy is another
 //!    store, and so is a group that was destroyed and created again.
 //! 3. The data that a machine has from an earlier replica is never read or replicated.
+//! 4. A node starts only from durable state, however its predecessor has ended. Every start begins with
+//!    [`Builder::identity`], which waits for the writes of the group and refuses a failed store.
 
 mod force;
 mod join;
@@ -180,7 +182,10 @@ impl Host {
 }
 
 /// A node that is not started yet; see [`Host::builder`]. Except for [`join`](Builder::join), its methods
-/// block: they sync, and may restore the machine.
+/// block: they wait for the writes of an earlier node, sync, and may restore the machine.
+///
+/// After a failed write or sync, every start fails with [`Poisoned`](raft_rocks::Error::Poisoned). Stop the nodes
+/// of all groups of the store, drop all its handles, and open it again.
 pub struct Builder<S: LogStore, M: StateMachine> {
     store: S,
     machine: M,
@@ -224,11 +229,12 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         })
     }
 
-    /// Returns the identity of the node that the store belongs to, if any.
+    /// Returns the identity of the node that the store belongs to, if any, once the group's writes are durable.
     ///
     /// # Errors
-    /// It could not be read.
+    /// It could not be read, or a write or sync of the store has failed.
     pub fn identity(&self) -> Result<Option<Identity>, StartError> {
+        self.store.wait_until_durable()?;
         Ok(identity::load(&self.store)?)
     }
 

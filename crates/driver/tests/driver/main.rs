@@ -13,6 +13,7 @@ mod cluster;
 mod damage;
 mod divergence;
 mod errors;
+mod failed_writes;
 mod faults;
 mod hosts;
 mod large_snapshot;

@@ -108,7 +108,6 @@ fn supply<S: SimStore>(
         index,
         term: store.term(index).unwrap_or(0),
     };
-    let state = store.initial_state().map_err(std::io::Error::other)?;
-    supplied.commit = state.hard_state.commit;
+    supplied.commit = store.hard_state().commit;
     Ok(supplied)
 }

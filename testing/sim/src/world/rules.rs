@@ -143,7 +143,7 @@ impl<S: SimStore> World<S> {
         if low > last {
             return Ok(());
         }
-        let stored = store.initial_state().map_err(raft)?.hard_state.commit;
+        let stored = store.hard_state().commit;
         if stored < earlier_commit {
             let found =
                 format!("{id} stores {low}..={last} with commit {stored}, not {earlier_commit}");

@@ -221,3 +221,31 @@ async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
         .unwrap()
         .unwrap();
 }
+
+/// The start took the submitted entries of its predecessor for durable.
+#[tokio::test]
+async fn start_waits_for_submitted_writes_while_other_groups_run() {
+    let mut hosts = Hosts::new(2, |_, store| store.fsync = raft_rocks::FsyncPolicy::Always);
+    (0..2).for_each(|group| hosts.found(group, &[1]));
+    hosts.propose(1, 0, "first").await;
+    hosts.propose(1, 1, "first").await;
+    hosts.add_learner(2, 1).await;
+    hosts.commands(2, 1).await;
+
+    hosts.node(1, 0).halt().await;
+    // A halt syncs, but a node that fails leaves such a write behind.
+    let log = hosts.hosts[&1].1.group(0).unwrap();
+    hosts.stall_disk(1).await;
+    let mut entry = raft::eraftpb::Entry::default();
+    (entry.index, entry.term) = (log.log_range().end, log.hard_state().term);
+    let index = entry.index;
+    log.batch().entries(&[entry]).submit(drop).unwrap();
+
+    let builder = hosts.builder(1, 0).unwrap();
+    let start = tokio::spawn(builder.join(Vec::new(), Default::default()));
+    hosts.heartbeats_of(1..2).await;
+    assert!(!start.is_finished());
+    hosts.disk.open();
+    start.await.unwrap().unwrap().halt().await;
+    assert!(log.persisted_index() >= index);
+}

@@ -1,0 +1,77 @@
+//! Starts on a store whose earlier node has left writes that are not durable.
+
+use raft::Storage;
+use raft_rocks_driver::{Consistency, Error, JoinOptions, LogStore, StartError, Writes};
+use raft_rocks_testkit::{MemoryLog, fail_wal_writes};
+
+use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, commands, retried};
+
+fn is_poisoned(started: &Result<TestNode, StartError>) -> bool {
+    matches!(
+        started,
+        Err(StartError::Node(Error::Store(
+            raft_rocks::Error::Poisoned { .. }
+        )))
+    )
+}
+
+/// The new node found the entry of the failed write in memory, and acknowledged it. The cluster lost it
+/// with its leader.
+#[tokio::test]
+async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
+    let mut cluster = Cluster::empty();
+    cluster.adapt = Box::new(|options| options.peer.election_ticks = 100);
+    let mut cluster = cluster.start(&[1, 2, 3]).await;
+    let (leader, id) = (cluster.leader().await, cluster.follower().await.id());
+    let other = 6 - leader.id() - id;
+    cluster.halt(id).await;
+    let store = cluster.store(id);
+    let builder = |cluster: &Cluster| {
+        cluster.builder_on(id, store.clone(), cluster.network.endpoint(address(id)))
+    };
+    let follower = builder(&cluster).open().unwrap();
+    cluster.nodes.insert(id, follower.clone());
+    cluster.propose("first").await;
+    cluster.agreed(1).await;
+
+    cluster.halt(other).await;
+    fail_wal_writes(store.store()).unwrap();
+    let proposer = leader.clone();
+    let second = tokio::spawn(async move { proposer.propose("second").await });
+    let cause = follower.stopped().await;
+    assert!(cause.to_string().contains("No space left"), "{cause}");
+    cluster.halt(id).await;
+
+    let founders = leader.membership().nodes;
+    let joining = builder(&cluster).join(vec![address(leader.id())], JoinOptions::default());
+    assert!(is_poisoned(&joining.await));
+    assert!(is_poisoned(&builder(&cluster).open()));
+    assert!(is_poisoned(&builder(&cluster).open_as(id)));
+    assert!(is_poisoned(&builder(&cluster).force_new_cluster()));
+    assert!(is_poisoned(&builder(&cluster).bootstrap(id)));
+    let founded = builder(&cluster).bootstrap_with(id, CLUSTER_ID, founders);
+    assert!(is_poisoned(&founded));
+
+    drop(store);
+    let follower = cluster.reopen(id);
+    // A busy machine may have let the leader step down meanwhile.
+    if second.await.unwrap().is_err() {
+        cluster.propose("second").await;
+    }
+    cluster.halt(leader.id()).await;
+    cluster.reopen(other);
+    retried("a read", || follower.read(Consistency::Linearizable)).await;
+    let mut applied = commands(&follower).await;
+    applied.dedup();
+    assert_eq!(applied, [&b"first"[..], b"second"]);
+}
+
+#[test]
+fn memory_log_starts_a_node_like_the_engine() {
+    let log = MemoryLog::with_held_syncs([1; 16]);
+    log.record_applied(0, None, &Writes::default()).unwrap();
+    log.initial_state().unwrap();
+    assert_eq!(log.unsynced(), 0);
+    log.fail();
+    log.initial_state().unwrap_err();
+}
