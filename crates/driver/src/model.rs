@@ -13,7 +13,7 @@ pub(crate) mod sessions;
 pub(crate) mod snapshot_data;
 pub(crate) mod state_machine;
 
-pub(crate) use self::budget::{Budget, Reservation};
+pub(crate) use self::budget::{Budget, Reservation, Share, SharedReservation};
 pub(crate) use self::destruction::has_machine_data;
 pub(crate) use self::error::{Error, Result, decode};
 pub(crate) use self::identity::Identity;

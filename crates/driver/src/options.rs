@@ -33,7 +33,9 @@ pub struct HostOptions {
     /// Default: 4.
     pub snapshot_threads: usize,
     /// Bytes of commands in progress; more are refused as [`Busy`](crate::RequestError::Busy). One group
-    /// gets at most this divided by `apply_threads`. Default: 256 MiB.
+    /// gets at most this divided by `apply_threads`. Beyond half of the limit, a group gets one command, or else the
+    /// free bytes divided by the number of groups with commands, so that groups without a quorum do not block the
+    /// others. Default: 256 MiB.
     pub request_bytes_max: usize,
     /// Bytes of received packets that wait for their group, and again of received entries that wait for the
     /// disk. Further ones are dropped, but not heartbeats and votes. Default: 32 MiB.

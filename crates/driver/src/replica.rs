@@ -31,7 +31,7 @@ use self::requests::{Caller, Requests, Wait};
 use crate::apply::{Applier, Comparison};
 use crate::consensus::peer::{self, Committed, OnDurable, Peer};
 use crate::model::{
-    Budget, Error, LogStore, NodeId, NodeInfo, Preprocessor, RequestKey, Reservation, Result,
+    Error, LogStore, NodeId, NodeInfo, Preprocessor, RequestKey, Reservation, Result, Share,
     StateMachine, contains, has_machine_data,
 };
 use crate::options::NodeOptions;
@@ -59,7 +59,7 @@ pub struct Replica<S: LogStore, R> {
     applied_term: u64,
     memory: MemoryLimits,
     /// This group's share of [`MemoryLimits::requests`].
-    request_share: Arc<Budget>,
+    request_share: Share,
     /// The entries that raft has accepted and that are not durable.
     unpersisted: Reservation,
     /// Messages with entries that wait for the disk.
@@ -112,7 +112,7 @@ impl<S: LogStore, R> Replica<S, R> {
             received: ReceivedRequests::default(),
             unreachable: HashSet::new(),
             applied_term: 0,
-            request_share: Budget::new(memory.group_request_bytes),
+            request_share: Share::new(&memory.requests, memory.group_request_bytes),
             unpersisted: memory.unpersisted.reserve(0),
             memory,
             held: VecDeque::new(),

@@ -1,7 +1,7 @@
 //! Memory limits that the groups of a host share.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
@@ -12,6 +12,8 @@ pub struct Budget {
     max: usize,
     used: AtomicUsize,
     freed: Notify,
+    /// Has one more handle for each [`Share`] with reservations.
+    users: Arc<()>,
 }
 
 /// A part of a [`Budget`], until it is dropped.
@@ -24,8 +26,13 @@ pub(crate) struct Reservation {
 impl Budget {
     /// Creates a limit of `max` bytes.
     pub fn new(max: usize) -> Arc<Self> {
-        let (used, freed) = Default::default();
-        Arc::new(Budget { max, used, freed })
+        let (used, freed, users) = Default::default();
+        Arc::new(Budget {
+            max,
+            used,
+            freed,
+            users,
+        })
     }
 
     /// Returns the reserved bytes.
@@ -81,5 +88,76 @@ impl Reservation {
 impl Drop for Reservation {
     fn drop(&mut self) {
         self.resize(0);
+    }
+}
+
+/// One group's access to a [`Budget`], such that groups that cannot release their bytes leave some for the others.
+///
+/// Invariants:
+/// 1. A group holds at most its own limit.
+/// 2. Beyond half of the budget, each of `n` groups with reservations holds at most `1/n` of the free bytes. Any `n`
+///    groups therefore leave `1/(n + 1)` of that half free, apart from their first reservations.
+/// 3. The first reservation of a group only has to fit, so that a command of any allowed size can proceed.
+pub(crate) struct Share {
+    shared: Arc<Budget>,
+    own: Arc<Budget>,
+    user: Weak<Arc<()>>,
+}
+
+/// Bytes of a [`Share`], until it is dropped.
+pub(crate) struct SharedReservation {
+    _bytes: [Reservation; 2],
+    _user: Arc<Arc<()>>,
+}
+
+impl Share {
+    /// Creates a share of at most `max` bytes.
+    pub(crate) fn new(shared: &Arc<Budget>, max: usize) -> Self {
+        Share {
+            shared: Arc::clone(shared),
+            own: Budget::new(max),
+            user: Weak::new(),
+        }
+    }
+
+    /// Reserves bytes if the invariants allow it.
+    pub(crate) fn try_reserve(&mut self, bytes: usize) -> Option<SharedReservation> {
+        let Share { shared, own, user } = self;
+        let _bytes = [own.try_reserve(bytes)?, shared.try_reserve(bytes)?];
+        let new_user = || Arc::new(Arc::clone(&shared.users));
+        let _user = user.upgrade().unwrap_or_else(new_user);
+        *user = Arc::downgrade(&_user);
+        let (held, used, users) = (
+            own.used(),
+            shared.used(),
+            Arc::strong_count(&shared.users) - 1,
+        );
+        let is_fair = used <= shared.max / 2 || held <= shared.max.saturating_sub(used) / users;
+        (is_fair || held == bytes || bytes == 0).then_some(SharedReservation { _bytes, _user })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_number_of_stuck_groups_leaves_bytes_for_another() {
+        const MAX: usize = 256 << 20;
+        let (budget, mut held) = (Budget::new(MAX), Vec::new());
+        for stuck in 1..=200 {
+            let mut share = Share::new(&budget, MAX / 4);
+            held.extend(std::iter::from_fn(|| share.try_reserve(1 << 10)));
+            let free = MAX - budget.used();
+            assert!(
+                free > 0 && free + (stuck << 10) >= MAX / 2 / (stuck + 1),
+                "{stuck} groups"
+            );
+            assert!(stuck > 2 || budget.used() == stuck * MAX / 4);
+        }
+        let mut other = Share::new(&budget, MAX / 4);
+        assert!(other.try_reserve(MAX - budget.used()).is_some());
+        drop(held);
+        assert_eq!((budget.used(), Arc::strong_count(&budget.users)), (0, 1));
     }
 }

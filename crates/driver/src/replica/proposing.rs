@@ -49,9 +49,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let is_remote = matches!(caller, Caller::Remote(..));
         let is_full = is_remote && self.requests.len() >= self.options.requests_max;
         let mut waiting = self.waiting(caller);
-        let share = self.request_share.try_reserve(bytes);
-        waiting._memory =
-            share.and_then(|share| Some((share, self.memory.requests.try_reserve(bytes)?)));
+        waiting._memory = self.request_share.try_reserve(bytes);
         let error = if bytes > max && matches!(request, Request::Propose(_)) {
             RequestError::TooLarge { bytes, max }
         } else if self.book.identity.removed && !is_remote {

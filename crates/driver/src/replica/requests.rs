@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::model::{NodeId, NodeInfo, Request, RequestKey, Reservation};
+use crate::model::{NodeId, NodeInfo, Request, RequestKey, SharedReservation};
 
 /// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ pub(super) struct Waiting<R> {
     pub joined: Option<NodeId>,
     pub forwarding: Forwarding,
     /// Its bytes in the limits of the group and of the host.
-    pub _memory: Option<(Reservation, Reservation)>,
+    pub _memory: Option<SharedReservation>,
 }
 
 /// The state of a forwarded request; `forwarding.rs` has the rules.

@@ -403,6 +403,37 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
     assert!(results.iter().all(Result::is_ok));
 }
 
+/// Four groups took all memory for commands, until their requests expired.
+#[tokio::test]
+async fn groups_without_a_quorum_leave_memory_for_others() {
+    const STUCK: u64 = 8;
+    let mut hosts = Hosts::new(2, |options, _| options.request_bytes_max = 400_000);
+    (
+        hosts.options.peer.election_ticks,
+        hosts.options.peer.request_ticks,
+    ) = (100, 100_000);
+    (0..STUCK).for_each(|group| hosts.found(group, &[1, 2]));
+    hosts.found(STUCK, &[1]);
+    hosts.propose(1, STUCK, "first").await;
+    for group in 0..STUCK {
+        let node = hosts.node(1, group);
+        retried("a transfer", || node.transfer_leader(1)).await;
+        hosts.node(2, group).halt().await;
+        let mut flood = JoinSet::new();
+        for node in vec![node; 50] {
+            flood.spawn(async move { node.propose(vec![b'x'; 5_000]).await });
+        }
+        let refused = within_deadline("a refusal", flood.join_next()).await;
+        assert!(refused.unwrap().unwrap().unwrap_err().is_retryable());
+        flood.detach_all();
+    }
+    hosts
+        .node(1, STUCK)
+        .propose(vec![b'y'; 20_000])
+        .await
+        .unwrap();
+}
+
 #[tokio::test]
 async fn large_snapshots_do_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, _| {});
@@ -624,5 +655,9 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
         *new().block_on(node.stopped()),
         Error::RuntimeEnded
     ));
-    RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let host = LocalNetwork::new(0).host(HostOptions::new("a")).unwrap();
+    let store = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let builder = host.builder(store, Journal::default(), NodeOptions::default());
+    let node = builder.unwrap().open().unwrap();
+    new().block_on(node.status()).unwrap();
 }

@@ -33,13 +33,17 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
         (400_000..460_000).contains(&status.unpersisted_bytes),
         "{status:?}"
     );
-    assert!(status.request_bytes <= 2 << 20, "{status:?}");
+    // The groups leave a part of the second half for others.
+    assert!(
+        (1 << 20..=2 << 20).contains(&status.request_bytes),
+        "{status:?}"
+    );
 
     hosts.disk.open();
     let results = within_deadline("the accepted proposals", proposals.join_all()).await;
     assert_eq!(
         results.iter().filter(|result| result.is_ok()).count(),
-        (2 << 20) / 50_000
+        status.request_bytes / 50_000
     );
 }
 
