@@ -59,6 +59,8 @@ impl<M> Drop for Running<M> {
 /// [`HostOptions::runtime`](crate::HostOptions::runtime), it does not wait. Asynchronous code
 /// should use [`halt`](Node::halt) instead, which does not block.
 ///
+/// The future of each method can be dropped. A request or a stop that it has begun may still take effect.
+///
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.
 pub struct Node<M: StateMachine>(Arc<Running<M>>);
 

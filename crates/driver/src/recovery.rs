@@ -5,6 +5,8 @@
 //! damage it stops the groups, applies a [`Remedy`], and calls the function again. `docs/recovery.md` has an example.
 
 #[cfg(feature = "recovery")]
+mod abandoned;
+#[cfg(feature = "recovery")]
 mod directory;
 #[cfg(feature = "recovery")]
 mod error;

@@ -13,7 +13,8 @@ use crate::call::Guard;
 use crate::proto::newcomer_server::Newcomer;
 use crate::proto::{self, AddResponse};
 
-/// An accepted invitation. Report its result with one of the consuming methods.
+/// An accepted invitation. Report its result with one of the consuming methods. If it is dropped instead, for
+/// instance with the future that joins, the outcome is unknown to its sender, and the node waits for another one.
 pub struct Invitation {
     /// The requested id, if any.
     pub id: Option<u64>,
@@ -21,8 +22,25 @@ pub struct Invitation {
     pub members: Vec<String>,
     /// Whether the node becomes a voter once it has caught up.
     pub promote: bool,
+    /// Before `respond`, so that the node waits again when the sender learns of a drop.
+    joining: Joining,
     respond: Responder,
+}
+
+/// Lets the node wait again, unless a result has been reported.
+struct Joining {
     state: Arc<watch::Sender<InvitationState>>,
+    is_reported: bool,
+}
+
+impl Drop for Joining {
+    fn drop(&mut self) {
+        self.state.send_modify(|state| {
+            if !self.is_reported && matches!(state, InvitationState::Joining) {
+                *state = InvitationState::Waiting;
+            }
+        });
+    }
 }
 
 /// Receives the invitation for one node. Clones share their state.
@@ -71,8 +89,11 @@ impl Invitations {
                     id: Some(invitation.id).filter(|id| *id != 0),
                     members: invitation.members,
                     promote: invitation.promote,
+                    joining: Joining {
+                        state: Arc::clone(&self.state),
+                        is_reported: false,
+                    },
                     respond,
-                    state: Arc::clone(&self.state),
                 };
             }
         }
@@ -127,7 +148,7 @@ fn already_member(id: u64) -> Status {
 impl Invitation {
     /// Reports that the node has joined under `id`.
     pub fn joined(self, id: u64) {
-        self.state.send_replace(InvitationState::Joined(id));
+        self.joining.state.send_replace(InvitationState::Joined(id));
         self.respond(Ok(id));
     }
 
@@ -143,11 +164,12 @@ impl Invitation {
 
     /// Declines the invitation; the node waits for another one.
     pub fn declined(self, cause: impl ToString) {
-        self.state.send_replace(InvitationState::Waiting);
+        self.joining.state.send_replace(InvitationState::Waiting);
         self.respond(Err(Status::failed_precondition(cause.to_string())));
     }
 
-    fn respond(self, result: Result<u64, Status>) {
+    fn respond(mut self, result: Result<u64, Status>) {
+        self.joining.is_reported = true;
         // Fails when the caller has disconnected.
         let _ = self.respond.send(result);
     }

@@ -144,7 +144,8 @@ impl Server {
         }
     }
 
-    /// Serves until `shutdown` completes, then waits up to 5 s for calls in progress.
+    /// Serves until `shutdown` completes, then waits up to 5 s for calls in progress. The drop of the future
+    /// closes the port and all connections.
     ///
     /// # Errors
     /// HTTP/2 failed.
@@ -158,6 +159,8 @@ impl Server {
             .http2_keepalive_interval(Some(PING_INTERVAL))
             .http2_keepalive_timeout(Some(PING_TIMEOUT));
         let abort = CancellationToken::new();
+        // Connections have tasks of their own, which would keep the node after a drop of this future.
+        let _abort = abort.clone().drop_guard();
         let connections = BoundedIncoming::new(listener, CONNECTIONS_MAX, abort.clone());
         let streams = self.shutdown;
         let shutdown = async move {

@@ -158,6 +158,50 @@ async fn lost_response_to_invitation_is_outcome_unknown() {
     assert!(error.is_outcome_unknown(), "{error:?}");
 }
 
+/// The node refused all later invitations, as if it were still joining.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_waits_again_after_the_drop_of_an_invitation() {
+    let mut cluster = Cluster::new(false);
+    cluster.bootstrap().await;
+    let invitations = cluster.wait_without_joining(2).await;
+    for _ in 0..2 {
+        let added = add_member(
+            &cluster.nodes[&1],
+            None,
+            newcomer(&cluster.address(2)),
+            DEADLINE,
+        );
+        let (added, ()) = tokio::join!(added, async { drop(invitations.next().await) });
+        assert!(added.unwrap_err().is_outcome_unknown());
+        assert!(invitations.is_waiting());
+    }
+}
+
+/// A call in progress kept its connection, and with it the node.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_server_ends_its_calls() {
+    let mut cluster = Cluster::new(false);
+    cluster.bootstrap().await;
+    let (listener, invitations) = (
+        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        raft_rocks_grpc::Invitations::default(),
+    );
+    let (node, address) = (&cluster.nodes[&1], listener.local_addr().unwrap());
+    let server = raft_rocks_grpc::Server::new(node.host().transport_handle(), None);
+    let served = server
+        .with_invitations(&invitations)
+        .serve(listener, std::future::pending());
+    let followed = async {
+        tokio::select! {
+            ended = served => panic!("{ended:?}"),
+            invitation = invitations.next() => invitation,
+        }
+    };
+    let added = add_member(node, None, newcomer(&address.to_string()), DEADLINE);
+    let (added, _followed) = tokio::join!(added, followed);
+    assert!(matches!(added, Err(AddError::Invite(_))), "{added:?}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn add_member_times_out_for_silent_node() {
     let mut cluster = Cluster::new(false);

@@ -40,8 +40,8 @@ pub enum StartError {
         /// The rule that it breaks.
         rule: &'static str,
     },
-    /// The host has a node or a builder of this group.
-    #[error("group {0} is in use on this host; shut its node down first")]
+    /// The host has a node or a builder of this group, or a dropped one has not released the store yet.
+    #[error("group {0} is in use on this host; shut its node down, or wait until it has ended")]
     GroupInUse(GroupId),
     /// The store belongs to a node.
     #[error("store belongs to node {0}; open it, or use an empty directory")]
@@ -60,7 +60,7 @@ pub enum StartError {
     /// The store is a restored copy, without the node's latest votes.
     #[error(
         "store is a restored copy of node {0}, which might vote twice; join with an empty \
-         directory and a new id, or force a new cluster"
+         directory, or force a new cluster"
     )]
     RestoredCopy(NodeId),
     /// The store has a log but no node.
@@ -211,6 +211,12 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Returns the host.
     pub fn host(&self) -> &Host {
         &self.place.host
+    }
+
+    /// Returns the mailbox of the future node. Closing it ends a join, and halts the node.
+    #[cfg(feature = "recovery")]
+    pub(crate) fn mailbox(&self) -> Arc<crate::host::Mailbox> {
+        Arc::clone(&self.place.mailbox)
     }
 
     /// Returns this node's description for the others, under this id. An empty group is stored first,

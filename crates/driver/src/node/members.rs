@@ -92,7 +92,7 @@ impl<M: StateMachine> Node<M> {
         self.request(Request::TransferLeader(to)).await.map(drop)
     }
 
-    /// Removes this node from the cluster. Shut it down afterwards.
+    /// Removes this node from the cluster. Shut it down afterwards. Also succeeds if the node was removed earlier.
     ///
     /// # Errors
     /// As [`change_membership`](Node::change_membership), so repeat it after a retryable one. A
@@ -103,11 +103,15 @@ impl<M: StateMachine> Node<M> {
             self.transfer_leader(successor).await?;
         }
         let mut removed = self.remove(self.id()).await;
-        if let Err(RequestError::Dropped | RequestError::OutcomeUnknown) = removed {
+        let lacks_leader = matches!(
+            removed,
+            Err(RequestError::Dropped | RequestError::NotLeader { leader: None })
+        );
+        if lacks_leader || removed == Err(RequestError::OutcomeUnknown) {
             // A read ends when a new leader accepts changes, or when this node knows of its removal.
             let _ = self.read(Consistency::Linearizable).await;
         }
-        if removed == Err(RequestError::Dropped) {
+        if lacks_leader {
             removed = self.remove(self.id()).await;
         }
         match removed {

@@ -226,11 +226,21 @@ impl RecordFile {
         self.get(|record| record.groups.get(&group).cloned())
     }
 
-    /// Changes the record in memory.
+    /// Changes the record in memory. A change without an effect causes no write.
     pub fn change(&self, change: impl FnOnce(&mut Record)) {
+        self.change_part(Record::clone, change);
+    }
+
+    /// Does the same for a change of this group alone, without a copy of the others.
+    pub fn change_group(&self, group: GroupId, change: impl FnOnce(&mut Record)) {
+        self.change_part(|record| record.groups.get(&group).cloned(), change);
+    }
+
+    fn change_part<P: Eq>(&self, part: impl Fn(&Record) -> P, change: impl FnOnce(&mut Record)) {
         let mut state = self.state.lock();
+        let before = part(&state.record);
         change(&mut state.record);
-        state.version += 1;
+        state.version += u64::from(part(&state.record) != before);
     }
 
     /// Replaces the description of a listed node by that of the running one. Returns whether it has changed.

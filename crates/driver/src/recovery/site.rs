@@ -11,6 +11,7 @@ use raft_rocks::tools::{Editor, describe};
 use raft_rocks::{RaftStore, WeakStore};
 use tokio::sync::RwLock;
 
+use super::abandoned::Abandoned;
 use super::directory::STORE_DIR;
 use super::error::{Result, blocking, damage_of};
 use super::exchange::Exchange;
@@ -44,6 +45,7 @@ pub(super) struct Site {
     pub record: RecordFile,
     pub exchange: Exchange,
     pub replicas: Replicas,
+    pub abandoned: Abandoned,
     /// The store while it is open for nodes.
     pub store: Mutex<WeakStore>,
     /// The store while it is open for a repair.
@@ -64,6 +66,7 @@ impl Site {
             record: RecordFile::read(dir),
             exchange: Exchange::new(host),
             replicas: Replicas::default(),
+            abandoned: Abandoned::default(),
             store: Mutex::default(),
             editor: Mutex::default(),
             finding: Mutex::default(),

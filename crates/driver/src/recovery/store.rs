@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_rocks::{RaftMachineStorage, RaftStore};
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{RwLock, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
+use super::abandoned::OnDrop;
 use super::directory::check_directory;
 use super::error::{RecoveryError, Result, blocking, joined};
 use super::record::GroupRecord;
@@ -20,6 +21,7 @@ use super::replicas::AnyNode;
 use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::destruction::{adopt_records, destroy_replica};
+use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::log_store::{LogStore, METADATA};
@@ -55,8 +57,11 @@ pub enum Origin {
 
 /// A supervised store, valid for one call of the application's function. It opens at its first use.
 ///
-/// Each operation completes even if its future is dropped, and the store closes only after it. An error that
-/// proves damage also reaches the supervisor.
+/// Each future can be dropped. An operation that has begun then ends in the background, and a start leaves no node
+/// running. Later operations on its group wait for that, and so does the close of the store. They also wait until a
+/// stopped node has released its machine, so call [`group`](Self::group) before loading the machine of the next one.
+///
+/// An error that proves damage also reaches the supervisor.
 #[derive(Clone)]
 pub struct Store {
     site: Arc<Site>,
@@ -83,7 +88,7 @@ impl Store {
     /// # Errors
     /// As [`RaftStore::open`]; [`RecoveryError::InvalidRecord`]; [`RecoveryError::Closed`].
     pub async fn groups(&self) -> Result<Vec<GroupId>> {
-        self.operate(async |this| {
+        self.operate(None, async |this| {
             this.open().await?;
             let known =
                 |(group, known): (&GroupId, &GroupRecord)| (known.id != 0).then_some(*group);
@@ -101,7 +106,8 @@ impl Store {
     /// # Errors
     /// As [`groups`](Self::groups) and [`RaftStore::group`]; [`RecoveryError::Io`]: the record was not written.
     pub async fn group(&self, group: GroupId) -> Result<RaftMachineStorage> {
-        self.operate(async move |this| this.list(group).await).await
+        self.operate(Some(group), async move |this| this.list(group).await)
+            .await
     }
 
     /// Returns the identity of the node that the store has in a group.
@@ -109,7 +115,7 @@ impl Store {
     /// # Errors
     /// As [`group`](Self::group).
     pub async fn identity(&self, group: GroupId) -> Result<Option<Identity>> {
-        self.operate(async move |this| {
+        self.operate(Some(group), async move |this| {
             let store = this.open().await?;
             if this.site.record.group(group).is_none() {
                 return Ok(None);
@@ -137,6 +143,9 @@ impl Store {
 
     /// Starts the node of a group: the one in the store; else a replacement of the one in the record; else a new
     /// one, as `origin` says. The node runs until it is shut down or the store closes.
+    ///
+    /// The drop of the future ends a join, and halts the node. The group may have been created or joined by then: the
+    /// next start opens it.
     ///
     /// # Errors
     /// As [`group`](Self::group); [`RecoveryError::Start`]; [`RecoveryError::Replaced`];
@@ -205,7 +214,7 @@ impl Store {
         group: GroupId,
         delete_data: impl FnOnce(&RaftMachineStorage) -> io::Result<()> + Send + 'static,
     ) -> Result<()> {
-        self.operate(async move |this| {
+        self.operate(Some(group), async move |this| {
             let _busy = Busy::claim(&this.run, group)?;
             let storage = this.list(group).await?;
             if let Some(node) = this.site.replicas.remove(group) {
@@ -282,23 +291,37 @@ impl Store {
             .await
     }
 
-    /// Runs an operation in a task of its own, before the close.
-    async fn operate<T, F>(&self, operation: impl FnOnce(Store) -> F) -> Result<T>
+    /// Runs an operation on one group or on all in a task of its own, before the close.
+    async fn operate<T, F>(
+        &self,
+        group: Option<GroupId>,
+        operation: impl FnOnce(Store) -> F,
+    ) -> Result<T>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
+        self.site.abandoned.wait(group).await;
+        let node = group.and_then(|group| self.site.replicas.get(group));
+        if let Some(stopped) = node.filter(|node| node.stop_cause().is_some()) {
+            stopped.shutdown().await;
+        }
         let is_closed = Arc::clone(&self.run.is_closed).read_owned().await;
         if *is_closed {
             return Err(RecoveryError::Closed);
         }
         let (this, operation) = (self.clone(), operation(self.clone()));
+        let (running, end) = watch::channel(false);
         let task = tokio::spawn(async move {
             let result = operation.await.inspect_err(|e| this.report(e));
             drop(is_closed);
-            result
+            // An abandoned result may hold the store, so it is dropped before the end is reported.
+            Ok((result, running))
         });
-        joined(task.await)
+        let abandon = OnDrop::new(|| self.site.abandoned.add(group, end));
+        let ended = task.await;
+        abandon.disarm();
+        joined(ended)?.0
     }
 
     /// Returns the store; its open completes the record.
@@ -355,7 +378,8 @@ impl Store {
         + Send
         + 'static,
     ) -> Result<Node<M>> {
-        self.operate(move |this| async move {
+        let (sender, mut halt) = oneshot::channel();
+        let started = self.operate(Some(group), move |this| async move {
             let (_busy, site) = (Busy::claim(&this.run, group)?, &this.site);
             if site
                 .replicas
@@ -370,6 +394,13 @@ impl Store {
                 Ok((builder.identity()?, builder))
             });
             let (identity, builder) = prepared.await?;
+            // This runs once the caller has dropped the receiver, whether before or after the start.
+            let (mailbox, shared) = (builder.mailbox(), Arc::clone(site));
+            drop(sender.send(OnDrop::new(move || {
+                mailbox.close(Error::ShutDown);
+                let end = mailbox.finished.subscribe();
+                shared.abandoned.add(Some(group), end);
+            })));
             let started = start(
                 builder,
                 identity,
@@ -383,8 +414,12 @@ impl Store {
             site.replicas.insert(group, erased);
             tokio::spawn(keep_record(Arc::clone(site), group, weak));
             Ok(node)
-        })
-        .await
+        });
+        let started = started.await;
+        if let Ok(halt) = halt.try_recv() {
+            halt.disarm();
+        }
+        started
     }
 
     /// Records what an attempt to start has left in a group. A failed one may have left nothing.
@@ -394,7 +429,7 @@ impl Store {
             // The group stays listed.
             return;
         };
-        record.change(|record| match stored {
+        record.change_group(group, |record| match stored {
             Some(stored) => record.learn(group, stored),
             None if record
                 .groups
@@ -462,13 +497,17 @@ async fn rejoin<M: StateMachine>(
 
 /// Keeps the record of a group up to date with its membership, until the node stops or is forgotten.
 async fn keep_record(site: Arc<Site>, group: GroupId, node: Weak<dyn AnyNode>) {
-    let (mut was_removed, mut is_saved) = (false, true);
+    let (mut was_removed, mut is_saved, mut first_commit) = (false, true, None);
     while let Some(running) = node.upgrade().filter(|node| node.stop_cause().is_none()) {
         if let Ok(Some(status)) = timeout(RECORD_INTERVAL, running.status()).await {
             // A node that a later store has replaced stops right after its removal, and needs its peers.
-            let is_removed = std::mem::replace(&mut was_removed, status.removed) && status.removed;
-            let current = member_record(&status, &site.exchange.host.options().address, is_removed);
-            if let Some(current) = current.filter(|_| running.stop_cause().is_none())
+            let is_settled = std::mem::replace(&mut was_removed, status.removed) == status.removed;
+            // A node that replays its log reports former members.
+            let has_replayed =
+                status.raft.applied >= *first_commit.get_or_insert(status.raft.commit);
+            let current = member_record(&status, &site.exchange.host.options().address);
+            if let Some(current) = current.filter(|_| is_settled && has_replayed)
+                && running.stop_cause().is_none()
                 && site.record.update(group, current)
             {
                 is_saved = false;
@@ -481,13 +520,13 @@ async fn keep_record(site: Arc<Site>, group: GroupId, node: Weak<dyn AnyNode>) {
 }
 
 /// Describes a running node, unless it does not know its place in the cluster.
-fn member_record(status: &NodeStatus, address: &str, is_removed: bool) -> Option<GroupRecord> {
+fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
     let (id, membership) = (status.raft.id, &status.raft.membership);
     let mut record = GroupRecord::new(id, &membership.cluster_id, &membership.nodes);
     let is_successor = |member: &NodeInfo| {
         member.id > id && node_number(member.id) == node_number(id) && member.address == address
     };
-    if is_removed && !membership.nodes.iter().any(is_successor) {
+    if status.removed && !membership.nodes.iter().any(is_successor) {
         record.peers.clear();
         return Some(record);
     }

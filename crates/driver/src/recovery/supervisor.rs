@@ -57,8 +57,8 @@ pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E
 
 /// Runs [`supervise`] until `stop` completes, and then returns the result of `stop`.
 ///
-/// The stop drops `run` and abandons a remedy. Unlike a drop of the future, it waits until the threads of that remedy
-/// have released the store. Shut the nodes down before `stop` completes, so that the store is closed at the return.
+/// The stop drops `run` and abandons a remedy. Unlike a drop of the future, it waits until that remedy and the
+/// operations of `run` have released the store. Shut the nodes down before `stop` completes, so that the store is closed at the return.
 ///
 /// # Errors
 /// The error of `stop`, or as [`supervise`].
@@ -88,6 +88,7 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
         result = run_with_remedies(&site, run) => result,
         result = stop => result,
     };
+    site.abandoned.wait(None).await;
     // A response to another host may still hold the store.
     site.await_threads().await;
     result

@@ -8,6 +8,8 @@
 //! 2. The leader changes nothing but address and context, so a concurrent change of the role stays.
 //! 3. A removed node that may have moved announces its address for as long as it runs. Members that have missed
 //!    the commit of the removal need its vote, and one that has sent a notice can still lose that commit.
+//! 4. A learner without a leader announces its address too. It never campaigns, so no other packet of it would
+//!    get the notice of its removal.
 
 use std::collections::BTreeSet;
 
@@ -51,6 +53,9 @@ impl<S: LogStore, R> Replica<S, R> {
             .member(id)
             .is_none_or(|stored| is_same(stored, address, context))
         {
+            if self.may_be_removed_learner() {
+                self.announce_address();
+            }
             return;
         }
         let (ticks, group) = (self.peer.ticks - 1, self.book.group);
@@ -81,6 +86,16 @@ impl<S: LogStore, R> Replica<S, R> {
         } else {
             self.announce_address();
         }
+    }
+
+    /// Returns whether this node has no vote, and has not heard of a leader for an election timeout.
+    fn may_be_removed_learner(&self) -> bool {
+        let (id, known) = (self.peer.id(), self.peer.conf_state());
+        self.peer.leader().is_none()
+            && self.peer.ticks > self.election_ticks()
+            && !self.book.identity.removed
+            && !known.get_voters().contains(&id)
+            && !known.get_voters_outgoing().contains(&id)
     }
 
     /// Sends this node's address to all known nodes and seeds, once per election timeout.

@@ -360,3 +360,56 @@ async fn node_joins_with_endless_timeouts() {
     cluster.join(2, 1).await;
     assert_eq!(cluster.agreed(1).await.len(), 1);
 }
+
+/// The join continued in the background, and kept its group in use until its timeout.
+#[tokio::test]
+async fn dropped_join_frees_its_group_and_can_be_repeated() {
+    let cluster = Cluster::of(&[1]).await;
+    let (mut options, leader) = (node_options(2), cluster.node(1));
+    options.join_timeout = Duration::MAX;
+    let (host, store) = (
+        cluster.network.host(options.host).unwrap(),
+        cluster.store(2),
+    );
+    let builder = || host.builder(store.clone(), Journal::default(), options.node.clone());
+    let join = || {
+        builder()
+            .unwrap()
+            .join(vec![address(1)], JoinOptions::default())
+    };
+    cluster.network.cut(&address(1), &address(2));
+    tokio::select! {
+        joined = join() => panic!("{:?}", joined.err()),
+        _ = status_when(&leader, "a learner", |status| status.raft.membership.nodes.len() == 2) => {}
+    }
+    cluster.network.heal();
+    let node = join().await.unwrap();
+    assert_eq!((node.id(), leader.membership().nodes.len()), (2, 2));
+    node.halt().await;
+}
+
+/// A learner sends nothing by itself, so it never got the notice, and `leave` failed.
+#[tokio::test]
+async fn learner_that_was_removed_while_down_learns_of_it() {
+    for has_snapshot in [true, false] {
+        let mut cluster = Cluster::of(&[1]).await;
+        if !has_snapshot {
+            let lane = raft_rocks_driver::Lane::Snapshots;
+            cluster.network.cut_lane(&address(1), &address(2), lane);
+        }
+        let mut options = JoinOptions::default();
+        options.promote = false;
+        let learner = cluster.builder(2).join(vec![address(1)], options);
+        let (learner, leader) = (learner.await.unwrap(), cluster.node(1));
+        if has_snapshot {
+            retried("a read", || learner.read(Consistency::Linearizable)).await;
+        }
+        learner.halt().await;
+        retried("the removal", || leader.remove(2)).await;
+        let learner = cluster.reopen(2);
+        learner.leave().await.unwrap();
+        assert!(learner.status().await.unwrap().removed);
+        let refused = learner.propose("late").await;
+        assert_eq!(refused, Err(raft_rocks_driver::RequestError::Removed));
+    }
+}

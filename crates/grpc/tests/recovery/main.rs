@@ -11,3 +11,4 @@ mod groups;
 mod hosts;
 mod own_storage;
 mod processes;
+mod starts;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use tokio::time::timeout_at;
+use tokio::time::sleep_until;
 
 use super::{Builder, JoinOptions, StartError, invalid};
 use crate::host::Registration;
@@ -21,26 +21,25 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// it instead. After a failure the group belongs to no node, but keeps its creation id, by which
     /// the leader recognises a repeated request.
     ///
+    /// The drop of the future ends the requests, and leaves no node running. The cluster may have added the node, so
+    /// repeat the call. The group stays [in use](crate::HostStatus::groups) until a write or restore in progress has ended.
+    ///
     /// # Errors
     /// As [`open`](Builder::open); [`StartError::Join`]. [`StartError::LeftoverData`]: only with
     /// [`Durability::Own`](crate::Durability::Own). The leader's snapshot replaces data in the store, and reads are
     /// [dropped](RequestError::Dropped) until then.
     pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
         let host = self.host().clone();
-        // The caller's runtime may have no timers.
-        let joined = host.0.executor.handle.clone().spawn(async move {
-            let pool = &host.0.snapshot_pool;
-            let (builder, node) = pool
-                .run(move || self.describe_newcomer().map(|node| (self, node)))
-                .await??;
-            let Some(node) = node else {
-                return pool.run(move || builder.open()).await?;
-            };
-            let identity = builder.place.request_to_join(&seeds, node, &join).await;
-            // A failure may close the store, which blocks too.
-            pool.run(move || builder.start_as(identity?)).await?
-        });
-        joined.await.map_err(|_| Error::RuntimeEnded)?
+        let pool = &host.0.snapshot_pool;
+        let (builder, node) = pool
+            .run(move || self.describe_newcomer().map(|node| (self, node)))
+            .await??;
+        let Some(node) = node else {
+            return pool.run(move || builder.open()).await?;
+        };
+        let identity = builder.place.request_to_join(&seeds, node, &join).await;
+        // A failure may close the store, which blocks too.
+        pool.run(move || builder.start_as(identity?)).await?
     }
 
     /// Returns the description of this node, unless its store belongs to a member.
@@ -70,7 +69,7 @@ impl Registration {
         let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
         for seed in seeds.iter().cycle().take_while(has_time) {
             let address = leader.take().unwrap_or_else(|| seed.clone());
-            match self.ask(address, &node).await {
+            match self.ask(address, &node).await? {
                 Ok(Response::Joined { id, membership }) => {
                     return Ok(Identity {
                         node_id: id,
@@ -113,8 +112,12 @@ impl Registration {
 
     /// Sends one request, and returns a success or the latest error. A slow response may belong to an earlier
     /// request: it counts, or a cluster farther away than the timeout could never be joined.
-    async fn ask(&self, address: String, node: &NodeInfo) -> RequestResult {
+    /// Fails if the start was halted.
+    async fn ask(&self, address: String, node: &NodeInfo) -> Result<RequestResult, Error> {
         let (host, mailbox) = (&self.host, &self.mailbox);
+        if mailbox.is_closed() {
+            return Err(Error::ShutDown);
+        }
         let identity = Identity {
             store_id: node.store_id.clone(),
             ..Identity::default()
@@ -132,13 +135,20 @@ impl Registration {
         loop {
             // At most one request per tick.
             let deadline = begun + tick * error.as_ref().map_or(RESPONSE_TICKS, |_| 1);
-            if timeout_at(deadline.into(), mailbox.wait()).await.is_err() {
-                return Err(error.unwrap_or(RequestError::OutcomeUnknown));
+            // The caller's runtime may have no timers.
+            let timer = async move { sleep_until(deadline.into()).await };
+            tokio::select! {
+                biased;
+                () = mailbox.wait() => {}
+                elapsed = host.0.executor.handle.spawn(timer) => {
+                    elapsed.map_err(|_| Error::RuntimeEnded)?;
+                    return Ok(Err(error.unwrap_or(RequestError::OutcomeUnknown)));
+                }
             }
             // The leader repeats its other packets.
-            for (packet, _) in mailbox.take().unwrap_or_default().packets {
+            for (packet, _) in mailbox.take().ok_or(Error::ShutDown)?.packets {
                 match packet.body {
-                    Body::Response(to, Ok(joined)) if to == key => return Ok(joined),
+                    Body::Response(to, Ok(joined)) if to == key => return Ok(Ok(joined)),
                     Body::Response(to, Err(e)) if to == key => error = Some(e),
                     _ => {}
                 }

@@ -1,0 +1,227 @@
+//! Starts in a supervised store: dropped ones, and their writes of the record.
+
+use std::fs::{self, File};
+use std::future::pending;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use raft_rocks::RaftStore;
+use raft_rocks_driver::recovery::{
+    Origin, RecoveryError, RecoveryOptions, Store, supervise, supervise_until,
+};
+use raft_rocks_driver::{
+    Consistency, Error, Host, HostOptions, JoinOptions, Node, NodeOptions, StartError,
+    store_options,
+};
+use raft_rocks_testkit::{DEADLINE, LocalNetwork, fail_wal_writes, scratch, small_files, until};
+use tokio::sync::{Notify, oneshot};
+
+use crate::hosts::Journal;
+
+fn host(network: &LocalNetwork, address: &str) -> Host {
+    let mut options = HostOptions::new(address);
+    options.tick = Duration::from_millis(10);
+    network.host(options).unwrap()
+}
+
+fn options() -> RecoveryOptions {
+    let mut options = RecoveryOptions::default();
+    options.store = small_files();
+    options
+}
+
+/// Calls `run` with the supervised store in `dir`, and closes the store.
+async fn with_store(host: &Host, dir: &Path, run: impl AsyncFn(&Store)) {
+    let run = &run;
+    let ended = supervise(host, dir, options(), |store| async move {
+        run(&store).await;
+        Err::<(), _>(RecoveryError::Closed)
+    });
+    let ended = tokio::time::timeout(DEADLINE, ended).await.unwrap();
+    assert!(matches!(ended, Err(RecoveryError::Closed)), "{ended:?}");
+}
+
+async fn start(store: &Store, group: u64, origin: Origin) -> Result<Node<Journal>, RecoveryError> {
+    let mut options = NodeOptions::default();
+    options.join_timeout = Duration::MAX;
+    // A restart replays one entry per turn.
+    options.peer.committed_bytes_max = 1;
+    store
+        .start(group, Journal(Vec::new()), options, origin)
+        .await
+}
+
+fn join(seed: &str) -> Origin {
+    Origin::Join(vec![seed.to_owned()], JoinOptions::default())
+}
+
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// Polls a future once and drops it: at once, or when its result is ready.
+async fn abandon(future: impl Future, waits: bool) {
+    let (mut future, woken) = (pin!(future), Arc::new(Woken(Notify::new())));
+    let waker = Waker::from(Arc::clone(&woken));
+    assert!(
+        future
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
+    if waits {
+        woken.0.notified().await;
+    }
+}
+
+/// The node ran without a handle, and the next start asked to shut it down.
+#[tokio::test]
+async fn dropped_start_leaves_no_node_running() {
+    let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
+    with_store(&host, dir.path(), async |store| {
+        for (group, waits) in [(1, false), (2, true)] {
+            abandon(start(store, group, Origin::Bootstrap(1)), waits).await;
+            store.group(group).await.unwrap();
+            assert!(host.status().groups.is_empty());
+            abandon(start(store, group, Origin::Existing), waits).await;
+            let node = start(store, group, Origin::Existing).await.unwrap();
+            until("a write", async || node.propose([1]).await.ok()).await;
+
+            abandon(store.destroy(group, |_| Ok(())), waits).await;
+            assert!(store.groups().await.unwrap().is_empty());
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn dropped_start_ends_its_join() {
+    let network = LocalNetwork::new(0);
+    let (first, second) = (host(&network, "one"), host(&network, "two"));
+    let (first_dir, second_dir) = (scratch().unwrap(), scratch().unwrap());
+    with_store(&first, first_dir.path(), async |store| {
+        let leader = start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        with_store(&second, second_dir.path(), async |store| {
+            network.cut("one", "two");
+            tokio::select! {
+                joined = start(store, 1, join("one")) => panic!("{:?}", joined.err()),
+                _ = until("a learner", async || leader.membership().node(2).cloned()) => {}
+            }
+            assert_eq!(store.member_id(1).await.unwrap(), None);
+            network.heal();
+            assert_eq!(start(store, 1, join("one")).await.unwrap().id(), 2);
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stop_waits_for_a_dropped_start() {
+    let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
+    let ((begun, has_begun), (resume, resumed)) = (oneshot::channel(), mpsc::channel::<()>());
+    let mut channels = Some((begun, resumed));
+    let run = |store: Store| {
+        let (begun, resumed) = channels.take().unwrap();
+        async move {
+            let (machine, options) = (Journal(Vec::new()), NodeOptions::default());
+            let started = store.start_with(1, machine, options, move |builder| {
+                begun.send(()).unwrap();
+                let _ = resumed.recv();
+                builder.bootstrap(1)
+            });
+            started.await?;
+            pending().await
+        }
+    };
+    let stop = async move {
+        has_begun.await.unwrap();
+        // The start continues after the supervisor has dropped it.
+        tokio::spawn(async move { drop(resume) });
+        Ok::<_, RecoveryError>(())
+    };
+    supervise_until(&host, dir.path(), options(), run, stop)
+        .await
+        .unwrap();
+    assert!(host.status().groups.is_empty());
+    RaftStore::open(dir.path().join("store"), store_options(small_files())).unwrap();
+}
+
+#[tokio::test]
+async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
+    let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
+    with_store(&host, dir.path(), async |store| {
+        let node = start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        until("a write", async || node.propose([1]).await.ok()).await;
+        fail_wal_writes(store.group(1).await.unwrap().store()).unwrap();
+        node.propose([2]).await.unwrap_err();
+        let refused = start(store, 1, Origin::Existing).await.err();
+        let Some(RecoveryError::Start(StartError::Node(Error::Store(refused)))) = refused else {
+            panic!("{refused:?}");
+        };
+        assert!(
+            matches!(refused, raft_rocks::Error::Poisoned { .. }),
+            "{refused}"
+        );
+    })
+    .await;
+    with_store(&host, dir.path(), async |store| {
+        let node = start(store, 1, Origin::Existing).await.unwrap();
+        let read = || node.query(Consistency::Linearizable, |journal| journal.0.clone());
+        assert_eq!(until("a read", async || read().await.ok()).await, [1]);
+    })
+    .await;
+}
+
+/// Each start wrote the whole file.
+#[tokio::test]
+async fn unchanged_groups_start_without_a_write_of_the_record() {
+    const GROUPS: u64 = 5;
+    let network = LocalNetwork::new(0);
+    let (first, second) = (host(&network, "one"), host(&network, "two"));
+    let (dir, second_dir) = (scratch().unwrap(), scratch().unwrap());
+    let path = dir.path().join("member.toml");
+    with_store(&second, second_dir.path(), async |other| {
+        with_store(&first, dir.path(), async |store| {
+            for group in 1..=GROUPS {
+                let node = start(store, group, Origin::Bootstrap(1)).await.unwrap();
+                for _ in 0..200 {
+                    until("a write", async || node.propose([1]).await.ok()).await;
+                }
+                start(other, group, join("one")).await.unwrap();
+            }
+            until("a record of the members", async || {
+                let record = fs::read_to_string(&path).unwrap();
+                let counts = ["\"two\"", "voter_id = 1"].map(|text| record.matches(text).count());
+                (counts == [GROUPS as usize; 2]).then_some(())
+            })
+            .await;
+        })
+        .await;
+        // An open file keeps its inode, and each write creates another one.
+        let written = File::open(&path).unwrap();
+        with_store(&first, dir.path(), async |store| {
+            for group in store.groups().await.unwrap() {
+                let node = start(store, group, Origin::Existing).await.unwrap();
+                until("a read", async || {
+                    node.read(Consistency::Linearizable).await.ok()
+                })
+                .await;
+            }
+        })
+        .await;
+        assert_eq!(
+            fs::metadata(&path).unwrap().ino(),
+            written.metadata().unwrap().ino()
+        );
+    })
+    .await;
+}
