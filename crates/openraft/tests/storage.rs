@@ -108,6 +108,26 @@ async fn copied_log_equals_the_source() {
 }
 
 #[tokio::test]
+async fn interrupted_copy_is_repeated_after_a_destruction() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let open = |id| Log::new(store.group(id).unwrap()).unwrap();
+    let mut source = open(1);
+    source.blocking_append(entries(1, 0..5)).await.unwrap();
+    source.save_vote(&Vote::new(3, 2)).await.unwrap();
+    open(2).blocking_append(entries(1, 0..2)).await.unwrap();
+    open(2).copy_from(&mut source).await.unwrap_err();
+    destroy(&store, 2).unwrap();
+    let mut copy = open(2);
+    copy.copy_from(&mut source).await.unwrap();
+    assert_eq!(
+        copy.try_get_log_entries(..).await.unwrap(),
+        entries(1, 0..5)
+    );
+    assert_eq!(copy.read_vote().await.unwrap(), Some(Vote::new(3, 2)));
+}
+
+#[tokio::test]
 async fn purged_and_empty_logs_can_be_copied() {
     for purged in [None, Some(9)] {
         let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());

@@ -134,9 +134,7 @@ impl<S: LogStore, M: StateMachine> Drop for Task<S, M> {
         mailbox.close(Error::RuntimeEnded);
         match mailbox.stopped.borrow().as_deref() {
             None | Some(Error::ShutDown) => log::info!("the node of group {id} stops"),
-            Some(cause) => {
-                log::error!("the node of group {id} stops, and must be opened again: {cause}")
-            }
+            Some(cause) => log::error!("the node of group {id} stops: {cause}"),
         }
         // The streams end with their channels.
         group.outgoing.lock().clear();

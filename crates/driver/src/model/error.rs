@@ -4,15 +4,19 @@ use std::io;
 
 use crate::model::ids::NodeId;
 
-/// An error that stops a node. Open the node again: the outcome of its last writes is unknown.
+/// An error that stops a node. The outcome of its last writes is unknown.
+///
+/// Wait until the node has [stopped](crate::Node::stopped), and correct the cause. Then open the node again with a
+/// new machine, unless the error [is damage](Error::is_damage). After a failed write or sync, first stop the nodes of all
+/// groups of the store, drop all its handles, and open the store again: until then each start is refused.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The node was shut down, halted or dropped.
-    #[error("it was shut down")]
+    #[error("it was shut down; open it again")]
     ShutDown,
     /// The runtime of the host has ended before the node.
-    #[error("its runtime was shut down")]
+    #[error("its runtime was shut down; open it on a new host with a running runtime")]
     RuntimeEnded,
     /// This part of the node has panicked.
     #[error("{0} panicked")]

@@ -97,7 +97,9 @@ pub enum MembershipError {
     #[error("the address belongs to member {0}; replace or remove it, or use another address")]
     AddressInUse(NodeId),
     /// The node is not a member, and the change does not describe it.
-    #[error("node {0} is not a member; to add it, include its NodeInfo")]
+    #[error(
+        "node {0} is not a member, or is a learner and cannot lead; add it with its NodeInfo, or promote it"
+    )]
     UnknownNode(NodeId),
     /// No node can have this id.
     #[error("invalid node id {0}; use an id from 1 to 2^63 - 1")]

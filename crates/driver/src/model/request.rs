@@ -167,12 +167,14 @@ pub enum RequestError {
         max: usize,
     },
     /// Nothing has happened: this node is no longer a member.
-    #[error("node removed from the cluster; ask another node, or join again with a new id")]
+    #[error(
+        "node removed from the cluster; ask another node, or delete this replica and join again"
+    )]
     Removed,
     /// Nothing has happened: the node has stopped.
-    #[error("node has stopped: {cause}; open it again")]
+    #[error("node has stopped: {cause}")]
     Stopped {
-        /// Why.
+        /// The text of the [`Error`](crate::Error), with its remedy.
         cause: Arc<str>,
     },
 }

@@ -103,7 +103,7 @@ fn error_texts_match_the_golden_file() {
             RequestError::TooLarge { bytes: 9, max: 8 },
             RequestError::Removed,
             RequestError::Stopped {
-                cause: "it was shut down".into(),
+                cause: Error::ShutDown.to_string().into(),
             },
         ]),
         texts([

@@ -23,6 +23,7 @@ mod machines;
 mod membership;
 mod pitfalls;
 mod priorities;
+mod remedies;
 mod replicas;
 mod requests;
 mod slow_store;
