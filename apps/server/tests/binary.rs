@@ -549,3 +549,36 @@ fn unusable_directory_is_refused_with_its_cause() {
         assert!(refusal(dir.path()).contains("belongs to user 4321"));
     }
 }
+
+/// The server created its cluster again, and the counter began at 0.
+#[test]
+fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
+    let root = scratch();
+    let (dir, backup) = (root.path().join("node"), root.path().join("backup"));
+    let (store, name) = (dir.join("store"), dir.to_str().unwrap());
+    let refusal = || {
+        let ports = ["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
+        let (code, text) = run(&[&ports[..], &["--http-listen=off", "--dir", name]].concat());
+        assert_eq!(code, Some(1), "{text}");
+        text
+    };
+    let count = |flags: &[&str], expected: &str| {
+        let server = start(&dir, flags);
+        ask(&server, "INCR n", expected);
+        end(server, Signal::SIGTERM);
+    };
+    count(&[], ":1\r\n");
+    fs::rename(&store, &backup).unwrap();
+    let text = refusal();
+    assert!(text.contains("restore a backup"), "{text}");
+
+    raft_rocks::tools::restore(&backup, &store).unwrap();
+    let text = refusal();
+    let (_, cluster) = text.split_once("--force-new-cluster ").unwrap();
+    count(&["--force-new-cluster", &cluster[..32]], ":2\r\n");
+
+    fs::remove_dir_all(&store).unwrap();
+    refusal();
+    fs::remove_file(dir.join("member.toml")).unwrap();
+    count(&[], ":1\r\n");
+}

@@ -51,6 +51,19 @@ pub enum RecoveryError {
         /// The defect.
         cause: String,
     },
+    /// The only member of a group has lost its replica. No node was started.
+    #[error(
+        "the store in {dir}/store is missing or lacks group {group}, which has no other member; put the store back, \
+         or restore a backup there with `raft-rocks-ctl restore` and force a new cluster; to begin again without the \
+         data, delete {dir}/member.toml or, if the host has other groups, call Store::destroy for this one",
+        dir = dir.display()
+    )]
+    OnlyReplicaLost {
+        /// The supervised directory.
+        dir: PathBuf,
+        /// The group.
+        group: GroupId,
+    },
     /// The directory is a store itself. Nothing in the store has changed.
     #[error(
         "{0} is a store; move its content to the subdirectory store, which the supervisor opens"

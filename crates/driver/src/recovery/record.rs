@@ -55,6 +55,11 @@ impl GroupRecord {
         self.id != 0 && !self.peers.is_empty()
     }
 
+    /// Returns whether the node is the only member of its cluster, so that its store has the only copy of the data.
+    pub fn is_alone(&self) -> bool {
+        self.id != 0 && self.peers.is_empty()
+    }
+
     /// Returns whether this node has replaced the store with this identity.
     pub fn has_replaced(&self, stored: &Identity) -> bool {
         self.cluster == to_hex(&stored.cluster_id)
@@ -149,6 +154,14 @@ impl Record {
             *known = stored;
         }
     }
+}
+
+/// Returns a group that has lost its only member if the store is missing, unless other groups can copy their data into
+/// a new store.
+pub(super) fn lost_with_store(record: &Record) -> Option<GroupId> {
+    let mut groups = record.groups.iter();
+    let (group, _) = groups.find(|(_, known)| known.is_alone())?;
+    (!record.groups.values().any(GroupRecord::has_peers)).then_some(*group)
 }
 
 /// Returns how many of these times lie within the last day.

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::abandoned::OnDrop;
 use super::directory::check_directory;
 use super::error::{RecoveryError, Result, blocking, joined};
-use super::record::GroupRecord;
+use super::record::{GroupRecord, lost_with_store};
 use super::remedy::Damage;
 use super::replicas::AnyNode;
 use super::site::{Site, stored_member};
@@ -142,7 +142,8 @@ impl Store {
     }
 
     /// Starts the node of a group: the one in the store; else a replacement of the one in the record; else a new
-    /// one, as `origin` says. The node runs until it is shut down or the store closes.
+    /// one, as `origin` says. A group that has lost its only member fails with [`RecoveryError::OnlyReplicaLost`].
+    /// The node runs until it is shut down or the store closes.
     ///
     /// The drop of the future ends a join, and halts the node. The group may have been created or joined by then: the
     /// next start opens it.
@@ -157,11 +158,13 @@ impl Store {
         options: NodeOptions,
         origin: Origin,
     ) -> Result<Node<M>> {
+        let dir = self.site.dir.clone();
         self.launch(
             group,
             machine,
             options,
             async move |builder, identity, known: GroupRecord| match (identity, origin) {
+                (None, _) if known.is_alone() => Err(RecoveryError::OnlyReplicaLost { dir, group }),
                 (Some(stored), _) if known.has_replaced(&stored) => {
                     let (stored, by) = (stored.node_id, known.id);
                     Err(RecoveryError::Replaced { stored, by })
@@ -332,9 +335,13 @@ impl Store {
         }
         let site = Arc::clone(&self.site);
         let store = blocking(move || {
-            check_directory(&site.dir)?;
-            let store =
-                RaftStore::open(site.store_dir(), store_options(site.options.store.clone()))?;
+            let (dir, options) = (site.dir.clone(), store_options(site.options.store.clone()));
+            let store = match (check_directory(&dir)?, site.record.get(lost_with_store)) {
+                (true, _) => RaftStore::open_existing(site.store_dir(), options)?,
+                (false, None) => RaftStore::open(site.store_dir(), options)?,
+                // An empty store would be in the way of a restore.
+                (false, Some(group)) => return Err(RecoveryError::OnlyReplicaLost { dir, group }),
+            };
             let is_unknown =
                 |group: &GroupId| site.record.group(*group).is_none_or(|known| known.id == 0);
             let unknown = store.groups()?.into_iter().filter(is_unknown);
@@ -430,6 +437,7 @@ impl Store {
             return;
         };
         record.change_group(group, |record| match stored {
+            None if record.groups.get(&group).is_some_and(GroupRecord::is_alone) => {}
             Some(stored) => record.learn(group, stored),
             None if record
                 .groups

@@ -7,7 +7,9 @@ use std::time::Duration;
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
 use raft_rocks_testkit::{DEADLINE, until};
 
-use crate::hosts::{COMMANDS, LOGGED, TestHost, damage_database, damage_entry, start_hosts};
+use crate::hosts::{
+    COMMANDS, Journal, LOGGED, TestHost, damage_database, damage_entry, start_hosts,
+};
 
 const REPLACED: u64 = 1_000_000_000;
 const THREE: &[u64] = &[1, 2, 3];
@@ -267,6 +269,55 @@ async fn directory_of_a_store_is_refused() {
     host.dir = supervised;
     host.start();
     host.assert_complete(1).await;
+}
+
+async fn assert_only_replica_lost(host: &mut TestHost) {
+    // The first attempt must not make the host forget the group.
+    for _ in 0..2 {
+        host.start();
+        let failure = host.failure().await;
+        assert!(
+            matches!(failure, RecoveryError::OnlyReplicaLost { group: 1, .. }),
+            "{failure}"
+        );
+    }
+}
+
+/// The founder created its cluster again, without the data.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_member_does_not_start_without_its_store() {
+    let [mut host] = start_hosts(&[(1, &[1])]).await;
+    host.stop().await;
+    let (store, away) = (host.dir.path().join("store"), host.dir.path().join("away"));
+    fs::rename(&store, &away).unwrap();
+    assert_only_replica_lost(&mut host).await;
+    assert!(!store.exists());
+    raft_rocks::RaftStore::open(&store, host.options.store.clone()).unwrap();
+    assert_only_replica_lost(&mut host).await;
+
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(&away, &store).unwrap();
+    host.start();
+    host.assert_complete(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_without_other_members_can_be_given_up_after_the_loss_of_its_store() {
+    let [mut host, _second, _third] = start_hosts(&[(1, &[1]), (2, THREE)]).await;
+    host.stop().await;
+    fs::remove_dir_all(host.dir.path().join("store")).unwrap();
+    let origin = host.groups.remove(&1).unwrap();
+    host.start();
+    host.assert_complete(REPLACED + 1).await;
+    let store = host.store();
+    let start = || store.start(1, Journal(Vec::new()), Default::default(), origin.clone());
+    let refused = start().await.map(drop).unwrap_err();
+    assert!(
+        matches!(refused, RecoveryError::OnlyReplicaLost { group: 1, .. }),
+        "{refused}"
+    );
+    store.destroy(1, |_| Ok(())).await.unwrap();
+    start().await.unwrap().shutdown().await;
 }
 
 /// The option was accepted, although the remedies know only the default directory.
