@@ -145,7 +145,8 @@ fn make_database(dir: &Path) {
 /// `doctor` called a database of the application sound, `backup` rewrote it, and an open started without the vote.
 #[test]
 fn foreign_directories_are_named_and_stay_unchanged() {
-    let cases: [(fn(&Path), &str, &str); 4] = [
+    type Make = fn(&Path);
+    let cases: [(Make, _, _); 4] = [
         (make_engine, "", "raft-engine"),
         (make_engine, "engine", "raft-engine"),
         (make_database, "", "another RocksDB"),
