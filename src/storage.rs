@@ -691,6 +691,7 @@ impl Drop for SnapshotRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::files::fs::default_snapshot_dir;
     use std::path::Path;
 
     /// Returns a store whose group 1 has an entry and a snapshot file, and whose next sync fails.
@@ -708,7 +709,8 @@ mod tests {
         let mut db = Db::open(dir, &options).unwrap();
         db.load_states().unwrap();
         db.break_sync_marker(dir);
-        RaftStore::start(db, default_snapshot_dir(dir), options).unwrap()
+        let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
+        RaftStore::start(db, snapshots, options).unwrap()
     }
 
     /// The open took the group for destroyed and deleted the file, which its records on the disk may still name.
