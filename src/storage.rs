@@ -620,6 +620,20 @@ impl RaftMachineStorage {
         log.fetch(range.start, range.end, max_size.into())
     }
 
+    /// Waits for the submitted writes of this group and syncs them, under every fsync policy. Returns at once if
+    /// they are durable. Other groups continue meanwhile.
+    ///
+    /// A node takes everything that it reads at its start for durable, but submitted writes are readable earlier,
+    /// and remain so if they fail. `RawNode::new` therefore calls this method through
+    /// [`initial_state`](raft::Storage::initial_state). Call it first on another thread if that of raft must not block.
+    ///
+    /// # Errors
+    /// [`Error::Poisoned`], [`Error::Rocks`]: a write or sync of any group has failed; drop all handles of the store,
+    /// and open its directory again. [`Error::GroupDestroyed`], [`Error::CalledFromCallback`].
+    pub fn wait_until_durable(&self) -> Result<()> {
+        self.group.log.wait_until_durable()
+    }
+
     /// Makes all earlier writes durable, in every group of the store.
     ///
     /// # Errors

@@ -301,6 +301,26 @@ impl RaftLog {
         self.commits.barrier(Sync::Force)
     }
 
+    /// Waits until everything that the group shows is durable and acknowledged.
+    ///
+    /// # Errors
+    /// As [`GroupCommit::barrier`], also if the store was poisoned by another group; [`Error::GroupDestroyed`].
+    pub(crate) fn wait_until_durable(&self) -> Result<()> {
+        self.commits.check_thread()?;
+        // A blocking write on another thread is published only after its sync.
+        let writer = self.writer.lock();
+        let memory = self.shared.memory.read();
+        let durable = self.commits.durable();
+        let is_durable = memory.pending.submitted == memory.pending.acknowledged
+            && (memory.persisted.newest).is_none_or(|newest| newest.ticket <= durable);
+        drop((memory, writer));
+        if !is_durable {
+            self.sync()?;
+        }
+        self.check_alive()?;
+        self.db.check_poison()
+    }
+
     /// Commits one write atomically, then publishes the new state in memory.
     ///
     /// # Errors

@@ -14,10 +14,14 @@ use crate::log::async_fetch::{FetchOutcome, Fetches};
 use crate::log::raft_log::metadata_of;
 use crate::metrics;
 
-/// `first_index`, `last_index`, `term` and `initial_state` read memory and cannot fail, as raft-rs
-/// requires (rules 1 and 18 of `docs/testing.md`).
+/// `first_index`, `last_index` and `term` read memory and cannot fail, as raft-rs requires (rules 1 and 18 of
+/// `docs/testing.md`).
 impl raft::Storage for RaftMachineStorage {
+    /// Calls [`wait_until_durable`](RaftMachineStorage::wait_until_durable) first, so that a node starts only from
+    /// durable state, and returns its error as `StorageError::Other`. A running node reads its states with
+    /// [`hard_state`](RaftMachineStorage::hard_state) and [`conf_state`](RaftMachineStorage::conf_state), which never wait.
     fn initial_state(&self) -> raft::Result<RaftState> {
+        self.wait_until_durable().map_err(to_raft)?;
         Ok(RaftState::new(self.hard_state(), self.conf_state()))
     }
 

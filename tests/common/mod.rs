@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::{Config, RawNode};
 use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, StoreOptions};
 use raft_rocks_testkit::small_files;
@@ -55,6 +56,19 @@ pub fn snapshot(index: u64, term: u64, voters: &[u64], data: impl Into<Vec<u8>>)
 
 pub fn conf_state(voters: &[u64]) -> ConfState {
     ConfState::from((voters.to_vec(), Vec::new()))
+}
+
+/// Starts a node at the stored applied index.
+pub fn start_node(
+    id: u64,
+    storage: &RaftMachineStorage,
+) -> raft::Result<RawNode<RaftMachineStorage>> {
+    let config = Config {
+        applied: storage.applied_index(),
+        ..Config::new(id)
+    };
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    RawNode::new(&config, storage.clone(), &logger)
 }
 
 /// Options without syncs, for small files.

@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
-use raft::{GetEntriesContext, Ready, Storage};
+use raft::{GetEntriesContext, RaftState, Ready, Storage};
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_testkit::small_files;
 use raft_storage_conformance::{
@@ -108,6 +108,11 @@ impl StoreUnderTest for Rocks {
 
     fn applied(&self) -> Result<u64, StepError> {
         Ok(self.storage().applied_index())
+    }
+
+    fn states(&self) -> Result<RaftState, StepError> {
+        let storage = self.storage();
+        Ok(RaftState::new(storage.hard_state(), storage.conf_state()))
     }
 
     fn append(&mut self, entries: &[Entry]) -> Step {

@@ -35,6 +35,7 @@ mod scenarios;
 mod scrub;
 mod sizes;
 mod snapshots;
+mod starts;
 mod store;
 mod store_batch;
 mod sync_marker;

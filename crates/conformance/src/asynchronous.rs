@@ -109,7 +109,7 @@ macro_rules! __async_conformance_catalogue {
             rule_07_entries_follow_a_snapshot_that_is_not_durable, 7,
                 "the leader sends on as soon as the snapshot is accepted.";
             rule_07_votes_and_commits_are_readable_before_they_are_durable, 7,
-                "initial_state() and the log would disagree about one and the same Ready.";
+                "the hard state and the log would disagree about one and the same Ready.";
             rule_07_entries_can_be_applied_before_they_are_durable, 7,
                 "a leader with a slow disk applies entries that a majority of the others has stored.";
             rule_08_acknowledgements_come_once_and_in_order, 8,
@@ -133,6 +133,8 @@ macro_rules! __async_conformance_catalogue {
                 "raft-rs would respond from a log that is gone after a restart.";
             rule_19_failed_entries_never_count_as_persisted, 19,
                 "the persisted index is a promise.";
+            rule_19_no_node_starts_with_failed_entries, 19,
+                "a new node takes its log for durable, and would acknowledge entries that no disk has.";
             rule_19_an_applied_index_never_survives_without_its_entries, 19,
                 "the node would start with an applied index and a commit beyond its log.";
             rule_19_acknowledged_writes_survive_a_failure, 19,

@@ -278,7 +278,7 @@ impl<S: StoreUnderTest> Case<S> {
 
     pub(super) fn observe(&self) -> Checked<Observed> {
         let (first, last) = (self.first_index()?, self.last_index()?);
-        let state = self.initial_state()?;
+        let state = self.states()?;
         Ok(Observed {
             bounds: (first, last),
             terms: (first..=last)
@@ -315,18 +315,18 @@ impl<S: StoreUnderTest> Case<S> {
             .map_err(|error| said("last_index()", &error))
     }
 
-    fn initial_state(&self) -> Checked<raft::RaftState> {
-        self.storage()
-            .initial_state()
+    fn states(&self) -> Checked<raft::RaftState> {
+        self.store
+            .states()
             .map_err(|error| said("initial_state()", &error))
     }
 
     pub(super) fn hard_state(&self) -> Checked<HardState> {
-        Ok(self.initial_state()?.hard_state)
+        Ok(self.states()?.hard_state)
     }
 
     pub(super) fn conf_state(&self) -> Checked<ConfState> {
-        Ok(self.initial_state()?.conf_state)
+        Ok(self.states()?.conf_state)
     }
 
     pub(super) fn applied(&self) -> Checked<u64> {

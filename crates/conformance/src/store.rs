@@ -58,12 +58,21 @@ pub trait StoreUnderTest: Sized {
     /// The commit index is outside `[first_index - 1, last_index]`.
     fn set_hard_state(&mut self, hard_state: &HardState) -> Step;
 
-    /// Raises the commit index. The default rewrites the hard state of `initial_state`.
+    /// Returns the hard state and the configuration of a running node. The default calls `initial_state`; a store
+    /// that waits for its writes there, or refuses the call after a failure, reads them in another way.
+    ///
+    /// # Errors
+    /// The states cannot be read.
+    fn states(&self) -> Result<raft::RaftState, StepError> {
+        Ok(raft::Storage::initial_state(self.storage())?)
+    }
+
+    /// Raises the commit index. The default rewrites the hard state of [`states`](Self::states).
     ///
     /// # Errors
     /// As [`set_hard_state`](Self::set_hard_state).
     fn set_commit(&mut self, commit: u64) -> Step {
-        let mut hard_state = raft::Storage::initial_state(self.storage())?.hard_state;
+        let mut hard_state = self.states()?.hard_state;
         hard_state.commit = commit;
         self.set_hard_state(&hard_state)
     }

@@ -471,6 +471,22 @@ pub(super) fn rule_19_failed_entries_never_count_as_persisted<S: AsyncStoreUnder
     Ok(())
 }
 
+pub(super) fn rule_19_no_node_starts_with_failed_entries<S: AsyncStoreUnderTest>() -> Checked {
+    let mut case = follower::<S>()?;
+    let mut node = follow(&mut case)?;
+    case.break_disk()?;
+    node.step(append(LEADER, (10, 1), &run(11..=13, 2), 10))?;
+    if node.try_submit(&mut case)?.is_ok() {
+        node.report()?;
+    }
+    drop(node);
+    ensure!(
+        raft::Storage::initial_state(case.storage()).is_err() || case.last_index()? == 10,
+        "initial_state() succeeds, although the log shows entries whose write has failed"
+    );
+    Ok(())
+}
+
 pub(super) fn rule_19_acknowledged_writes_survive_a_failure<S: AsyncStoreUnderTest>() -> Checked {
     let mut case = follower::<S>()?;
     let mut node = follow(&mut case)?;

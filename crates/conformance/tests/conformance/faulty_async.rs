@@ -51,6 +51,7 @@ pub enum Fault {
     // Failing.
     FailedWritesStay,
     FailedIsPersisted,
+    StartsAfterAFailure,
     FailureLosesWhatWasAcknowledged,
     FailureOutlivesReopening,
 }
@@ -319,7 +320,12 @@ impl State {
 
 impl raft::Storage for Shared {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        self.lock().memory.initial_state()
+        let state = self.lock();
+        if state.failed && !has(Fault::StartsAfterAFailure) {
+            let failure = "an earlier write failed".into();
+            return Err(raft::Error::Store(StorageError::Other(failure)));
+        }
+        state.memory.initial_state()
     }
 
     fn entries(
@@ -385,6 +391,10 @@ impl StoreUnderTest for FaultyAsync {
     fn applied(&self) -> Result<u64, StepError> {
         let state = self.0.lock();
         Ok(state.applied_apart.unwrap_or(state.memory.applied()))
+    }
+
+    fn states(&self) -> Result<RaftState, StepError> {
+        Ok(raft::Storage::initial_state(&self.0.lock().memory)?)
     }
 
     fn append(&mut self, entries: &[Entry]) -> Step {
@@ -660,6 +670,10 @@ pub const NOTICED_BY: &[(Fault, &[&str])] = &[
     (
         Fault::FailedIsPersisted,
         &["rule_19_failed_entries_never_count_as_persisted"],
+    ),
+    (
+        Fault::StartsAfterAFailure,
+        &["rule_19_no_node_starts_with_failed_entries"],
     ),
     (
         Fault::FailureLosesWhatWasAcknowledged,

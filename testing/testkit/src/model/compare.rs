@@ -113,6 +113,10 @@ impl Play {
             show_conf_state(&storage.conf_state()),
         );
         self.same("hard_state, conf_state", &expected, &found)?;
+        if !self.durable {
+            // The call would sync, and so hide the unsynced writes from the next steps.
+            return Ok(());
+        }
         match storage.initial_state() {
             Ok(state) => {
                 let found = (

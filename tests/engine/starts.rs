@@ -1,0 +1,99 @@
+//! A node starts only from durable state, however its predecessor on the same open store has ended.
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{RawNode, Storage, StorageError};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::{fail_wal_writes, scratch, until_blocking};
+
+use crate::common::{entries, entry, start_node, unsynced};
+use crate::group_commit::{hold_up, report};
+
+/// Returns the error with which `RawNode::new` refuses the storage.
+fn refusal(storage: &RaftMachineStorage) -> Error {
+    match start_node(2, storage) {
+        Err(raft::Error::Store(StorageError::Other(error))) => *error.downcast().unwrap(),
+        other => panic!("the node was not refused: {:?}", other.map(drop)),
+    }
+}
+
+/// Passes entry 1 of the leader 1 to a follower.
+fn receive_entry(node: &mut RawNode<RaftMachineStorage>) {
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgAppend);
+    (message.from, message.to, message.term) = (1, 2, 1);
+    message.set_entries(vec![entry(1, 1, "command")].into());
+    node.step(message).unwrap();
+}
+
+/// The new node found the entry in memory, and acknowledged it without another write.
+#[test]
+fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
+    let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+    let mut node = start_node(2, &storage).unwrap();
+    receive_entry(&mut node);
+    fail_wal_writes(&store).unwrap();
+    let (callback, result) = report();
+    storage.submit_ready(&node.ready(), callback).unwrap();
+    assert!(result.recv().unwrap().unwrap_err().is_fatal());
+    drop((node, storage));
+
+    let storage = store.group(1).unwrap();
+    assert_eq!(
+        (storage.last_index(), storage.persisted_index()),
+        (Ok(1), 0)
+    );
+    assert!(matches!(refusal(&storage), Error::Poisoned { .. }));
+    assert!(matches!(refusal(&other), Error::Poisoned { .. }));
+
+    drop((storage, other, store));
+    let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = store.group(1).unwrap();
+    let mut node = start_node(2, &storage).unwrap();
+    receive_entry(&mut node);
+    storage.write_ready(&node.ready()).unwrap();
+    assert_eq!(storage.persisted_index(), 1);
+}
+
+#[test]
+fn start_waits_for_the_submitted_writes_of_its_group_only() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+    let release = hold_up(&storage);
+    let submitted = entries(1..4, 1);
+    storage.batch().entries(&submitted).submit(drop).unwrap();
+    let writes = store.commit_stats().writes;
+    std::thread::scope(|scope| {
+        let start = scope.spawn(|| start_node(2, &storage).map(|_| storage.persisted_index()));
+        until_blocking("the start waits or has ended", || {
+            (start.is_finished() || store.commit_stats().writes > writes).then_some(())
+        });
+        start_node(2, &other).unwrap();
+        drop(release);
+        assert_eq!(start.join().unwrap(), Ok(3));
+    });
+}
+
+#[test]
+fn start_syncs_unsynced_writes_once() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    storage.append(&entries(1..4, 1)).unwrap();
+    let syncs = storage.store().commit_stats().syncs;
+    for _ in 0..2 {
+        start_node(2, &storage).unwrap();
+        assert_eq!(storage.persisted_index(), 3);
+        assert_eq!(storage.store().commit_stats().syncs, syncs + 1);
+    }
+}
+
+#[test]
+fn node_does_not_start_on_a_destroyed_group() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    storage.append(&entries(1..4, 1)).unwrap();
+    storage.store().destroy_group(0).unwrap();
+    assert!(matches!(refusal(&storage), Error::GroupDestroyed { .. }));
+}
