@@ -107,6 +107,10 @@ pub(crate) struct Share {
 /// Bytes of a [`Share`], until it is dropped.
 pub(crate) struct SharedReservation {
     _bytes: [Reservation; 2],
+    #[expect(
+        clippy::redundant_allocation,
+        reason = "the outer count is that of a group's reservations, the inner one that of the groups"
+    )]
     _user: Arc<Arc<()>>,
 }
 

@@ -318,6 +318,10 @@ impl LogStore for RaftMachineStorage {
         RaftMachineStorage::sync(self)
     }
 
+    fn wait_until_durable(&self) -> Result<()> {
+        RaftMachineStorage::wait_until_durable(self)
+    }
+
     fn destroy(self) -> Result<Self> {
         // Fails on the handle of a destroyed group, whose id a later one may have.
         self.batch().write()?;
