@@ -56,9 +56,9 @@ impl Node {
         let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
         let members = (1..).zip(addresses);
         if storage.conf_state() == ConfState::default() {
-            // Only for a new cluster. A node that has lost its directory must not return under its id.
+            // Only for the founders of a new cluster. A node that has lost its directory must not return under its id.
             let voters: Vec<u64> = members.clone().map(|(id, _)| id).collect();
-            storage.initialize_with_conf_state((voters, vec![]))?;
+            storage.bootstrap((voters, vec![]), b"")?;
         }
         let config = Config {
             applied: storage.applied_index(),

@@ -29,8 +29,8 @@ fn propose_one(dir: &std::path::Path, value: &str) -> Result<Option<String>, Box
     options.column_families = vec!["values".to_owned()];
     let storage = RaftMachineStorage::open(dir, options)?;
     if storage.conf_state() == ConfState::default() {
-        // Only on the first start, and with the same configuration on each node of the group.
-        storage.initialize_with_conf_state((vec![1], vec![]))?;
+        // Only on the first start, and with the same arguments on each founder. A node that joins starts empty.
+        storage.bootstrap((vec![1], vec![]), b"")?;
     }
 
     // Not the commit index: raft must return the committed entries that are not applied yet.

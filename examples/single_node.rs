@@ -86,7 +86,7 @@ impl Node {
         options.column_families = vec![PAIRS.to_owned()];
         let storage = RaftMachineStorage::open(dir, options)?;
         if storage.conf_state() == ConfState::default() {
-            storage.initialize_with_conf_state((vec![1], vec![]))?;
+            storage.bootstrap((vec![1], vec![]), b"")?;
         }
         // The pairs match the stored applied index, because one write changes both.
         let config = Config {
@@ -184,7 +184,7 @@ impl Node {
 #[test]
 fn pairs_survive_a_restart() -> Result<(), Failure> {
     let dir = tempfile::tempdir()?;
-    assert_eq!(put_ten(dir.path())?, (10, 1));
-    assert_eq!(put_ten(dir.path())?, (20, 2));
+    assert_eq!(put_ten(dir.path())?, (10, 2));
+    assert_eq!(put_ten(dir.path())?, (20, 3));
     Ok(())
 }

@@ -282,6 +282,18 @@ pub enum Error {
         last: u64,
     },
 
+    /// A `Ready` has no entries, but shows that it had some.
+    #[error(
+        "incomplete Ready: it has no entries and the log ends at {last}, but it {evidence}; write each Ready once, \
+         before take_entries or with batch().ready(&ready).entries(&taken)"
+    )]
+    IncompleteReady {
+        /// The last index of the log.
+        last: u64,
+        /// The sign of the missing entries.
+        evidence: &'static str,
+    },
+
     /// The term of a hard state is lower than the stored one.
     #[error(
         "outdated hard state: term {term} is lower than the stored term {current}; keep the stored hard state"
@@ -339,9 +351,9 @@ pub enum Error {
     },
 
     /// A snapshot has index or term 0, an index that leaves no room for a log after it, or
-    /// another term than the log at its index.
+    /// a term that contradicts the log.
     #[error(
-        "invalid snapshot at index {index}, term {term}; create it from the applied state of this log with create_snapshot"
+        "invalid snapshot at index {index}, term {term}; found a new group with bootstrap, or store the applied state of this log with create_snapshot"
     )]
     InvalidSnapshot {
         /// The snapshot's index.
@@ -649,6 +661,7 @@ impl Error {
             | Error::EntryTerm { .. }
             | Error::CommittedEntry { .. }
             | Error::AlreadyInLog { .. }
+            | Error::IncompleteReady { .. }
             | Error::HardStateOutOfDate { .. }
             | Error::AlreadyVoted { .. }
             | Error::AppliedOutOfDate { .. }

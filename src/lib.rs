@@ -2,7 +2,8 @@
 //!
 //! raft-rs leaves it to the application to store the log, votes and snapshots. Raft is safe only if
 //! no node loses an acknowledged entry or vote. [`RaftMachineStorage`] implements
-//! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with at most one sync.
+//! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with one sync if Raft needs it, and two
+//! more for the file of a snapshot above [`StoreOptions::snapshot_inline_bytes_max`].
 //! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
 //! If you use `MemStorage` today, start with `docs/memstorage.md`.
@@ -17,8 +18,10 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
-//! if storage.conf_state() == ConfState::default() {
-//!     storage.initialize_with_conf_state((vec![1], vec![]))?;
+//! # let is_founder = true;
+//! // Only the founders bootstrap, all with the same voters and data. A node that joins starts empty.
+//! if is_founder && storage.conf_state() == ConfState::default() {
+//!     storage.bootstrap((vec![1], vec![]), b"")?;
 //! }
 //! let mut config = Config::new(1);
 //! config.applied = storage.applied_index();
@@ -74,9 +77,10 @@
 //!    records the index as applied, so for a state machine in memory create a snapshot instead.
 //! 5. **Applied index.** After a restart it must match the data of the state machine:
 //!    - Data in this store: write data and index in one [`batch`](RaftMachineStorage::batch).
-//!    - Data elsewhere: sync the data before you record its index. At start, call
-//!      [`set_applied`](RaftMachineStorage::set_applied) with the index of the data, before
-//!      `RawNode::new`.
+//!    - Data elsewhere: sync the data together with its index, and then record index and
+//!      configuration here. After a restart the data can be ahead, and raft-rs returns these entries
+//!      again: skip their commands, but apply their configuration changes. Do not call `set_applied`
+//!      at start, which would skip the changes too.
 //!    - Data in memory: [`create_snapshot`](RaftMachineStorage::create_snapshot) records the index
 //!      and the configuration. Do not call `set_applied`.
 //!
@@ -85,10 +89,13 @@
 //! 6. **Snapshots.** Create a snapshot with the index of its data and the configuration *at that
 //!    index*. After a Ready with a snapshot, restore the state machine from it before applying
 //!    later entries. At start, restore the stored snapshot if its index equals the applied index,
-//!    because a crash may have prevented the restore. After adding a node, create a new snapshot:
-//!    raft-rs ignores one whose configuration lacks the receiver.
+//!    because a crash may have prevented the restore. After adding a node, create a new snapshot or
+//!    have a [`SnapshotProducer`]: raft-rs ignores one whose configuration lacks the receiver, so the
+//!    store does not return it.
 //! 7. **Identity.** A node id belongs to one directory. If the directory is lost, damaged or
-//!    restored from a copy, votes are lost too, and the node needs a new id.
+//!    restored from a copy, votes are lost too, and the node needs a new id. Only the founders of a
+//!    group call [`bootstrap`](RaftMachineStorage::bootstrap). Restart a node with
+//!    [`open_existing`](RaftMachineStorage::open_existing), which does not take a lost directory for a new one.
 //!
 //! # Asynchronous writes and reads
 //!

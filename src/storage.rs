@@ -11,6 +11,7 @@ pub(crate) mod sizes;
 pub(crate) mod store_batch;
 pub(crate) mod supply;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -72,6 +73,8 @@ struct Group {
     /// Whether `producer` is set.
     has_producer: AtomicBool,
     producing: Arc<AtomicBool>,
+    /// The nodes that have lacked a snapshot without a producer, with the index of the stored one at that warning.
+    warned: Mutex<BTreeMap<u64, u64>>,
 }
 
 impl RaftStore {
@@ -125,6 +128,7 @@ impl RaftStore {
                 producer: RwLock::new(None),
                 has_producer: AtomicBool::new(false),
                 producing: Arc::default(),
+                warned: Mutex::default(),
             })
         })?;
         let store = self.clone();
@@ -283,7 +287,7 @@ impl RaftMachineStorage {
     }
 
     /// Persists the snapshot, the entries and the hard state of a `Ready` in one atomic write,
-    /// with at most one sync. Send the Ready's `persisted_messages` only after this has returned
+    /// with one sync if Raft needs it, and two more for the file of a large snapshot. Send the Ready's `persisted_messages` only after this has returned
     /// `Ok`.
     ///
     /// # Errors
@@ -401,8 +405,28 @@ impl RaftMachineStorage {
         self.batch().applied_index(index).write()
     }
 
-    /// Gives an empty group its first configuration, at index 0. Every initial member needs the
-    /// same one; a node that joins later gets a snapshot from the leader.
+    /// Founds a group: stores a snapshot at index 1 and term 1 with the first configuration and `data`, the
+    /// initial state of the state machine. The first entry of the log will have index 2.
+    ///
+    /// Only the founders call it, each once and with the same arguments. A node that joins later starts on an
+    /// empty group, and learns the configuration from a snapshot of the leader. That snapshot must name the
+    /// new node: create one after each added node, or [register a producer](Self::set_snapshot_producer).
+    ///
+    /// # Errors
+    /// [`Error::AlreadyInitialized`]: the group has a configuration or a log. [`Error::InvalidOptions`]: the
+    /// configuration is joint, has no voter, or has the id 0 or an id twice. [`Error::Io`]: the file of large
+    /// `data` could not be written. Nothing was written.
+    pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
+        self.batch().bootstrap(conf_state, data).write()
+    }
+
+    /// Gives an empty group its first configuration at index 0, as `MemStorage` does. Every initial member needs
+    /// the same one.
+    ///
+    /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not in the log. A
+    /// new node that gets the log from index 1 therefore knows only the later changes, can take itself for the only
+    /// voter, and commits other entries than the group. If a group began this way, create a snapshot and
+    /// [`compact`](Self::compact) at least entry 1 on every member before you add a node.
     ///
     /// # Errors
     /// [`Error::AlreadyInitialized`]: the group has a configuration or a log. Nothing was written.
@@ -424,7 +448,7 @@ impl RaftMachineStorage {
     }
 
     /// Stores `data`, the state machine's state at `index`, as the group's snapshot. `conf_state`
-    /// is the configuration at that index. An `index` past the applied one is recorded as applied,
+    /// is the configuration at that index. An `index` at or past the applied one is recorded as applied,
     /// with its configuration.
     ///
     /// # Errors
@@ -482,15 +506,19 @@ impl RaftMachineStorage {
     /// Installs a snapshot received from the leader: replaces the whole log, and moves the applied
     /// and commit indexes to the snapshot's. A node uses [`write_ready`](Self::write_ready), for
     /// the reason at [`append`](Self::append). A snapshot of this node's own state machine is stored with
-    /// [`create_snapshot`](Self::create_snapshot).
+    /// [`create_snapshot`](Self::create_snapshot). The stored snapshot itself changes nothing, and succeeds.
     ///
     /// # Errors
     /// [`Error::SnapshotOutOfDate`]: the commit is past it. [`Error::InvalidSnapshot`]: it is empty,
-    /// or has another term than the committed entry at its index.
+    /// or its term contradicts the committed entries.
     /// [`Error::AlreadyInLog`]: the log contains its last entry and later ones.
     /// [`Error::SnapshotNotStaged`]: it is a reference, see [`Batch::staged_snapshot`]. Nothing
     /// was written.
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
+        if self.is_stored(snapshot) {
+            // The empty write fails on a poisoned store or a destroyed group.
+            return self.batch().must_sync(true).write();
+        }
         self.batch().snapshot(snapshot).write()
     }
 
@@ -685,7 +713,7 @@ impl SnapshotRequest {
         &self.storage
     }
 
-    /// Returns the lowest index that serves.
+    /// Returns the index that the snapshot has to reach.
     pub fn index(&self) -> u64 {
         self.index
     }

@@ -8,6 +8,7 @@
 //! snapshot, compaction.
 
 pub(crate) mod extension;
+mod ready;
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, SnapshotMetadata};
 use smallvec::SmallVec;
 
+use self::ready::Expectations;
 use crate::error::{Error, Result};
 use crate::files::snapshot::writer::StagedSnapshot;
 use crate::format::keys;
@@ -120,6 +122,8 @@ pub(crate) struct Rest<'a> {
     /// Names of metadata records with their new values; `None` deletes the record.
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub application: Vec<ApplicationPut>,
+    /// `Some` for a `Ready` without entries, which the caller may have taken.
+    expected: Option<Expectations>,
 }
 
 impl<'a> Write<'a> {
@@ -138,8 +142,15 @@ impl<'a> Write<'a> {
     pub(crate) fn push_entries(&mut self, entries: &'a [Entry]) {
         if self.entries.is_empty() {
             self.entries = entries.into();
-        } else {
+        } else if !entries.is_empty() {
             self.rest().runs.push(entries.into());
+        }
+    }
+
+    /// Makes the write fail if `ready`, which has no entries, needs some.
+    pub(crate) fn expect(&mut self, ready: &raft::Ready) {
+        if let Some(expected) = Expectations::of(ready) {
+            self.rest().expected = Some(expected);
         }
     }
 
@@ -157,6 +168,7 @@ impl<'a> Write<'a> {
             initialize: None,
             metadata: _,
             application: _,
+            expected: None,
         }) = self.rest.as_deref()
         else {
             return false;
@@ -190,6 +202,7 @@ impl<'a> Write<'a> {
             initialize: rest.initialize,
             metadata: rest.metadata,
             application: rest.application,
+            expected: rest.expected,
         });
         Write {
             is_ready: self.is_ready,
@@ -417,6 +430,9 @@ impl Draft<'_> {
         for entries in std::iter::once(&write.entries).chain(&rest.runs) {
             self.append(entries)?;
         }
+        if let Some(expected) = &rest.expected {
+            expected.check(&self.next, write.hard_state.as_ref(), self.installed)?;
+        }
         if let Some(hard_state) = &write.hard_state {
             self.set_hard_state(hard_state)?;
         }
@@ -467,6 +483,11 @@ impl Draft<'_> {
                 index: record.index,
                 current,
             });
+        }
+        // The snapshot contains the committed entry, and terms never decrease.
+        if Some(record.term) < self.next.terms.term(self.next.commit()) {
+            let (index, term) = (record.index, record.term);
+            return Err(Error::InvalidSnapshot { index, term });
         }
         let (low, high) = (
             keys::entry_buf(self.group, 0),
@@ -634,7 +655,7 @@ impl Draft<'_> {
             let (index, term) = (record.index, record.term);
             return Err(Error::InvalidSnapshot { index, term });
         }
-        if record.index > self.next.applied {
+        if record.index >= self.next.applied {
             // The application had applied these entries when it took the snapshot.
             self.set_applied(record.index)?;
             self.next.conf_state = Arc::new(record.conf_state.clone());

@@ -1,10 +1,11 @@
 //! The builder of one atomic write of a group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft::Ready;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 
 use crate::config::SnapshotPayload;
 use crate::error::{Error, Result};
@@ -32,6 +33,9 @@ pub struct Batch<'a> {
     write: Write<'a>,
     snapshot: Option<&'a Snapshot>,
     staged: Option<Box<StagedSnapshot>>,
+    /// The data of the first snapshot, whose configuration is the initial one of `write`.
+    bootstrap: Option<&'a [u8]>,
+    ready: Option<&'a Ready>,
 }
 
 impl<'a> Batch<'a> {
@@ -48,13 +52,21 @@ impl<'a> Batch<'a> {
             write: Write::default(),
             snapshot: None,
             staged: None,
+            bootstrap: None,
+            ready: None,
         }
     }
 
-    /// Adds the snapshot, the entries and the hard state of a `Ready`.
+    /// Adds the snapshot, the entries and the hard state of a `Ready`. After `take_entries`, add the taken
+    /// ones with [`entries`](Batch::entries).
+    ///
+    /// The write fails with [`Error::IncompleteReady`] if the `Ready` shows that entries are missing. The store
+    /// cannot notice that if the `Ready` also has a snapshot, a new term or a vote, and its response was taken
+    /// or acknowledges only indexes that the old log has too.
     #[inline]
     pub fn ready(mut self, ready: &'a Ready) -> Self {
         self.write.is_ready = true;
+        self.ready = Some(ready);
         if !ready.snapshot().is_empty() {
             self.snapshot = Some(ready.snapshot());
         }
@@ -64,8 +76,14 @@ impl<'a> Batch<'a> {
         self.entries(ready.entries()).must_sync(ready.must_sync())
     }
 
-    /// Gives an empty group its first configuration, as
-    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
+    /// Founds a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.
+    pub fn bootstrap(mut self, conf_state: impl Into<ConfState>, data: &'a [u8]) -> Self {
+        self.bootstrap = Some(data);
+        self.initialize(conf_state)
+    }
+
+    /// Gives an empty group its first configuration, with the danger for new nodes that this has in
+    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state).
     pub fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
         self.write.rest().initialize = Some(Box::new((&conf_state.into()).into()));
         self
@@ -295,7 +313,35 @@ impl<'a> Batch<'a> {
             self.write.rest().install = Some(Box::new(self.incoming(snapshot)?));
         } else if let Some(staged) = &self.staged {
             return Err(staged.mismatch());
+        } else if let Some(data) = self.bootstrap {
+            self.prepare_bootstrap(data)?;
         }
+        if let Some(ready) = self.ready
+            && self.write.entries.is_empty()
+        {
+            self.write.expect(ready);
+        }
+        Ok(())
+    }
+
+    /// Adds the snapshot at index 1. The initial configuration makes the write fail unless the group is empty.
+    fn prepare_bootstrap(&mut self, data: &[u8]) -> Result<()> {
+        let first = self.write.rest().initialize.as_deref();
+        let first = first.map(ConfState::from).unwrap_or_default();
+        let ids = [&first.voters[..], &first.learners[..]].concat();
+        let valid_ids: BTreeSet<_> = ids.iter().filter(|id| **id != 0).collect();
+        let simple = ConfState::from((first.voters.clone(), first.learners.clone()));
+        if first.voters.is_empty() || valid_ids.len() != ids.len() || first != simple {
+            return Err(Error::InvalidOptions {
+                field: "conf_state",
+                reason: "pass at least one voter, any learners, and nothing else; ids are distinct and not 0"
+                    .to_owned(),
+            });
+        }
+        let mut metadata = SnapshotMetadata::default();
+        (metadata.index, metadata.term) = (1, 1);
+        metadata.set_conf_state(first);
+        self.write.rest().install = Some(Box::new(self.log.stage_incoming(&metadata, data)?));
         Ok(())
     }
 

@@ -10,6 +10,7 @@ use super::{RaftMachineStorage, SnapshotRequest};
 use crate::config::SnapshotPayload;
 use crate::error::{Error, Result};
 use crate::files::snapshot::reference_of;
+use crate::format::record::{ConfState, SnapshotRecord};
 use crate::log::async_fetch::{FetchOutcome, Fetches};
 use crate::log::raft_log::metadata_of;
 use crate::metrics;
@@ -75,9 +76,13 @@ impl raft::Storage for RaftMachineStorage {
 
     /// Returns "temporarily unavailable" also when the stored snapshot cannot be read: any other
     /// error would stop the node (rule 15), and a leader can lead without it.
+    ///
+    /// A snapshot whose configuration lacks the node `to` counts as missing, because that node would
+    /// ignore it. With `to` 0 the configuration is not checked.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let needed = request_index.max(self.log_range().start - 1).max(1);
-        match self.stored_snapshot(needed) {
+        let needed = needed.max(self.first_snapshot_for(to));
+        match self.stored_snapshot(needed, to) {
             Ok(Some(snapshot)) => return Ok(snapshot),
             Ok(None) => {}
             Err(e) => log::error!("group {}: read the stored snapshot: {e}", self.group_id()),
@@ -117,10 +122,22 @@ impl RaftMachineStorage {
         log.fetch(low, high, max_size).map(Some)
     }
 
-    /// Returns the stored snapshot for raft, unless it is older than `needed`.
-    fn stored_snapshot(&self, needed: u64) -> Result<Option<Snapshot>> {
+    /// Returns an index at which a new snapshot can name the node `to`; 0 unless the stored one lacks it.
+    fn first_snapshot_for(&self, to: u64) -> u64 {
+        self.group.log.state(|state| match &state.snapshot {
+            Some(stored) if !is_receiver(&stored.conf_state, to) => {
+                state.applied + u64::from(!is_receiver(&state.conf_state, to))
+            }
+            _ => 0,
+        })
+    }
+
+    /// Returns the stored snapshot for raft, unless it is older than `needed` or lacks the node `to`.
+    fn stored_snapshot(&self, needed: u64, to: u64) -> Result<Option<Snapshot>> {
         let log = &self.group.log;
-        if log.state(|state| state.snapshot_index()) < needed {
+        let serves =
+            |record: &SnapshotRecord| record.index >= needed && is_receiver(&record.conf_state, to);
+        if !log.snapshot_record().is_some_and(|record| serves(&record)) {
             return Ok(None);
         }
         let stored = match self.store.inner.options.snapshot_payload {
@@ -131,7 +148,7 @@ impl RaftMachineStorage {
             }),
         };
         Ok(stored
-            .filter(|(record, _)| record.index >= needed)
+            .filter(|(record, _)| serves(record))
             .map(|(record, data)| {
                 let mut snapshot = Snapshot::default();
                 snapshot.set_metadata(metadata_of(&record));
@@ -140,15 +157,24 @@ impl RaftMachineStorage {
             }))
     }
 
+    /// Returns whether `snapshot` is the stored one, with the same and readable data.
+    pub(super) fn is_stored(&self, snapshot: &Snapshot) -> bool {
+        self.snapshot_metadata().as_ref() == Some(snapshot.get_metadata())
+            && matches!(self.stored_snapshot(0, 0), Ok(Some(stored)) if stored.data == snapshot.data)
+    }
+
     /// Asks the producer for a snapshot, unless it is making one.
     fn request_snapshot(&self, index: u64, to: u64) {
         let Some(producer) = self.group.producer.read().clone() else {
             let stored = self.group.log.state(|state| state.snapshot_index());
-            log::warn!(
-                "group {}: node {to} needs a snapshot at index {index} or later, the stored one \
-                 is at {stored}, and no producer is registered; create a snapshot",
-                self.group_id(),
-            );
+            // raft-rs asks again with each heartbeat.
+            if self.group.warned.lock().insert(to, stored) != Some(stored) {
+                log::warn!(
+                    "group {}: node {to} needs a snapshot at index {index} or later whose configuration \
+                     names it, the stored one is at {stored}, and no producer is registered; create a snapshot",
+                    self.group_id(),
+                );
+            }
             return;
         };
         if !self.group.producing.swap(true, Ordering::AcqRel) {
@@ -160,6 +186,12 @@ impl RaftMachineStorage {
             });
         }
     }
+}
+
+/// Returns whether the node `to` accepts a snapshot with this configuration (`Raft::restore` of raft-rs 0.7).
+fn is_receiver(conf: &ConfState, to: u64) -> bool {
+    let members = [&conf.voters, &conf.learners, &conf.voters_outgoing];
+    to == 0 || members.iter().any(|ids| ids.contains(&to))
 }
 
 fn to_raft(error: Error) -> raft::Error {

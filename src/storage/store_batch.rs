@@ -14,7 +14,7 @@ use crate::log::batch::Write;
 use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 
-/// One atomic write of several groups of a store, with at most one sync and one completion.
+/// One atomic write of several groups of a store, with one sync for all groups and one completion.
 ///
 /// The batch owns its contents and is `Send`, so threads can fill batches and a writer can
 /// [merge](Self::merge) them. Its parts take effect in the order in which they were added, and each is checked
@@ -27,11 +27,11 @@ use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 /// # use raft_rocks::{RaftStore, StoreOptions};
 /// # let dir = tempfile::tempdir()?;
 /// let store = RaftStore::open(dir.path(), StoreOptions::default())?;
-/// # store.group(1)?.initialize_with_conf_state((vec![1], vec![]))?;
+/// # store.group(1)?.bootstrap(([1], []), b"")?;
 /// let mut split = store.batch();
 /// for (id, keys) in [(2, "a..m"), (3, "m..z")] {
 ///     let group = store.group(id)?;
-///     split.push(group.batch().initialize(([1], [])).put_metadata("keys", keys));
+///     split.push(group.batch().bootstrap(([1], []), b"").put_metadata("keys", keys));
 /// }
 /// split.destroy_group(1);
 /// split.write()?;

@@ -16,6 +16,7 @@ mod backpressure;
 mod backup;
 mod bounds;
 mod compression;
+mod contract;
 mod directories;
 mod errors;
 mod families;

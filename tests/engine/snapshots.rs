@@ -278,7 +278,7 @@ fn producer_gets_one_request_at_a_time() {
 
     request
         .storage()
-        .create_snapshot(8, &conf_state(&[1]), b"state")
+        .create_snapshot(8, &conf_state(&[1, 2]), b"state")
         .unwrap();
     drop(request);
     assert_eq!(storage.snapshot(8, 2).unwrap().get_metadata().index, 8);

@@ -1,5 +1,9 @@
 //! The remedies that the commands for closed stores print, followed literally.
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "tests may panic"
+)]
 
 mod common;
 

@@ -42,7 +42,7 @@ impl Node {
         let fresh =
             storage.conf_state() == ConfState::default() && storage.last_index().unwrap() == 0;
         if fresh && !voters.is_empty() {
-            storage.initialize_with_conf_state((voters.to_vec(), vec![]))?;
+            storage.bootstrap((voters.to_vec(), vec![]), &0_u64.to_le_bytes())?;
         }
         Ok(Node::on(id, storage))
     }

@@ -245,7 +245,7 @@ impl Play {
         expected: Option<&Snapshot>,
     ) -> Checked {
         let what = format!("raft's snapshot({request_index})");
-        match (storage.snapshot(request_index, 2), expected) {
+        match (storage.snapshot(request_index, 0), expected) {
             (Ok(found), Some(expected)) => {
                 let same = found.get_metadata() == expected.get_metadata()
                     && self.carries(&found, expected);

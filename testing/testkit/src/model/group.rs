@@ -142,6 +142,9 @@ impl Group {
         if metadata.index < self.commit() {
             return Err(Refusal::SnapshotOutOfDate);
         }
+        if metadata.term < self.term(self.commit())? {
+            return Err(Refusal::InvalidSnapshot);
+        }
         self.entries.clear();
         self.truncated = (metadata.index, metadata.term);
         if metadata.term > self.hard_state.term {
@@ -285,7 +288,7 @@ impl Group {
         if self.term(metadata.index)? != metadata.term {
             return Err(Refusal::InvalidSnapshot);
         }
-        if metadata.index > self.applied {
+        if metadata.index >= self.applied {
             self.set_conf_state(metadata.get_conf_state(), metadata.index)?;
         }
         self.snapshot = Some(snapshot.clone());

@@ -133,10 +133,12 @@ impl<S: LogStore> Peer<S> {
             }
         }
         let is_waiting = |(id, follower): (&u64, &Progress)| {
-            follower.recent_active && follower.next_idx < first && self.may_stream_to(*id)
+            follower.recent_active
+                && follower.next_idx < first
+                && self.may_stream_to(*id)
+                && self.snapshot_for(*id, first).is_none()
         };
-        let is_needed =
-            is_leader && progress.iter().any(is_waiting) && self.snapshot_index() + 1 < first;
+        let is_needed = is_leader && progress.iter().any(is_waiting);
         let state = &mut self.compaction;
         state.is_needed |= is_needed;
         let lags = |follower: &Progress| is_leader && follower.matched + 1 < first;

@@ -1,0 +1,182 @@
+//! Calls with which applications have broken the contract between raft-rs and its storage.
+
+use std::sync::{Arc, mpsc};
+
+use raft::Storage;
+use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, EntryType, Message, MessageType};
+use raft_rocks::{Error, RaftMachineStorage, RaftMessage, SnapshotRequest};
+use raft_rocks_testkit::scratch;
+use tempfile::TempDir;
+
+use crate::common::{conf_state, entries, hard_state, snapshot, start_node, unsynced};
+use crate::scenarios::cluster::{Cluster, count};
+
+fn empty() -> (TempDir, RaftMachineStorage) {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    (dir, storage)
+}
+
+/// Returns a member of three with committed entries of term 2 up to index 10.
+fn member() -> (TempDir, RaftMachineStorage) {
+    let (dir, storage) = empty();
+    storage.bootstrap(([1, 2, 3], []), b"initial").unwrap();
+    storage.append(&entries(2..11, 2)).unwrap();
+    storage.set_hard_state(&hard_state(2, 0, 10)).unwrap();
+    (dir, storage)
+}
+
+/// The new node replayed the log from index 1, and took itself for the only voter.
+#[test]
+fn joiner_learns_the_founders_from_an_uncompacted_log() {
+    let mut cluster = Cluster::new(&[1, 2, 3]);
+    cluster.increment(2);
+    cluster.change(ConfChangeType::AddNode, 4);
+    let leader = &cluster.leader().storage;
+    let (index, data) = (leader.applied_index(), count(leader).to_le_bytes());
+    leader
+        .create_snapshot(index, &leader.conf_state(), &data)
+        .unwrap();
+    cluster.start(4, &[]).unwrap();
+    cluster.until("the new node catches up", |c| {
+        c.nodes[&4].storage.applied_index() >= index
+    });
+    let mut voters = cluster.nodes[&4].storage.conf_state().voters;
+    voters.sort_unstable();
+    assert_eq!(voters, [1, 2, 3, 4]);
+}
+
+#[test]
+fn bootstrap_refuses_invalid_members_and_used_groups() {
+    let (_dir, storage) = empty();
+    for members in [(vec![], vec![1]), (vec![0], vec![]), (vec![1], vec![1])] {
+        let error = storage.bootstrap(members, b"").unwrap_err();
+        assert!(matches!(error, Error::InvalidOptions { .. }), "{error}");
+    }
+    let error = storage
+        .apply_snapshot(&snapshot(0, 0, &[1], ""))
+        .unwrap_err();
+    assert!(error.to_string().contains("bootstrap"), "{error}");
+    storage.bootstrap(([1], []), b"initial").unwrap();
+    assert_eq!(storage.snapshot(0, 1), Ok(snapshot(1, 1, &[1], "initial")));
+    let error = storage.bootstrap(([2], []), b"").unwrap_err();
+    assert!(matches!(error, Error::AlreadyInitialized { .. }), "{error}");
+}
+
+#[test]
+fn snapshot_without_its_receiver_is_requested_from_the_producer() {
+    let (_dir, storage) = member();
+    let (sender, requests) = mpsc::channel();
+    let producer =
+        move |request: SnapshotRequest| sender.send((request.to(), request.index())).unwrap();
+    storage.set_snapshot_producer(Some(Arc::new(producer)));
+    let mut joint = ConfState::from(([1, 2], [4]));
+    joint.voters_outgoing = vec![1, 5];
+    storage.set_conf_state(&joint, 7).unwrap();
+    storage.snapshot(0, 0).unwrap();
+    storage.snapshot(0, 4).unwrap_err();
+    assert_eq!(Vec::from_iter(requests.try_iter()), [(4, 7)]);
+    storage.create_snapshot(7, &joint, b"").unwrap();
+    for to in [2, 4, 5] {
+        assert_eq!(storage.snapshot(0, to).unwrap().get_metadata().index, 7);
+    }
+}
+
+#[test]
+fn ready_without_its_taken_entries_is_refused() {
+    // In term 3, the new term explains the sync. In term 2, the response is taken too.
+    for term in [2, 3] {
+        let (_dir, storage) = member();
+        let mut node = start_node(2, &storage).unwrap();
+        let mut append = Message::default();
+        append.set_msg_type(MessageType::MsgAppend);
+        (append.from, append.to, append.term) = (1, 2, term);
+        (append.index, append.log_term) = (10, 2);
+        append.set_entries(entries(11..13, term).into());
+        node.step(append).unwrap();
+        let mut ready = node.ready();
+        let taken = ready.take_entries();
+        if term == 2 {
+            ready.take_persisted_messages();
+        }
+        let error = storage.write_ready(&ready).unwrap_err();
+        assert!(
+            matches!(error, Error::IncompleteReady { last: 10, .. }),
+            "{error}"
+        );
+        assert_eq!(storage.hard_state().term, 2);
+        storage
+            .batch()
+            .ready(&ready)
+            .entries(&taken)
+            .write()
+            .unwrap();
+        assert_eq!(storage.last_index(), Ok(12));
+    }
+}
+
+#[test]
+fn ready_of_a_new_leader_without_its_entry_is_refused() {
+    let (_dir, storage) = empty();
+    storage.bootstrap(([1], []), b"").unwrap();
+    let mut node = start_node(1, &storage).unwrap();
+    node.campaign().unwrap();
+    let mut ready = node.ready();
+    ready.take_entries();
+    let error = storage.write_ready(&ready).unwrap_err();
+    assert!(matches!(error, Error::IncompleteReady { .. }), "{error}");
+}
+
+#[test]
+fn snapshots_agree_with_configuration_and_committed_terms() {
+    let (_dir, storage) = member();
+    storage.set_applied(8).unwrap();
+    let four = conf_state(&[1, 2, 3, 4]);
+    storage.create_snapshot(8, &four, b"").unwrap();
+    assert_eq!(storage.conf_state(), four);
+    let error = storage
+        .apply_snapshot(&snapshot(20, 1, &[1], ""))
+        .unwrap_err();
+    assert!(matches!(error, Error::InvalidSnapshot { .. }), "{error}");
+}
+
+#[test]
+fn applying_the_stored_snapshot_changes_nothing() {
+    let (_dir, storage) = member();
+    for (index, bytes) in [(5, 10), (6, 100_000)] {
+        storage
+            .create_snapshot(index, &storage.conf_state(), &vec![7; bytes])
+            .unwrap();
+        storage
+            .apply_snapshot(&storage.snapshot(0, 0).unwrap())
+            .unwrap();
+        assert_eq!(
+            (storage.log_range(), storage.applied_index()),
+            (2..11, index)
+        );
+    }
+}
+
+/// Obligation 5 for data elsewhere, which has reached entry 11 before the store has recorded it.
+#[test]
+fn restart_behind_the_data_returns_the_configuration_change_again() {
+    let (_dir, storage) = member();
+    storage.set_applied(10).unwrap();
+    let (mut change, mut added) = (ConfChange::default(), entries(11..12, 2));
+    change.node_id = 4;
+    added[0].set_entry_type(EntryType::EntryConfChange);
+    added[0].data = change.to_bytes().unwrap().into();
+    storage
+        .batch()
+        .entries(&added)
+        .commit_index(11)
+        .write()
+        .unwrap();
+
+    let mut node = start_node(2, &storage).unwrap();
+    let ready = node.ready();
+    assert_eq!(ready.committed_entries(), &added);
+    let members = node.apply_conf_change(&change).unwrap();
+    storage.set_conf_state(&members, 11).unwrap();
+    assert_eq!(storage.conf_state().voters.len(), 4);
+}
