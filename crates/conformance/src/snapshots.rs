@@ -302,7 +302,7 @@ pub(super) fn rule_15_a_snapshot_beyond_the_log_is_refused<S: StoreUnderTest>() 
 pub(super) fn rule_15_a_snapshot_is_never_ahead_of_applied<S: StoreUnderTest>() -> Checked {
     let mut case = Case::<S>::settled(&run(1..=10, 1), 6, 5)?;
     // A store may refuse, or record that 9 is applied.
-    case.may_refuse(|store| store.create_snapshot(9, &voters(&[1]), b"state"));
+    case.may_refuse(|store| store.create_snapshot(9, &voters(&[1, 2]), b"state"));
     case.now_and_reopened(|case| {
         let (index, applied) = (case.snapshot()?.get_metadata().index, case.applied()?);
         let commit = case.hard_state()?.commit;
@@ -312,7 +312,7 @@ pub(super) fn rule_15_a_snapshot_is_never_ahead_of_applied<S: StoreUnderTest>() 
         );
         if applied == 9 {
             // The configuration at that index.
-            case.expect_conf_state(&voters(&[1]))?;
+            case.expect_conf_state(&voters(&[1, 2]))?;
         }
         Ok(())
     })
