@@ -14,11 +14,14 @@ pub const SECOND: u64 = 3;
 
 type Node = RawNode<RaftMachineStorage>;
 
-fn node(storage: &RaftMachineStorage) -> Node {
+fn node(storage: &RaftMachineStorage) -> Result<Node> {
     let mut config = Config::new(ME);
     config.applied = storage.applied_index();
     let logger = slog::Logger::root(slog::Discard, slog::o!());
-    RawNode::new(&config, storage.clone(), &logger).unwrap()
+    RawNode::new(&config, storage.clone(), &logger).map_err(|error| match error {
+        raft::Error::Store(raft::StorageError::Other(error)) => *error.downcast().unwrap(),
+        other => panic!("{other}"),
+    })
 }
 
 fn ask(node: &mut Node, candidate: u64) {
@@ -51,7 +54,7 @@ fn initialized(store: &RaftStore) -> Result<RaftMachineStorage> {
 ///
 /// The write failed.
 pub fn vote_waiting(storage: &RaftMachineStorage, candidate: u64) -> Result<usize> {
-    let mut node = node(storage);
+    let mut node = node(storage)?;
     ask(&mut node, candidate);
     let mut ready = node.ready();
     let mut left = grants(&ready.take_messages());
@@ -66,7 +69,7 @@ pub fn vote_waiting(storage: &RaftMachineStorage, candidate: u64) -> Result<usiz
 ///
 /// The write failed.
 fn vote_submitting(storage: &RaftMachineStorage, candidate: u64) -> Result<usize> {
-    let mut node = node(storage);
+    let mut node = node(storage)?;
     ask(&mut node, candidate);
     let mut ready = node.ready();
     let mut left = grants(&ready.take_messages());

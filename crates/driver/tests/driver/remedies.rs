@@ -194,6 +194,7 @@ async fn removed_node_joins_again_after_its_replica_is_deleted() {
     let mut cluster = three().await;
     let node = cluster.node(3);
     retried("the removal", || node.leave()).await;
+    status_when(&node, "it knows", |status| status.removed).await;
     assert_eq!(
         refusal(|| node.propose("refused")).await,
         RequestError::Removed
