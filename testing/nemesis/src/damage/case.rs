@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use fastrand::Rng;
@@ -72,8 +72,6 @@ pub struct Subject {
     leaders: BTreeMap<u64, u64>,
     /// The node whose store may still be damaged.
     suspect: Option<usize>,
-    /// When each node was started again.
-    started: [SystemTime; NODES],
     /// The last errors of nodes that have exited.
     exits: Vec<String>,
 }
@@ -90,7 +88,6 @@ impl Subject {
             keys: Keys::default(),
             leaders: BTreeMap::new(),
             suspect: None,
-            started: [SystemTime::UNIX_EPOCH; NODES],
             exits: Vec::new(),
         })
     }
@@ -143,7 +140,7 @@ impl Subject {
                 .unwrap_or(&Moment::Killed);
             self.stop(at, how).await?;
         }
-        self.restart(at)?;
+        self.cluster.restart(at)?;
         self.wait_until_healthy().await?;
         self.compare(at).await?;
         self.write(at, rng).await?;
@@ -197,20 +194,18 @@ impl Subject {
         keep.then(|| self.cluster.keep())
     }
 
-    /// Waits until the node has recorded its id and its members since its last start: two damages at
+    /// Waits until the node has recorded its id and its members: two damages at
     /// once, of the store and of the record, can need an operator.
     async fn wait_for_record(&mut self, at: usize) -> Result<()> {
         let path = self.cluster.node(at)?.dir().join("member.toml");
-        let started = self.started.get(at).copied();
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let written = path.metadata().and_then(|of| of.modified());
             let record = std::fs::read_to_string(&path).unwrap_or_default();
             let stats = self.cluster.stats().await;
             let mut stats = stats.iter().filter(|(node, _)| *node == at);
             let has_id = stats.any(|(_, of)| record.contains(&format!("\nid = {}\n", of.id)));
             let peers = record.matches("127.0.0.1:").count();
-            if written.ok() >= started && has_id && peers == NODES - 1 {
+            if has_id && peers == NODES - 1 {
                 return Ok(());
             }
             self.pause(deadline, "the node records its members").await?;
@@ -224,7 +219,7 @@ impl Subject {
         if !copy.exists() || rng.bool() {
             self.stop(at, Moment::Stopped).await?;
             self.copy(at)?;
-            self.restart(at)?;
+            self.cluster.restart(at)?;
             self.wait_until_healthy().await?;
             self.write(at, rng).await?;
             self.wait_for_record(at).await?;
@@ -257,13 +252,6 @@ impl Subject {
                 Ok(())
             }),
         }
-    }
-
-    fn restart(&mut self, at: usize) -> Result<()> {
-        if let Some(started) = self.started.get_mut(at) {
-            *started = SystemTime::now();
-        }
-        self.cluster.restart(at)
     }
 
     /// Writes keys through a node or, if that fails, through the next ones.
@@ -330,7 +318,7 @@ impl Subject {
         for at in 0..NODES {
             if let Some(exit) = self.cluster.take_exited(at) {
                 self.exits.push(exit);
-                self.restart(at)?;
+                self.cluster.restart(at)?;
             }
         }
         tokio::time::sleep(PAUSE).await;
