@@ -320,7 +320,9 @@ pub enum Error {
 
     /// An applied index is lower than the stored one: a snapshot was installed in the meantime,
     /// or a state machine is older than the store.
-    #[error("outdated applied index {applied}: the store is at {current}; continue from {current}")]
+    #[error(
+        "outdated applied index {applied}: the store is at {current}; do not record it, and bring the state machine to {current} with the stored snapshot and entries"
+    )]
     AppliedOutOfDate {
         /// The index to be stored.
         applied: u64,
@@ -438,7 +440,7 @@ pub enum Error {
     },
 
     /// The group already has a log or a configuration.
-    #[error("group {group} is already initialised; use it as it is, or destroy it first")]
+    #[error("group {group} is already initialised; start the node on it as it is")]
     AlreadyInitialized {
         /// The group.
         group: u64,

@@ -62,7 +62,8 @@
 //! The store cannot check these obligations. They follow from rules that raft-rs relies on;
 //! `docs/testing.md` lists the rules.
 //!
-//! 1. **Order.** Send a Ready's `messages` at any time. Send its `persisted_messages` and call
+//! 1. **Order.** Send a Ready's `messages` at any time, but those of a sole voter only after the write:
+//!    it leads before its term is durable. Send the Ready's `persisted_messages` and call
 //!    `advance` only after [`write_ready`](RaftMachineStorage::write_ready) has returned `Ok`.
 //!    Write the Ready even when sending fails.
 //! 2. **Errors.** If a write returns an error with [`is_fatal`](Error::is_fatal), stop sending
