@@ -41,8 +41,8 @@
 //! // For each Ready, in this order:
 //! # while node.has_ready() {
 //! let mut ready = node.ready();
-//! send(ready.take_messages());
 //! storage.write_ready(&ready)?; //                     one write, one sync if required
+//! send(ready.take_messages()); //                      obligation 1 says when it may come earlier
 //! send(ready.take_persisted_messages()); //            never before the write
 //! applied.extend(ready.take_committed_entries());
 //! let mut light = node.advance(ready);
