@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Config, RawNode};
-use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
+use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, StoreOptions};
-use raft_rocks_testkit::small_files;
 #[allow(unused_imports, reason = "as the other helpers")]
 pub use raft_rocks_testkit::tamper;
+use raft_rocks_testkit::{settle, small_files};
 
 pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
     let mut entry = Entry::default();
@@ -118,8 +118,7 @@ pub fn witness_file(store: &Path) -> PathBuf {
 
 /// Copies an open store as a kill would leave it, after background work has ended.
 pub fn copy_live(store: &RaftStore, from: &Path, to: &Path) {
-    let wait = WaitForCompactOptions::default();
-    store.raw_database().wait_for_compact(&wait).unwrap();
+    settle(store);
     copy_store(from, to);
 }
 

@@ -7,20 +7,15 @@ use crate::common::{
     append_mib, compact_keeping, conf_state, copy_store, database_dir, entries, entry, snapshot,
     snapshot_files, table_bytes, tables, unsynced,
 };
-use raft_rocks::rocksdb::{self, DB, WaitForCompactOptions};
+use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
-use raft_rocks_testkit::{scratch, until_blocking};
+use raft_rocks_testkit::{scratch, settle, until_blocking};
 
 const FAMILY: &str = "application";
 const LOG_MIB: u64 = 32;
 
 fn options() -> StoreOptions {
     unsynced().with_column_families([FAMILY])
-}
-
-fn settle(store: &RaftStore) {
-    let wait = WaitForCompactOptions::default();
-    store.raw_database().wait_for_compact(&wait).unwrap();
 }
 
 /// Returns a store whose groups share their tables.

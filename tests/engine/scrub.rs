@@ -4,11 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::{database_dir, entries, unsynced};
-use raft_rocks::rocksdb::{
-    BottommostLevelCompaction, CompactOptions, DB, Options, WaitForCompactOptions,
-};
+use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions, DB, Options};
 use raft_rocks::{RaftMachineStorage, RaftStore, ScrubPosition, StoreOptions};
-use raft_rocks_testkit::{DEADLINE, until_blocking};
+use raft_rocks_testkit::{DEADLINE, settle, until_blocking};
 
 const FAMILY: &str = "application";
 const ROWS: u64 = 1_000;
@@ -117,10 +115,7 @@ fn fill_memtables(storage: &RaftMachineStorage, count: usize) {
         let batch = storage.batch().put(FAMILY, 0_u64.to_be_bytes(), vec![1]);
         let batch = batch.put(FAMILY, ROWS.to_be_bytes(), vec![1; MEMTABLE_BYTES]);
         batch.put_metadata("after the entries", "").write().unwrap();
-        let database = storage.store().raw_database();
-        database
-            .wait_for_compact(&WaitForCompactOptions::default())
-            .unwrap();
+        settle(storage.store());
     }
 }
 

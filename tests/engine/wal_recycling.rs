@@ -12,6 +12,7 @@ use raft_rocks::rocksdb;
 use raft_rocks::{
     CorruptionKind, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions,
 };
+use raft_rocks_testkit::settle;
 
 const HEADER_LEN: usize = 11;
 /// Hard states in the recycled log, each in its own write.
@@ -55,8 +56,7 @@ impl Crashed {
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
             // A log is reused only after the flushes of both families.
-            let database = storage.store().raw_database();
-            database.wait_for_compact(&Default::default()).unwrap();
+            settle(storage.store());
             logs.insert(newest());
         }
         let last_index = storage.last_index().unwrap();
@@ -416,9 +416,7 @@ fn close_leaves_one_empty_log() {
                 }
                 batch.write().unwrap();
             }
-            let wait = rocksdb::WaitForCompactOptions::default();
-            let database = storage.store().raw_database();
-            database.wait_for_compact(&wait).unwrap();
+            settle(storage.store());
             storage.close().unwrap();
             let logs = wal_files(dir.path()).into_iter();
             let lens: Vec<u64> = logs.map(|log| log.metadata().unwrap().len()).collect();

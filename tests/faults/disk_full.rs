@@ -13,10 +13,9 @@ use crate::common::{
 };
 use crate::disk::{Disk, FileSystem};
 use raft::Storage;
-use raft_rocks::rocksdb::WaitForCompactOptions;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::environment::{seed, skip, var};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{settle, until_blocking};
 
 const GROUPS: u64 = 3;
 
@@ -350,8 +349,7 @@ fn on_long_log(mib: u64, check: impl Fn(&Disk, RaftStore)) {
     run_rounds("long log", disk, |disk, _| {
         let store = open_default(disk);
         append_mib(&store.group(0).unwrap(), mib);
-        let wait = WaitForCompactOptions::default();
-        store.raw_database().wait_for_compact(&wait).unwrap();
+        settle(&store);
         disk.fill();
         check(disk, store);
     });

@@ -3,6 +3,7 @@
 //! file. [`model`] checks the engine against a model with random operations.
 
 mod address;
+mod background;
 mod damage;
 pub mod environment;
 mod full_wal;
@@ -17,6 +18,7 @@ mod servers;
 mod wait;
 
 pub use address::free_address;
+pub use background::settle;
 pub use damage::Damage;
 pub use full_wal::fail_wal_writes;
 pub use local::{Faults, LocalNetwork, Traffic};

@@ -1,0 +1,19 @@
+//! The one way for tests to wait for RocksDB's background work.
+
+use raft_rocks::RaftStore;
+use raft_rocks::rocksdb::WaitForCompactOptions;
+
+/// Waits until no flush or compaction is running or due in any column family. Call it
+/// before a test counts, copies, damages or measures the files of an open store.
+///
+/// It does not wait for compactions that the store's own thread has yet to start; poll for their result.
+///
+/// # Panics
+/// The work has failed although the store is not poisoned.
+pub fn settle(store: &RaftStore) {
+    let waited = store
+        .raw_database()
+        .wait_for_compact(&WaitForCompactOptions::default());
+    // RocksDB starts no further work after a failed write.
+    assert!(waited.is_ok() || store.failure().is_some(), "{waited:?}");
+}
