@@ -31,7 +31,7 @@ pub enum Error {
 
     /// The sync marker could not be written or synced after a sync of the log. Whether the write is
     /// on disk is unknown; the store is poisoned.
-    #[error("cannot {op} the sync marker {}: {source}; stop the node, then open the store again", path.display())]
+    #[error("cannot {op} the sync marker {}: {source}; stop the node, drop all handles of the store, then open it again with open_existing", path.display())]
     SyncMarker {
         /// The operation, as a verb.
         op: &'static str,
@@ -81,7 +81,7 @@ pub enum Error {
     /// acknowledged until the store is opened again: after a failed fsync the kernel may drop the
     /// dirty pages and report success the next time ("fsyncgate").
     #[error(
-        "the store refuses writes after an earlier failure: {cause}; stop the node, then open the store again with open_existing"
+        "the store refuses writes after an earlier failure: {cause}; stop the node, drop all handles of the store, then open it again with open_existing"
     )]
     Poisoned {
         /// The first failure.
@@ -273,7 +273,8 @@ pub enum Error {
     /// a `Ready`. A leader may have counted these entries as replicated.
     #[error(
         "the log contains entry {index} already, and the write would delete the later ones up to {last}; \
-         store a snapshot of this node with create_snapshot, skip stored entries, or add Batch::truncate"
+         store a snapshot of this node with create_snapshot, or skip stored entries; add Batch::truncate only if \
+         the node has not acknowledged the later ones"
     )]
     AlreadyInLog {
         /// The index of the snapshot, or of the write's last entry.
@@ -296,7 +297,7 @@ pub enum Error {
 
     /// The term of a hard state is lower than the stored one.
     #[error(
-        "outdated hard state: term {term} is lower than the stored term {current}; keep the stored hard state"
+        "outdated hard state: term {term} is lower than the stored term {current}; drop the node and its unsent messages, and start it again from the store"
     )]
     HardStateOutOfDate {
         /// The term to be stored.
@@ -307,7 +308,7 @@ pub enum Error {
 
     /// A hard state changes the vote of its term.
     #[error(
-        "second vote in term {term}: for node {vote}, after a vote for node {voted_for}; keep the first vote"
+        "second vote in term {term}: for node {vote}, after a vote for node {voted_for}; drop the node and its unsent messages, and start it again from the store"
     )]
     AlreadyVoted {
         /// The term.
@@ -321,7 +322,7 @@ pub enum Error {
     /// An applied index is lower than the stored one: a snapshot was installed in the meantime,
     /// or a state machine is older than the store.
     #[error(
-        "outdated applied index {applied}: the store is at {current}; do not record it, and bring the state machine to {current} with the stored snapshot and entries"
+        "outdated applied index {applied}: the store is at {current}; do not record it, and bring the state machine to {current} with the stored snapshot and entries, or replace the node if they are compacted"
     )]
     AppliedOutOfDate {
         /// The index to be stored.
@@ -330,9 +331,22 @@ pub enum Error {
         current: u64,
     },
 
+    /// An applied index without a configuration would pass a configuration change. A restarted node
+    /// would never apply that change, and would count votes with the old members.
+    #[error(
+        "applied index {applied} skips the configuration change at {change}; pass that entry to apply_conf_change, \
+         and record the index with the result in Batch::conf_state or set_conf_state"
+    )]
+    ConfChangeSkipped {
+        /// The index to be stored.
+        applied: u64,
+        /// The index of the first change after the stored applied index.
+        change: u64,
+    },
+
     /// A write would make a group's bounds, states and snapshot inconsistent.
     #[error(
-        "inconsistent write: expected {expected}, found {found}; write related changes in one batch"
+        "inconsistent write: expected {expected}, found {found}; do not truncate committed entries"
     )]
     Inconsistent {
         /// The invariant.
@@ -408,7 +422,8 @@ pub enum Error {
 
     /// The application's column family does not exist or holds the raft records.
     #[error(
-        "column family {family:?} does not belong to the application; add it to StoreOptions::column_families"
+        "column family {family:?} does not belong to the application; use a name other than those of the \
+         store's families, and list it in StoreOptions::column_families or create it in the database of with_db"
     )]
     ColumnFamily {
         /// The column family.
@@ -428,7 +443,8 @@ pub enum Error {
     /// no snapshot covers.
     #[error(
         "cannot compact to {to}: applied index {applied}, snapshot index {snapshot}; apply the \
-         entries and create a snapshot at {} or later, or register a snapshot producer", to.saturating_sub(1)
+         entries up to {}, and then either create a snapshot, or record the applied index and register a \
+         snapshot producer", to.saturating_sub(1)
     )]
     CompactUnsafe {
         /// The requested first index.
@@ -447,7 +463,9 @@ pub enum Error {
     },
 
     /// The group was destroyed while a handle or a staged snapshot of it was held.
-    #[error("group {group} was destroyed; drop this handle and open the group again")]
+    #[error(
+        "group {group} was destroyed; drop this handle; the group opens again without its log and its vote, so start a node on it only under a new id"
+    )]
     GroupDestroyed {
         /// The group.
         group: u64,
@@ -667,6 +685,7 @@ impl Error {
             | Error::HardStateOutOfDate { .. }
             | Error::AlreadyVoted { .. }
             | Error::AppliedOutOfDate { .. }
+            | Error::ConfChangeSkipped { .. }
             | Error::Inconsistent { .. }
             | Error::SnapshotOutOfDate { .. }
             | Error::InvalidSnapshot { .. }

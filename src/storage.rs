@@ -307,14 +307,14 @@ impl RaftMachineStorage {
     /// # use std::sync::mpsc;
     /// # let dir = tempfile::tempdir()?;
     /// # let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
-    /// # storage.initialize_with_conf_state((vec![1], vec![]))?;
-    /// # let config = Config { id: 1, ..Default::default() };
+    /// # storage.bootstrap((vec![1], vec![]), b"")?;
+    /// # let config = Config { id: 1, applied: 1, ..Default::default() };
     /// # let logger = slog::Logger::root(slog::Discard, slog::o!());
     /// # let mut node = RawNode::new(&config, storage.clone(), &logger)?;
     /// let (persisted, reports) = mpsc::channel();
     /// node.campaign()?;
     /// let mut ready = node.ready();
-    /// // (send ready.take_messages(), apply ready.take_committed_entries() here)
+    /// // (examples/recipes/pipeline.rs also sends the other messages, and applies entries)
     /// let number = ready.number();
     /// let messages = ready.take_persisted_messages();
     /// storage.submit_ready(&ready, move |result| {
@@ -378,16 +378,18 @@ impl RaftMachineStorage {
 
     /// Stores the configuration and the applied index it belongs to. An applied index that is
     /// stored apart from the state machine's data can be ahead of it after a crash: write both in
-    /// one [`batch`](Self::batch).
+    /// one [`batch`](Self::batch). After a change that raft-rs or the application has rejected, pass the
+    /// unchanged configuration.
     ///
     /// # Errors
-    /// As [`set_applied`](Self::set_applied).
+    /// [`Error::AppliedOutOfDate`]: the index would decrease. [`Error::Unavailable`]: it is past the
+    /// log. Nothing was written.
     pub fn set_conf_state(&self, conf_state: &ConfState, applied: u64) -> Result<()> {
         self.batch().conf_state(conf_state, applied).write()
     }
 
-    /// Raises the stored commit to `index`, or does nothing for a lower one. A node need not call
-    /// it: the next hard state has the commit.
+    /// Raises the stored commit to `index`, or does nothing for a lower one. A node that uses
+    /// [`write_ready`](Self::write_ready) need not call it.
     ///
     /// # Errors
     /// [`Error::Unavailable`]: `index` is past the log. Nothing was written.
@@ -400,7 +402,8 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// [`Error::AppliedOutOfDate`]: the index would decrease. [`Error::Unavailable`]: it is past the
-    /// log. Nothing was written.
+    /// log. [`Error::ConfChangeSkipped`]: the entries include a configuration change, which needs
+    /// [`set_conf_state`](Self::set_conf_state). Nothing was written.
     pub fn set_applied(&self, index: u64) -> Result<()> {
         self.batch().applied_index(index).write()
     }

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use raft::eraftpb::{Entry, SnapshotMetadata};
+use raft::eraftpb::{Entry, EntryType, SnapshotMetadata};
 use smallvec::SmallVec;
 
 use self::ready::Expectations;
@@ -403,6 +403,11 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
     }
 }
 
+#[inline]
+fn is_conf_change(entry: &Entry) -> bool {
+    entry.get_entry_type() != EntryType::EntryNormal
+}
+
 struct Draft<'a> {
     db: &'a Db,
     group: u64,
@@ -439,11 +444,11 @@ impl Draft<'_> {
         if let Some(commit) = write.commit {
             self.raise_commit(commit)?;
         }
+        if write.is_ready && self.next.unapplied_changes.last() > Some(&self.kept_last) {
+            self.commit_earlier_changes()?;
+        }
         if let Some((conf_state, applied)) = &rest.conf_state {
-            self.set_applied(*applied)?;
-            if *self.next.conf_state != **conf_state {
-                self.next.conf_state = conf_state.clone().into();
-            }
+            self.set_conf_state(conf_state, *applied)?;
         }
         if let Some(applied) = rest.applied {
             self.set_applied(applied)?;
@@ -502,6 +507,7 @@ impl Draft<'_> {
         }
         next.hard_state.commit = record.index;
         next.applied = record.index;
+        next.unapplied_changes.clear();
         next.conf_state = Arc::new(record.conf_state.clone());
         next.snapshot = Some(Arc::new(record));
         self.installed = true;
@@ -517,10 +523,15 @@ impl Draft<'_> {
             return Err(Error::Compacted { index: from, first });
         }
         if from <= self.next.last_index() {
-            self.next.terms.truncate_suffix(from - 1);
-            self.kept_last = self.kept_last.min(from - 1);
+            self.keep_up_to(from - 1);
         }
         Ok(())
+    }
+
+    fn keep_up_to(&mut self, last: u64) {
+        self.next.terms.truncate_suffix(last);
+        self.next.unapplied_changes.retain(|index| *index <= last);
+        self.kept_last = self.kept_last.min(last);
     }
 
     fn append(&mut self, entries: &[Entry]) -> Result<()> {
@@ -529,8 +540,7 @@ impl Draft<'_> {
         };
         self.check_follows(first.index)?;
         self.check_keeps_committed(entries)?;
-        self.next.terms.truncate_suffix(first.index - 1);
-        self.kept_last = self.kept_last.min(first.index - 1);
+        self.keep_up_to(first.index - 1);
 
         let mut key = self.db.put_key(&keys::entry_buf(self.group, first.index));
         let mut places = Places::with_capacity(entries.len());
@@ -548,6 +558,9 @@ impl Draft<'_> {
                     term: entry.term,
                     previous: last_term,
                 });
+            }
+            if is_conf_change(entry) && entry.index > self.next.applied {
+                self.next.unapplied_changes.push(entry.index);
             }
             key.set_index(entry.index);
             let compressed = self.db.compress(entry);
@@ -622,6 +635,25 @@ impl Draft<'_> {
         Ok(())
     }
 
+    /// Commits all configuration changes but the last: a leader appends one only after it has applied the
+    /// previous one (`Raft::step_leader` of raft-rs 0.7). That commit may have been in a `LightReady` alone,
+    /// and a node that restarts without it could be elected by outdated voters (rule 16).
+    fn commit_earlier_changes(&mut self) -> Result<()> {
+        match self.next.unapplied_changes[..] {
+            [.., previous, _] => self.raise_commit(previous),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sets the applied index together with the result of the configuration changes up to it (rule 14).
+    fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
+        self.next.unapplied_changes.retain(|index| *index > applied);
+        if *self.next.conf_state != *conf_state {
+            self.next.conf_state = Arc::new(conf_state.clone());
+        }
+        self.set_applied(applied)
+    }
+
     /// Sets the applied index, and raises the commit index to it if necessary (rule 13).
     fn set_applied(&mut self, applied: u64) -> Result<()> {
         if applied < self.next.applied {
@@ -629,6 +661,11 @@ impl Draft<'_> {
             return Err(Error::AppliedOutOfDate { applied, current });
         }
         self.raise_commit(applied)?;
+        if let Some(&change) = self.next.unapplied_changes.first()
+            && change <= applied
+        {
+            return Err(Error::ConfChangeSkipped { applied, change });
+        }
         self.next.applied = applied;
         Ok(())
     }
@@ -657,8 +694,7 @@ impl Draft<'_> {
         }
         if record.index >= self.next.applied {
             // The application had applied these entries when it took the snapshot.
-            self.set_applied(record.index)?;
-            self.next.conf_state = Arc::new(record.conf_state.clone());
+            self.set_conf_state(&record.conf_state, record.index)?;
         }
         self.next.snapshot = Some(Arc::new(record));
         Ok(())

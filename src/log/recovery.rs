@@ -7,6 +7,8 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
+use raft::eraftpb::EntryType;
+
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
@@ -25,6 +27,12 @@ use crate::rocks::db::Db;
 pub(crate) enum Depth {
     Full,
     Quick,
+}
+
+/// The terms of a log, and the indexes of the configuration changes among the entries that were read.
+struct Scanned {
+    terms: TermIndex,
+    changes: Vec<u64>,
 }
 
 /// Loads the state of a group, which is empty if the group has no records.
@@ -79,7 +87,7 @@ pub(crate) fn load_despite_damage(
 fn load_with(
     db: &Db,
     group: u64,
-    read_terms: impl FnOnce(TermIndex, &LastIndex, u64) -> Result<TermIndex>,
+    read_terms: impl FnOnce(TermIndex, &LastIndex, u64) -> Result<Scanned>,
 ) -> Result<GroupState> {
     let Some(first) = read::<FirstIndex>(db, group)? else {
         check_absent(db, group)?;
@@ -100,9 +108,12 @@ fn load_with(
     }
     hard_state.commit = hard_state.commit.max(last.commit);
     let before = TermIndex::new(first.truncated_index, first.truncated_term);
+    let Scanned { terms, mut changes } = read_terms(before, &last, applied.applied)?;
+    changes.retain(|index| *index > applied.applied);
     let state = GroupState {
         creation_id: Some(applied.creation_id.unwrap_or_default()),
-        terms: read_terms(before, &last, applied.applied)?,
+        terms,
+        unapplied_changes: changes,
         hard_state,
         conf_state: Arc::new(applied.conf_state),
         applied: applied.applied,
@@ -227,11 +238,12 @@ fn scan_log(
     known: TermIndex,
     last: &LastIndex,
     term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
-) -> Result<TermIndex> {
+) -> Result<Scanned> {
     let mut log = LogScan {
         group,
         last,
         terms: known,
+        changes: Vec::new(),
         term_of,
     };
     let end = keys::entries_end(group);
@@ -250,7 +262,8 @@ fn scan_log(
         log.push(Err(missing))?;
     }
     check_last_term(group, last, log.terms.last_term())?;
-    Ok(log.terms)
+    let LogScan { terms, changes, .. } = log;
+    Ok(Scanned { terms, changes })
 }
 
 /// The entries that a scan has read.
@@ -258,6 +271,7 @@ struct LogScan<'a, F> {
     group: u64,
     last: &'a LastIndex,
     terms: TermIndex,
+    changes: Vec<u64>,
     term_of: F,
 }
 
@@ -270,7 +284,14 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
         while self.terms.last() < self.last.last_index {
             let expected = self.terms.last() + 1;
             if found == Some(expected) {
-                self.push(term_in(self.group, expected, value))?;
+                let entry = verify_entry(self.group, expected, value);
+                if entry
+                    .as_ref()
+                    .is_ok_and(|entry| entry.entry_type != EntryType::EntryNormal)
+                {
+                    self.changes.push(expected);
+                }
+                self.push(entry.map(|entry| entry.term))?;
                 return Ok(ControlFlow::Continue(()));
             }
             let missing = missing_entry(self.group, expected, &keys::display(key));
@@ -306,20 +327,15 @@ fn is_unreadable(error: &Error) -> bool {
 /// Reads the term of one entry.
 fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
     match db.get(&keys::entry(group, index))? {
-        Some(bytes) => term_in(group, index, &bytes),
+        Some(bytes) => Ok(verify_entry(group, index, &bytes)?.term),
         None => Err(missing_entry(group, index, "none")),
     }
 }
 
-/// Verifies an entry and returns its term.
-fn term_in(group: u64, index: u64, bytes: &[u8]) -> Result<u64> {
-    match record::view_entry(group, index, bytes) {
-        Ok(view) => Ok(view.term),
-        Err(damage) => Err(damage.at(
-            CorruptionKind::Entry,
-            keys::display(&keys::entry(group, index)),
-        )),
-    }
+fn verify_entry(group: u64, index: u64, bytes: &[u8]) -> Result<record::EntryView<'_>> {
+    let key = || keys::display(&keys::entry(group, index));
+    record::view_entry(group, index, bytes)
+        .map_err(|damage| damage.at(CorruptionKind::Entry, key()))
 }
 
 fn past_the_end(key: &[u8], last: &LastIndex) -> Error {

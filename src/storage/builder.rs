@@ -58,7 +58,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds the snapshot, the entries and the hard state of a `Ready`. After `take_entries`, add the taken
-    /// ones with [`entries`](Batch::entries).
+    /// ones with [`entries`](Batch::entries). A configuration change among the entries proves that the previous
+    /// one is committed, so the write raises the stored commit index to that one.
     ///
     /// The write fails with [`Error::IncompleteReady`] if the `Ready` shows that entries are missing. The store
     /// cannot notice that if the `Ready` also has a snapshot, a new term or a vote, and its response was taken
@@ -139,7 +140,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Records the applied index.
+    /// Records the applied index. The write fails with [`Error::ConfChangeSkipped`] if the index passes a
+    /// configuration change that no [`conf_state`](Batch::conf_state) covers.
     pub fn applied_index(mut self, index: u64) -> Self {
         self.write.rest().applied = Some(index);
         self

@@ -2,23 +2,25 @@
 
 use std::sync::{Arc, mpsc};
 
-use raft::Storage;
-use raft::eraftpb::{ConfChange, ConfChangeType, ConfState, EntryType, Message, MessageType};
-use raft_rocks::{Error, RaftMachineStorage, RaftMessage, SnapshotRequest};
+use raft::eraftpb::{
+    ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType,
+};
+use raft::{RawNode, Storage};
+use raft_rocks::{Error, RaftMachineStorage, RaftMessage, SnapshotRequest, VerifyOnOpen};
 use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
 
-use crate::common::{conf_state, entries, hard_state, snapshot, start_node, unsynced};
+use crate::common::{conf_state, entries, entry, hard_state, snapshot, start_node, unsynced};
 use crate::scenarios::cluster::{Cluster, count};
 
-fn empty() -> (TempDir, RaftMachineStorage) {
+pub fn empty() -> (TempDir, RaftMachineStorage) {
     let dir = scratch().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     (dir, storage)
 }
 
 /// Returns a member of three with committed entries of term 2 up to index 10.
-fn member() -> (TempDir, RaftMachineStorage) {
+pub fn member() -> (TempDir, RaftMachineStorage) {
     let (dir, storage) = empty();
     storage.bootstrap(([1, 2, 3], []), b"initial").unwrap();
     storage.append(&entries(2..11, 2)).unwrap();
@@ -157,26 +159,71 @@ fn applying_the_stored_snapshot_changes_nothing() {
     }
 }
 
-/// Obligation 5 for data elsewhere, which has reached entry 11 before the store has recorded it.
-#[test]
-fn restart_behind_the_data_returns_the_configuration_change_again() {
-    let (_dir, storage) = member();
-    storage.set_applied(10).unwrap();
-    let (mut change, mut added) = (ConfChange::default(), entries(11..12, 2));
-    change.node_id = 4;
-    added[0].set_entry_type(EntryType::EntryConfChange);
-    added[0].data = change.to_bytes().unwrap().into();
-    storage
-        .batch()
-        .entries(&added)
-        .commit_index(11)
-        .write()
-        .unwrap();
+/// Returns the addition of a voter as a change, and as an entry of term 2.
+fn addition(index: u64, id: u64) -> (ConfChange, Entry) {
+    let mut change = ConfChange::default();
+    change.node_id = id;
+    let mut entry = entry(index, 2, change.to_bytes().unwrap());
+    entry.set_entry_type(EntryType::EntryConfChange);
+    (change, entry)
+}
 
+/// Data outside the store had reached entry 11 before a crash. The start recorded that index, and the
+/// voters stayed 1, 2 and 3.
+#[test]
+fn applied_index_does_not_skip_a_configuration_change() {
+    let (dir, mut storage) = member();
+    storage.set_applied(10).unwrap();
+    let (change, added) = addition(11, 4);
+    storage.append(&[added.clone(), entry(12, 2, "")]).unwrap();
+    storage.set_commit(11).unwrap();
+    let mut quick = unsynced();
+    quick.verify = VerifyOnOpen::Quick;
+    for options in [unsynced(), quick, unsynced()] {
+        let outdated = storage.batch().conf_state(&storage.conf_state(), 10);
+        for refused in [storage.set_applied(11), outdated.applied_index(12).write()] {
+            assert!(
+                matches!(refused, Err(Error::ConfChangeSkipped { change: 11, .. })),
+                "{refused:?}"
+            );
+        }
+        storage.close().unwrap();
+        storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    }
+
+    // The remedy in the error text.
     let mut node = start_node(2, &storage).unwrap();
-    let ready = node.ready();
-    assert_eq!(ready.committed_entries(), &added);
+    assert_eq!(node.ready().committed_entries(), &[added]);
     let members = node.apply_conf_change(&change).unwrap();
     storage.set_conf_state(&members, 11).unwrap();
+    storage.set_applied(12).unwrap();
     assert_eq!(storage.conf_state().voters.len(), 4);
+}
+
+/// A leader with its data in memory learned each commit from a `LightReady`, and stored none. After a restart it
+/// was the only voter again.
+#[test]
+fn ready_with_a_configuration_change_commits_the_previous_one() {
+    let (_dir, storage) = empty();
+    storage.bootstrap(([1], []), b"").unwrap();
+    let mut node = start_node(1, &storage).unwrap();
+    let persist = |node: &mut RawNode<_>| {
+        let ready = node.ready();
+        storage.write_ready(&ready).unwrap();
+        node.advance(ready);
+        node.advance_apply();
+    };
+    node.campaign().unwrap();
+    persist(&mut node);
+    let (first, second) = (addition(3, 2).0, addition(4, 3).0);
+    node.propose_conf_change(vec![], first.clone()).unwrap();
+    persist(&mut node);
+    assert_eq!(storage.hard_state().commit, 1);
+    node.apply_conf_change(&first).unwrap();
+    node.propose_conf_change(vec![], second).unwrap();
+    persist(&mut node);
+    assert_eq!(
+        (storage.hard_state().commit, storage.last_index()),
+        (3, Ok(4))
+    );
 }

@@ -72,6 +72,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error::HardStateOutOfDate { term: 2, current: 3 }, NOTHING),
         (Error::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }, NOTHING),
         (Error::AppliedOutOfDate { applied: 4, current: 9 }, NOTHING),
+        (Error::ConfChangeSkipped { applied: 12, change: 11 }, NOTHING),
         (Error::Inconsistent { expected: text("commit in 0..=4"), found: text("commit 5") }, NOTHING),
         (Error::SnapshotOutOfDate { index: 4, current: 8 }, NOTHING),
         (Error::InvalidSnapshot { index: 0, term: 0 }, NOTHING),

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use super::{Effect, INDEX_MAX, Staged, Sync, Write};
+use super::{Effect, INDEX_MAX, Staged, Sync, Write, is_conf_change};
 use crate::format::keys::{self, Meta};
 use crate::format::record::{self, EncodedLastIndex, LastIndex};
 use crate::format::write_batch::{BatchEncoder, PutKey};
@@ -55,8 +55,8 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LastInd
     extends.then_some(end)
 }
 
-/// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of another term, or to be
-/// compressed.
+/// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of another term, a
+/// configuration change, or to be compressed.
 #[inline]
 pub(crate) fn stage(
     db: &Db,
@@ -72,7 +72,10 @@ pub(crate) fn stage(
     for entry in entries {
         let len = record::entry_len(entry, None);
         index = index.checked_add(1)?;
-        if (entry.index, entry.term) != (index, end.last_term) || db.compresses(entry) {
+        if (entry.index, entry.term) != (index, end.last_term)
+            || is_conf_change(entry)
+            || db.compresses(entry)
+        {
             return None;
         }
         check_len("record", len).ok()?;

@@ -265,12 +265,7 @@ impl LogStore for DurableLog {
         Ok(())
     }
 
-    fn record_applied(
-        &self,
-        applied: u64,
-        conf_state: Option<&ConfState>,
-        writes: &Writes,
-    ) -> Result<()> {
+    fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
         self.check()?;
         self.storage.record_applied(applied, conf_state, writes)
     }

@@ -102,7 +102,7 @@ struct LogWrite {
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
     commit: u64,
-    applied: Option<(u64, Option<ConfState>)>,
+    applied: Option<(u64, ConfState)>,
     create: Option<Stored>,
     compact: Option<u64>,
     writes: Writes,
@@ -165,12 +165,12 @@ impl Image {
         }
         self.hard_state.commit = self.hard_state.commit.max(change.commit);
         if let Some((applied, conf_state)) = &change.applied {
-            self.set_applied(*applied, conf_state.as_ref());
+            self.set_applied(*applied, conf_state);
         }
         if let Some(stored) = &change.create {
             let metadata = &stored.metadata;
             if metadata.index > self.applied {
-                self.set_applied(metadata.index, Some(metadata.get_conf_state()));
+                self.set_applied(metadata.index, metadata.get_conf_state());
             }
             self.snapshot = Some(stored.clone());
         }
@@ -186,12 +186,10 @@ impl Image {
         }
     }
 
-    fn set_applied(&mut self, applied: u64, conf_state: Option<&ConfState>) {
+    fn set_applied(&mut self, applied: u64, conf_state: &ConfState) {
         self.applied = applied;
         self.hard_state.commit = self.hard_state.commit.max(applied);
-        if let Some(conf_state) = conf_state {
-            self.conf_state = conf_state.clone();
-        }
+        self.conf_state = conf_state.clone();
     }
 
     fn compact(&mut self, to: u64) {
@@ -489,18 +487,13 @@ impl LogStore for MemoryLog {
         self.submit(change, Some(Box::new(on_durable)))
     }
 
-    fn record_applied(
-        &self,
-        applied: u64,
-        conf_state: Option<&ConfState>,
-        writes: &Writes,
-    ) -> Result<()> {
+    fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
         let current = self.inner.lock().image.applied;
         if applied < current {
             return Err(Error::AppliedOutOfDate { applied, current });
         }
         let change = LogWrite {
-            applied: Some((applied, conf_state.cloned())),
+            applied: Some((applied, conf_state.clone())),
             writes: writes.clone(),
             ..LogWrite::default()
         };

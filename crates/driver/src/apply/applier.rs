@@ -347,7 +347,8 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         mut writes: Writes,
     ) -> Result<bool> {
         self.put_records(applied, changed.map(|changed| &changed.1), &mut writes);
-        let conf_state = changed.map(|changed| &changed.0);
+        // The store also needs the configuration after a refused change.
+        let conf_state = changed.map_or(&self.conf_state, |changed| &changed.0);
         match self.store.record_applied(applied, conf_state, &writes) {
             Ok(()) => Ok(true),
             Err(raft_rocks::Error::AppliedOutOfDate { .. }) => Ok(false),

@@ -85,15 +85,10 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()>;
 
-    /// Records the machine's applied index, the configuration if it has changed, and `writes` in
+    /// Records the machine's applied index, the configuration at this index, and `writes` in
     /// one atomic write, without waiting for a sync. Also raises the stored commit to it: raft-rs
     /// panics if a node starts with a lower one.
-    fn record_applied(
-        &self,
-        applied: u64,
-        conf_state: Option<&ConfState>,
-        writes: &Writes,
-    ) -> Result<()>;
+    fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()>;
 
     /// Writes keys, synced.
     fn write(&self, writes: &Writes) -> Result<()>;
@@ -200,16 +195,8 @@ impl LogStore for RaftMachineStorage {
         batch.submit_unbounded(on_durable)
     }
 
-    fn record_applied(
-        &self,
-        applied: u64,
-        conf_state: Option<&ConfState>,
-        writes: &Writes,
-    ) -> Result<()> {
-        let batch = match conf_state {
-            Some(conf_state) => self.batch().conf_state(conf_state, applied),
-            None => self.batch().applied_index(applied),
-        };
+    fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
+        let batch = self.batch().conf_state(conf_state, applied);
         with_writes(batch, self, writes).write_unsynced()
     }
 

@@ -69,7 +69,8 @@ async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
 #[test]
 fn memory_log_starts_a_node_like_the_engine() {
     let log = MemoryLog::with_held_syncs([1; 16]);
-    log.record_applied(0, None, &Writes::default()).unwrap();
+    log.record_applied(0, &Default::default(), &Writes::default())
+        .unwrap();
     log.initial_state().unwrap();
     assert_eq!(log.unsynced(), 0);
     log.fail();

@@ -112,12 +112,7 @@ impl LogStore for SlowStore {
         LogStore::submit_ready(&self.inner, ready, commit, staged, on_durable)
     }
 
-    fn record_applied(
-        &self,
-        applied: u64,
-        conf_state: Option<&ConfState>,
-        writes: &Writes,
-    ) -> Result<()> {
+    fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
         self.inner.record_applied(applied, conf_state, writes)
     }
 

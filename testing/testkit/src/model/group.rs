@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 
 use raft_rocks::Error;
 
@@ -18,6 +18,7 @@ pub(super) enum Refusal {
     HardStateOutOfDate,
     AlreadyVoted,
     AppliedOutOfDate,
+    ConfChangeSkipped,
     Inconsistent,
     InvalidSnapshot,
     SnapshotPayloadMismatch,
@@ -40,6 +41,7 @@ impl Refusal {
             Error::HardStateOutOfDate { .. } => Some(Refusal::HardStateOutOfDate),
             Error::AlreadyVoted { .. } => Some(Refusal::AlreadyVoted),
             Error::AppliedOutOfDate { .. } => Some(Refusal::AppliedOutOfDate),
+            Error::ConfChangeSkipped { .. } => Some(Refusal::ConfChangeSkipped),
             Error::Inconsistent { .. } => Some(Refusal::Inconsistent),
             Error::InvalidSnapshot { .. } => Some(Refusal::InvalidSnapshot),
             Error::SnapshotPayloadMismatch => Some(Refusal::SnapshotPayloadMismatch),
@@ -217,16 +219,23 @@ impl Group {
     }
 
     pub(super) fn set_applied(&mut self, applied: u64) -> Outcome {
+        let passed = self.entries(self.applied + 1, applied.saturating_add(1));
+        self.set_conf_state(&self.conf_state.clone(), applied)?;
+        if passed
+            .iter()
+            .any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
+        {
+            return Err(Refusal::ConfChangeSkipped);
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Outcome {
         if applied < self.applied {
             return Err(Refusal::AppliedOutOfDate);
         }
         self.set_commit(applied)?;
         self.applied = applied;
-        Ok(())
-    }
-
-    pub(super) fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Outcome {
-        self.set_applied(applied)?;
         self.conf_state = conf_state.clone();
         Ok(())
     }

@@ -165,9 +165,8 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         if self.is_shared() {
             self.put_records(self.applied, Some(&self.membership), &mut writes);
         }
-        let conf_state = Some(&self.conf_state);
         self.store
-            .record_applied(self.applied, conf_state, &writes)?;
+            .record_applied(self.applied, &self.conf_state, &writes)?;
         Ok(self.store.sync()?)
     }
 }
