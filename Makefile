@@ -20,6 +20,7 @@ PROST_TESTS := --lib --test conformance --test engine --test driver --test scrip
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys peer_frames resp storage_ops transactions
 CRASH_ROUNDS ?= 160
+CLUSTER_SEEDS ?= 2000
 IMPORT_SEEDS ?= 300
 CARGO_TARGET_DIR ?= target
 NEMESIS_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-nemesis
@@ -76,9 +77,11 @@ fuzz: setup ## Runs each fuzz target for FUZZ_SECONDS (60); stops at the first f
 	@scripts/setup fuzz
 	@scripts/fuzz $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 
-sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--seeds 100"), 50 on a RAM disk
+sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--seeds 100"), 50 on a RAM disk, CLUSTER_SEEDS of plain nodes
 	@$(STAGE) "simulation" cargo run --release $(LOCKED) --package raft-rocks-sim -- $(or $(SIM),--seeds 10000)
 	@$(STAGE) "simulation on the durable store" cargo run --release $(LOCKED) --package raft-rocks-sim -- --seeds 50 --durable /dev/shm
+	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) cargo test --workspace $(FEATURES) \
+		--test engine recipes_survive -- --nocapture
 
 nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")
 	@$(STAGE) "nemesis: clusters under faults" $(NEMESIS_PROGRAM) run $(NEMESIS)

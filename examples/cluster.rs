@@ -5,7 +5,8 @@
 //! them, and reads every acknowledged write from each node.
 //!
 //! The members are fixed, all connections are trusted, and a snapshot is one message.
-//! `raft-rocks-driver` and `raft-rocks-grpc` have none of these limits.
+//! `raft-rocks-driver` and `raft-rocks-grpc` have none of these limits, and `examples/recipes` shows changes
+//! of the members.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -17,7 +18,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use raft_rocks::raft::eraftpb::{ConfState, Entry, Message, MessageType};
+use raft_rocks::raft::eraftpb::{Entry, Message, MessageType};
 use raft_rocks::raft::{Config, RawNode, SnapshotStatus};
 use raft_rocks::{RaftMachineStorage, RaftMessage, StoreOptions};
 
@@ -53,13 +54,9 @@ struct Node {
 impl Node {
     /// Opens node `id` in `dir`. The members have the ids from 1 on, in the order of `addresses`.
     fn open(id: u64, dir: &Path, addresses: &[SocketAddr]) -> Result<Node> {
-        let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
+        // A node that has lost its directory must not return under its id.
+        let storage = RaftMachineStorage::open_existing(dir, StoreOptions::default())?;
         let members = (1..).zip(addresses);
-        if storage.conf_state() == ConfState::default() {
-            // Only for the founders of a new cluster. A node that has lost its directory must not return under its id.
-            let voters: Vec<u64> = members.clone().map(|(id, _)| id).collect();
-            storage.bootstrap((voters, vec![]), b"")?;
-        }
         let config = Config {
             applied: storage.applied_index(),
             max_size_per_msg: 1 << 20,
@@ -117,7 +114,7 @@ impl Node {
     /// Handles one Ready. Raft's safety depends on the order of these steps.
     fn handle_ready(&mut self) -> Result<()> {
         let mut ready = self.raft.ready();
-        // 1. A leader sends its entries while it writes them.
+        // 1. A leader sends its entries while it writes them. A sole voter must not do this.
         self.send(ready.take_messages());
         // 2. One atomic write makes snapshot, entries and vote durable.
         self.storage.write_ready(&ready)?;
@@ -313,6 +310,11 @@ fn demonstrate() -> Result<()> {
     };
     let ask = |id, command: String| request(address_of(id, &addresses)?, &command);
 
+    // The founders of a new cluster get their stores once, all with the same voters and state.
+    for id in 1..=3 {
+        let dir = dir.path().join(format!("node-{id}"));
+        RaftMachineStorage::open(dir, StoreOptions::default())?.bootstrap(([1, 2, 3], []), b"")?;
+    }
     let mut nodes = (1..=3).map(start).collect::<Result<HashMap<_, _>>>()?;
     let mut leader = 0;
     for n in 0..100 {

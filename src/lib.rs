@@ -11,18 +11,18 @@
 //! # Example
 //!
 //! ```
-//! use raft::eraftpb::ConfState;
 //! use raft::{Config, RawNode};
 //! use raft_rocks::{RaftMachineStorage, StoreOptions};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
-//! let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
-//! # let is_founder = true;
-//! // Only the founders bootstrap, all with the same voters and data. A node that joins starts empty.
-//! if is_founder && storage.conf_state() == ConfState::default() {
+//! # let founds_the_group = true;
+//! // Once, on a command of the operator, and with the same voters and data on each founder.
+//! if founds_the_group {
+//!     let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
 //!     storage.bootstrap((vec![1], vec![]), b"")?;
 //! }
+//! let storage = RaftMachineStorage::open_existing(dir.path(), StoreOptions::default())?;
 //! let mut config = Config::new(1);
 //! config.applied = storage.applied_index();
 //! let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -59,34 +59,32 @@
 //!
 //! # Obligations of the caller
 //!
-//! The store cannot check these obligations. They follow from rules that raft-rs relies on;
-//! `docs/testing.md` lists the rules.
+//! These obligations follow from rules that raft-rs relies on; `docs/testing.md` lists the rules. The
+//! [recipes] are tested code that meets all of them.
 //!
 //! 1. **Order.** Send a Ready's `messages` at any time, but those of a sole voter only after the write:
 //!    it leads before its term is durable. Send the Ready's `persisted_messages` and call
 //!    `advance` only after [`write_ready`](RaftMachineStorage::write_ready) has returned `Ok`.
 //!    Write the Ready even when sending fails.
 //! 2. **Errors.** If a write returns an error with [`is_fatal`](Error::is_fatal), stop sending
-//!    messages, drop the node and the store, and open the store again. Do not retry the write:
-//!    after a failed sync the state on disk is unknown.
-//! 3. **Commit.** Write a Ready also if only its commit index has changed. A node that forgets the
-//!    commit of configuration changes but keeps later entries may elect a leader with the old voters,
-//!    which lacks committed entries. The commit index of a `LightReady` need not be stored, because
-//!    obligation 4 stores those of configuration changes.
-//! 4. **Configurations.** Store the result of `apply_conf_change` with the index of its entry, in
-//!    the same write as the entry's effect on the state machine: [`Batch::conf_state`]. This
-//!    records the index as applied, so for a state machine in memory create a snapshot instead.
-//! 5. **Applied index.** After a restart it must match the data of the state machine:
-//!    - Data in this store: write data and index in one [`batch`](RaftMachineStorage::batch).
-//!    - Data elsewhere: sync the data together with its index, and then record index and
-//!      configuration here. After a restart the data can be ahead, and raft-rs returns these entries
-//!      again: skip their commands, but apply their configuration changes. Do not call `set_applied`
-//!      at start, which would skip the changes too.
-//!    - Data in memory: [`create_snapshot`](RaftMachineStorage::create_snapshot) records the index
-//!      and the configuration. Do not call `set_applied`.
-//!
-//!    In each case set `Config::applied` to [`applied_index`](RaftMachineStorage::applied_index).
-//!    With another value, raft-rs applies entries twice or skips them.
+//!    messages, drop the node and the store, and open the store again. Until then the store refuses
+//!    all writes and each `RawNode::new`, because the state on disk is unknown.
+//! 3. **Commit.** Write entries with `write_ready` or [`Batch::ready`]. The store then records the
+//!    commit of configuration changes itself, as far as a restart needs it. With
+//!    [`append`](RaftMachineStorage::append), also store the commit index of each `Ready` and
+//!    `LightReady`: a node that forgets it may be elected by outdated voters.
+//! 4. **Configurations.** Record the result of `apply_conf_change` together with the applied index:
+//!    with [`Batch::conf_state`], or in a snapshot. The store refuses an applied index that passes a
+//!    configuration change without a configuration ([`Error::ConfChangeSkipped`]).
+//! 5. **Applied index.** Set `Config::applied` to [`applied_index`](RaftMachineStorage::applied_index),
+//!    and never record an index whose data a crash could lose:
+//!    - [Data in this store](recipes#data-in-the-store): write data and index in one
+//!      [`batch`](RaftMachineStorage::batch).
+//!    - [Data elsewhere](recipes#data-elsewhere): sync the data together with its index, and then record
+//!      index and configuration here. After a restart the data can be ahead, and raft-rs returns these
+//!      entries again: skip their commands, but apply their configuration changes.
+//!    - [Data in memory](recipes#data-in-memory): only
+//!      [`create_snapshot`](RaftMachineStorage::create_snapshot) may record index and configuration.
 //! 6. **Snapshots.** Create a snapshot with the index of its data and the configuration *at that
 //!    index*. After a Ready with a snapshot, restore the state machine from it before applying
 //!    later entries. At start, restore the stored snapshot if its index equals the applied index,
@@ -147,6 +145,8 @@ pub mod metrics;
 #[cfg(not(feature = "metrics"))]
 #[path = "metrics/off.rs"]
 mod metrics;
+#[cfg(all(doc, not(doctest)))]
+pub mod recipes;
 mod rocks;
 mod storage;
 mod thread;

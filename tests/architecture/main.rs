@@ -18,9 +18,9 @@ use serde_json::Value;
 
 /// The modules of the engine from the lowest to the highest. A file imports only from its own
 /// module and from lower ones.
-const LEVELS: [&str; 11] = [
+const LEVELS: [&str; 12] = [
     "metrics", "memory", "error", "thread", "config", "format", "files", "rocks", "log", "storage",
-    "tools",
+    "tools", "recipes",
 ];
 
 /// The same for the driver and the server.

@@ -29,8 +29,10 @@ mod metadata;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod open_checks;
+mod plain_cluster;
 mod poison;
 mod quick_open;
+mod remedies;
 mod rocksdb_version;
 mod scenarios;
 mod scrub;

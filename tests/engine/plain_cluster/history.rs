@@ -1,0 +1,188 @@
+//! The events that all nodes have to agree with.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
+use raft::storage::MemStorage;
+use raft::{Config, RawNode, StateRole};
+use raft_rocks::RaftMessage;
+
+use super::recipes::machine::{Counters, Machine, counter_of};
+use super::recipes::node::Node;
+use super::recipes::{RaftMachineStorage, Result};
+
+/// Invariants, each checked with every event:
+/// 1. All nodes apply the same entry at an index.
+/// 2. The data and the configuration of a node are those of all entries up to its applied index.
+/// 3. A term has one leader, and a node votes once in it.
+/// 4. A node sends only durable terms and acknowledgements, and still has them after any stop.
+/// 5. A starting node knows the commit of each configuration change but the last. Otherwise its
+///    majority need not overlap that of the others (`findings/raft-lost-commit.sh`).
+pub struct History {
+    pub entries: BTreeMap<u64, Entry>,
+    /// The configurations, by the index from which they are in force.
+    configurations: BTreeMap<u64, ConfState>,
+    /// A node that only computes the configurations.
+    changer: RawNode<MemStorage>,
+    leaders: BTreeMap<u64, u64>,
+    /// The candidates, by voter and term.
+    votes: BTreeMap<(u64, u64), u64>,
+    /// The highest term in the messages of each node, and the index that it has acknowledged in it.
+    promises: BTreeMap<u64, (u64, u64)>,
+}
+
+fn sorted(mut members: ConfState) -> ConfState {
+    members.voters.sort_unstable();
+    members.learners.sort_unstable();
+    members.voters_outgoing.sort_unstable();
+    members.learners_next.sort_unstable();
+    members
+}
+
+pub fn is_change(entry: &Entry) -> bool {
+    entry.get_entry_type() != EntryType::EntryNormal
+}
+
+impl History {
+    pub fn new(founders: &[u64]) -> Self {
+        let first = ConfState::from((founders.to_vec(), vec![]));
+        let storage = MemStorage::new_with_conf_state(first.clone());
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        History {
+            entries: BTreeMap::new(),
+            configurations: [(0, first)].into(),
+            changer: RawNode::new(&Config::new(u64::MAX), storage, &logger).unwrap(),
+            leaders: BTreeMap::new(),
+            votes: BTreeMap::new(),
+            promises: BTreeMap::new(),
+        }
+    }
+
+    pub fn members_at(&self, index: u64) -> &ConfState {
+        self.configurations.range(..=index).next_back().unwrap().1
+    }
+
+    fn on_applied(&mut self, entry: &Entry) {
+        if let Some(known) = self.entries.insert(entry.index, entry.clone()) {
+            assert!(known == *entry, "two entries at index {}", entry.index);
+            return;
+        }
+        let (changer, data) = (&mut self.changer, &entry.data);
+        let changed = match entry.get_entry_type() {
+            EntryType::EntryNormal => return,
+            EntryType::EntryConfChange => {
+                changer.apply_conf_change(&ConfChange::from_bytes(data).unwrap())
+            }
+            EntryType::EntryConfChangeV2 => {
+                changer.apply_conf_change(&ConfChangeV2::from_bytes(data).unwrap())
+            }
+        };
+        self.configurations
+            .extend(changed.map(|members| (entry.index, sorted(members))));
+    }
+
+    pub fn on_sent(
+        &mut self,
+        id: u64,
+        message: &Message,
+        storage: &raft_rocks::RaftMachineStorage,
+    ) {
+        let (term, mut index) = (message.term, 0);
+        let mut vote = |candidate| {
+            let first = *self.votes.entry((id, term)).or_insert(candidate);
+            assert_eq!(first, candidate, "node {id} votes twice in term {term}");
+        };
+        match message.get_msg_type() {
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => return,
+            MessageType::MsgRequestVote => vote(id),
+            MessageType::MsgRequestVoteResponse if !message.reject => vote(message.to),
+            MessageType::MsgAppendResponse if !message.reject => index = message.index,
+            _ => {}
+        }
+        // A later snapshot or the entries of a later term may have replaced the acknowledged ones.
+        let is_replaced = term < storage.hard_state().term || index < storage.log_range().start;
+        assert!(
+            index <= storage.persisted_index() || is_replaced,
+            "node {id} acknowledges entry {index}, which is not durable"
+        );
+        let promise = self.promises.entry(id).or_default();
+        *promise = (term, index).max(*promise);
+    }
+
+    pub fn check_start(&self, id: u64, storage: &raft_rocks::RaftMachineStorage) {
+        let (state, end) = (storage.hard_state(), storage.log_range().end);
+        let (stored, promise) = ((state.term, end - 1), self.promises.get(&id));
+        assert!(
+            Some(&stored) >= promise,
+            "node {id} has term and index {stored:?}, but has sent {promise:?}"
+        );
+        let uncommitted = storage.read_entries(state.commit + 1..end, None).unwrap();
+        let changes = uncommitted.iter().filter(|entry| is_change(entry)).count();
+        assert!(changes <= 1, "node {id} has {changes} uncommitted changes");
+    }
+
+    pub fn check_role(&mut self, node: &Node) {
+        let raft = &node.raw.raft;
+        if raft.state == StateRole::Leader
+            && raft.raft_log.term(raft.raft_log.persisted) == Ok(raft.term)
+        {
+            let first = *self.leaders.entry(raft.term).or_insert(raft.id);
+            assert_eq!(first, raft.id, "two leaders in term {}", raft.term);
+        }
+    }
+
+    pub fn check_state(&self, node: &Node) {
+        let (raft, storage) = (&node.raw.raft, node.raw.store());
+        let (id, applied) = (raft.id, raft.raft_log.applied);
+        let in_force = (applied, raft.prs().conf().to_conf_state());
+        let stored = (storage.applied_index(), storage.conf_state());
+        for (index, members) in [in_force, stored].into_iter().filter(|at| at.0 > 0) {
+            let expected = self.members_at(index);
+            assert_eq!(
+                &sorted(members),
+                expected,
+                "members of node {id} at {index}"
+            );
+        }
+        let (index, counters) = node.machine.read(storage).unwrap();
+        let mut expected = Counters::new();
+        for name in self
+            .entries
+            .range(..=index)
+            .flat_map(|(_, e)| counter_of(e))
+        {
+            *expected.entry(name).or_default() += 1;
+        }
+        assert!(
+            index >= applied && counters == expected,
+            "data of node {id} at {index}, with {applied} applied"
+        );
+    }
+}
+
+/// A machine that reports its entries.
+pub struct Observed(pub Box<dyn Machine>, pub Rc<RefCell<History>>);
+
+impl Machine for Observed {
+    fn restore(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        self.0.restore(storage)
+    }
+
+    fn apply(
+        &mut self,
+        storage: &RaftMachineStorage,
+        entries: &[Entry],
+        members: &ConfState,
+    ) -> Result<()> {
+        for entry in entries {
+            self.1.borrow_mut().on_applied(entry);
+        }
+        self.0.apply(storage, entries, members)
+    }
+
+    fn read(&self, storage: &RaftMachineStorage) -> Result<(u64, Counters)> {
+        self.0.read(storage)
+    }
+}

@@ -1,0 +1,159 @@
+//! The files of `examples/recipes`, compiled so that a node can stop between any two of its calls.
+//!
+//! The recipes take the store's type and `replace_file` from their parent module. This one gives them
+//! wrappers that pass a [`stop_point`] before each call.
+
+#[path = "../../../examples/recipes/elsewhere.rs"]
+pub mod elsewhere;
+#[path = "../../../examples/recipes/file.rs"]
+mod file;
+#[path = "../../../examples/recipes/in_memory.rs"]
+pub mod in_memory;
+#[path = "../../../examples/recipes/in_store.rs"]
+pub mod in_store;
+#[path = "../../../examples/recipes/machine.rs"]
+pub mod machine;
+#[path = "../../../examples/recipes/node.rs"]
+pub mod node;
+#[path = "../../../examples/recipes/pipeline.rs"]
+pub mod pipeline;
+#[path = "../../../examples/recipes/start.rs"]
+pub mod start;
+
+use std::cell::Cell;
+use std::ops::Deref;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::mpsc;
+
+use raft::eraftpb::{Entry, Snapshot};
+use raft::{GetEntriesContext, RaftState, Ready, Storage};
+use raft_rocks::StoreOptions;
+
+use crate::common::wal_files_in;
+
+pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+thread_local! {
+    /// The number of stop points that the running node still passes.
+    static POINTS_LEFT: Cell<Option<u32>> = const { Cell::new(None) };
+}
+
+struct Stopped;
+
+pub fn stop_point() {
+    if let Some(left) = POINTS_LEFT.take() {
+        let left = left.checked_sub(1);
+        POINTS_LEFT.set(left.or_else(|| resume_unwind(Box::new(Stopped))));
+    }
+}
+
+/// Runs calls of a node, and counts `points` down. Returns `None` if the node has stopped.
+pub fn stoppable<T>(points: &mut Option<u32>, calls: impl FnOnce() -> T) -> Option<T> {
+    POINTS_LEFT.set(*points);
+    let result = catch_unwind(AssertUnwindSafe(calls));
+    *points = POINTS_LEFT.take();
+    match result {
+        Err(panic) if !panic.is::<Stopped>() => resume_unwind(panic),
+        result => result.ok(),
+    }
+}
+
+fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    stop_point();
+    file::replace_file(path, content)
+}
+
+#[derive(Clone)]
+pub struct RaftMachineStorage {
+    pub real: raft_rocks::RaftMachineStorage,
+    /// The number of syncs, and the newest WAL with its length after the last of them.
+    synced: Rc<Cell<Option<(u64, PathBuf, u64)>>>,
+}
+
+impl RaftMachineStorage {
+    fn open(dir: &Path, options: StoreOptions) -> Result<Self> {
+        Ok(raft_rocks::RaftMachineStorage::open(dir, options)?.into())
+    }
+
+    fn open_existing(dir: &Path, options: StoreOptions) -> Result<Self> {
+        Ok(raft_rocks::RaftMachineStorage::open_existing(dir, options)?.into())
+    }
+
+    /// Waits for the callback, so that a seed repeats its run. The node learns the result later.
+    fn submit_ready(
+        &self,
+        ready: &Ready,
+        on_durable: impl FnOnce(raft_rocks::Result<()>),
+    ) -> raft_rocks::Result<()> {
+        let (sender, result) = mpsc::channel();
+        (**self).submit_ready(ready, move |result| sender.send(result).unwrap())?;
+        on_durable(result.recv().unwrap());
+        Ok(())
+    }
+
+    /// Returns the WAL of the last sync, and the length that a power cut leaves of it at least.
+    pub fn synced(&self) -> (PathBuf, u64) {
+        let store = self.real.store();
+        let syncs = store.commit_stats().syncs;
+        let known = self.synced.take().filter(|known| known.0 == syncs);
+        let (_, wal, len) = known.unwrap_or_else(|| {
+            let wal = wal_files_in(store.database().path()).pop().unwrap();
+            let len = wal.metadata().unwrap().len();
+            (syncs, wal, len)
+        });
+        self.synced.set(Some((syncs, wal.clone(), len)));
+        (wal, len)
+    }
+}
+
+impl From<raft_rocks::RaftMachineStorage> for RaftMachineStorage {
+    fn from(real: raft_rocks::RaftMachineStorage) -> Self {
+        let synced = Rc::default();
+        RaftMachineStorage { real, synced }
+    }
+}
+
+impl Deref for RaftMachineStorage {
+    type Target = raft_rocks::RaftMachineStorage;
+
+    fn deref(&self) -> &Self::Target {
+        // The previous call may have synced, and the next one may append to the WAL.
+        self.synced();
+        stop_point();
+        &self.real
+    }
+}
+
+impl Storage for RaftMachineStorage {
+    fn initial_state(&self) -> raft::Result<RaftState> {
+        (**self).initial_state()
+    }
+
+    fn entries(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: impl Into<Option<u64>>,
+        context: GetEntriesContext,
+    ) -> raft::Result<Vec<Entry>> {
+        self.real.entries(low, high, max_size, context)
+    }
+
+    fn term(&self, index: u64) -> raft::Result<u64> {
+        self.real.term(index)
+    }
+
+    fn first_index(&self) -> raft::Result<u64> {
+        self.real.first_index()
+    }
+
+    fn last_index(&self) -> raft::Result<u64> {
+        self.real.last_index()
+    }
+
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        self.real.snapshot(request_index, to)
+    }
+}

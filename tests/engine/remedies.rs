@@ -1,0 +1,210 @@
+//! Each test provokes refused calls, and then does what the texts of their errors say.
+
+use std::io::{Write, read_to_string};
+use std::sync::{Arc, mpsc};
+
+use raft::Storage;
+use raft::eraftpb::{Message, MessageType};
+use raft_rocks::{
+    Error, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, SnapshotPayload, SnapshotRequest,
+    rocksdb,
+};
+use raft_rocks_testkit::scratch;
+
+use crate::common::{conf_state, entries, snapshot, start_node, unsynced};
+use crate::contract::{empty, member};
+
+/// Asserts that a call fails with this variant, and binds its fields.
+macro_rules! refused {
+    ($variant:pat = $call:expr) => {
+        let error = $call.map(drop).unwrap_err();
+        let $variant = error else { panic!("{error}") };
+    };
+}
+
+#[test]
+fn refused_entries_are_written_after_their_remedies() {
+    let (_dir, storage) = member();
+    refused!(Error::Gap { last, first } = storage.append(&entries(13..15, 2)));
+    storage.append(&entries(last + 1..first + 2, 2)).unwrap();
+    refused!(Error::Gap { first, .. } = storage.append(&entries(21..25, 2)));
+    storage
+        .apply_snapshot(&snapshot(first - 1, 2, &[1], ""))
+        .unwrap();
+    let later = entries(first..25, 2);
+    refused!(Error::SyncRequired = storage.batch().entries(&later).write_unsynced());
+    storage
+        .batch()
+        .entries(&later)
+        .commit_index(21)
+        .write()
+        .unwrap();
+
+    refused!(Error::Compacted { first, .. } = storage.read_entries(5..25, None));
+    assert_eq!(storage.read_entries(first..25, None).unwrap(), later);
+    assert_eq!(storage.snapshot(5, 1).unwrap().get_metadata().index, 20);
+
+    refused!(Error::AlreadyInLog { index, .. } = storage.append(&later[..2]));
+    storage
+        .batch()
+        .entries(&later[..2])
+        .truncate(index + 1)
+        .write()
+        .unwrap();
+    refused!(Error::Inconsistent { .. } = storage.batch().truncate(21).write());
+    storage.batch().truncate(22).write().unwrap();
+    assert_eq!(storage.log_range(), 21..22);
+}
+
+/// The errors advised to keep the stored state, but did not say that the node must not send its vote.
+#[test]
+fn node_with_a_refused_vote_starts_again_from_the_store() {
+    for term in [3, 4] {
+        let (_dir, storage) = member();
+        let mut nodes = [(); 2].map(|()| start_node(2, &storage).unwrap());
+        let grants = |node: &mut raft::RawNode<_>, from, term| {
+            let mut request = Message::default();
+            request.set_msg_type(MessageType::MsgRequestVote);
+            (request.from, request.to, request.term) = (from, 2, term);
+            (request.index, request.log_term) = (10, 2);
+            node.step(request).unwrap();
+            let ready = node.ready();
+            let is_granted = ready.persisted_messages().iter().any(|m| !m.reject);
+            storage.write_ready(&ready).map(|()| is_granted)
+        };
+        assert!(grants(&mut nodes[0], 1, 4).unwrap());
+        refused!(
+            (Error::AlreadyVoted { .. } | Error::HardStateOutOfDate { .. }) =
+                grants(&mut nodes[1], 3, term)
+        );
+        drop(nodes);
+        assert!(!grants(&mut start_node(2, &storage).unwrap(), 3, term).unwrap());
+    }
+}
+
+#[test]
+fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
+    let (_dir, storage) = member();
+    let members = storage.conf_state();
+    refused!(Error::CompactUnsafe { to, .. } = storage.compact(4));
+    storage.create_snapshot(to - 1, &members, b"three").unwrap();
+    storage.compact(to).unwrap();
+
+    storage.set_applied(5).unwrap();
+    refused!(Error::AppliedOutOfDate { current, .. } = storage.set_applied(2));
+    let restored = read_to_string(storage.open_snapshot().unwrap().unwrap());
+    assert_eq!(restored.unwrap(), "three");
+    assert_eq!(
+        storage.read_entries(4..current + 1, None).unwrap(),
+        entries(4..6, 2)
+    );
+
+    // The text once offered the producer alone.
+    storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
+    refused!(Error::CompactUnsafe { to, .. } = storage.compact(8));
+    storage.set_applied(to - 1).unwrap();
+    storage.compact(to).unwrap();
+
+    refused!(
+        Error::InvalidSnapshot { index, .. } = storage.apply_snapshot(&snapshot(10, 1, &[1], ""))
+    );
+    storage.create_snapshot(index, &members, b"").unwrap();
+    storage.append(&entries(11..14, 2)).unwrap();
+    refused!(
+        Error::AlreadyInLog { index, .. } = storage.apply_snapshot(&snapshot(11, 2, &[1], ""))
+    );
+    storage.create_snapshot(index, &members, b"").unwrap();
+    refused!(Error::SnapshotOutOfDate { current, .. } = storage.create_snapshot(9, &members, b""));
+    storage.create_snapshot(current + 1, &members, b"").unwrap();
+    assert_eq!((storage.log_range(), storage.applied_index()), (8..14, 12));
+}
+
+#[test]
+fn referenced_snapshot_is_installed_after_its_remedies() {
+    let (dirs, members) = (scratch().unwrap(), conf_state(&[1, 2]));
+    let open = |name, payload| {
+        let mut options = unsynced();
+        options.snapshot_payload = payload;
+        RaftMachineStorage::open(dirs.path().join(name), options).unwrap()
+    };
+    let follower = open("follower", SnapshotPayload::Reference);
+    let leader = open("leader", SnapshotPayload::Inline);
+    leader.bootstrap(members.clone(), b"state").unwrap();
+    refused!(
+        Error::SnapshotPayloadMismatch = follower.apply_snapshot(&leader.snapshot(0, 2).unwrap())
+    );
+    leader.close().unwrap();
+    let sent = open("leader", SnapshotPayload::Reference)
+        .snapshot(0, 2)
+        .unwrap();
+    refused!(Error::SnapshotNotStaged { index, term } = follower.apply_snapshot(&sent));
+    let receive = |data: &[u8]| {
+        let mut file = follower.stage_snapshot(index, term, &members)?;
+        file.write_all(data).unwrap();
+        follower
+            .batch()
+            .snapshot(&sent)
+            .staged_snapshot(file.finish()?)
+            .write()
+    };
+    refused!(Error::StagedSnapshotMismatch { .. } = receive(b"sta"));
+    receive(b"state").unwrap();
+    assert_eq!(follower.conf_state(), members);
+}
+
+/// The text for a destroyed group advised to open it again, where a node with the old id would vote a second time.
+#[test]
+fn used_and_destroyed_groups_start_as_their_errors_say() {
+    let (_dir, storage) = member();
+    refused!(Error::AlreadyInitialized { .. } = storage.bootstrap(([1, 2, 3], []), b""));
+    assert_eq!(start_node(2, &storage).unwrap().raft.term, 2);
+
+    let store = storage.store().clone();
+    store.destroy_group(0).unwrap();
+    let error = storage.set_applied(5).unwrap_err();
+    assert!(error.to_string().ends_with("under a new id"), "{error}");
+    drop(storage);
+    assert_eq!(
+        start_node(4, &store.group(0).unwrap()).unwrap().raft.term,
+        0
+    );
+}
+
+#[test]
+fn call_from_a_callback_succeeds_on_another_thread() {
+    let (_dir, storage) = member();
+    let (inner, (sender, notified)) = (storage.clone(), mpsc::channel());
+    let callback = move |_| sender.send((inner.set_applied(5), inner)).unwrap();
+    storage.batch().must_sync(true).submit(callback).unwrap();
+    refused!(Error::CalledFromCallback = notified.recv().unwrap().0);
+    storage.set_applied(5).unwrap();
+}
+
+#[test]
+fn refused_column_family_is_renamed_and_listed_or_created() {
+    let put = |storage: &RaftMachineStorage, family| storage.batch().put(family, "k", "v").write();
+    let (dir, storage) = empty();
+    for family in ["default", STATE_COLUMN_FAMILY, "data"] {
+        refused!(Error::ColumnFamily { .. } = put(&storage, family));
+    }
+    storage.close().unwrap();
+    let listed = unsynced().with_column_families(["data"]);
+    put(
+        &RaftMachineStorage::open(dir.path(), listed).unwrap(),
+        "data",
+    )
+    .unwrap();
+
+    let (dir, mut options) = (scratch().unwrap(), rocksdb::Options::default());
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let borrowed = |families: &[&str]| {
+        let db = rocksdb::DB::open_cf(&options, dir.path().join("db"), families).unwrap();
+        put(
+            &RaftStore::with_db(Arc::new(db), "raft", unsynced())?.group(0)?,
+            "data",
+        )
+    };
+    refused!(Error::ColumnFamily { .. } = borrowed(&["raft"]));
+    borrowed(&["raft", "data"]).unwrap();
+}
