@@ -1,8 +1,11 @@
 //! Code to copy for a node on a plain `RawNode`. This module contains only documentation.
 //!
 //! The listings are the files of `examples/recipes`. A test runs these files in random clusters with joins,
-//! removals, partitions, full disks, and a stop between any two calls. They import [`RaftMachineStorage`](crate::RaftMachineStorage)
-//! and a `Result` with `Box<dyn Error>` from their parent module.
+//! removals, partitions, full disks, and a stop between any two calls. They share the module `support`:
+//!
+//! ```ignore
+#![doc = include_str!("../examples/recipes/support.rs")]
+//! ```
 //!
 //! # Founding, joining and restarting
 //!
@@ -42,10 +45,6 @@
 //!
 //! ```ignore
 #![doc = include_str!("../examples/recipes/elsewhere.rs")]
-//! ```
-//!
-//! ```ignore
-#![doc = include_str!("../examples/recipes/file.rs")]
 //! ```
 //!
 //! # Asynchronous writes

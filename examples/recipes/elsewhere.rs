@@ -3,7 +3,7 @@ use std::path::PathBuf;
 use raft_rocks::raft::eraftpb::{ConfState, Entry};
 
 use super::machine::{Counters, Machine, counter_of, decode, encode, stored_snapshot};
-use super::{RaftMachineStorage, Result, replace_file};
+use super::support::{RaftMachineStorage, Result, replace_file};
 
 /// Data outside the store; a file stands for the application's database here. The data is synced
 /// together with its own index first, and the store follows. After a crash between the two writes,

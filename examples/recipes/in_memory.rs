@@ -1,7 +1,7 @@
 use raft_rocks::raft::eraftpb::{ConfState, Entry};
 
 use super::machine::{Counters, Machine, counter_of, stored_snapshot};
-use super::{RaftMachineStorage, Result};
+use super::support::{RaftMachineStorage, Result};
 
 /// Data in memory. Only snapshots move the stored applied index and configuration, so a restarted
 /// node restores the snapshot and applies the later entries again.

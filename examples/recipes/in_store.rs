@@ -1,7 +1,7 @@
 use raft_rocks::raft::eraftpb::{ConfState, Entry};
 
 use super::machine::{Counters, Machine, counter_of, stored_snapshot};
-use super::{RaftMachineStorage, Result};
+use super::support::{RaftMachineStorage, Result};
 
 /// The column family of the data. List it in `StoreOptions::column_families`.
 pub const FAMILY: &str = "counters";

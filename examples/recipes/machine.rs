@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use raft_rocks::raft::eraftpb::{ConfState, Entry, EntryType};
 
-use super::{RaftMachineStorage, Result};
+use super::support::{RaftMachineStorage, Result};
 
 /// The application's data. A command is the name of a counter, and adds 1 to it.
 pub type Counters = BTreeMap<String, u64>;

@@ -5,28 +5,26 @@
 //! them. `tests/engine/plain_cluster.rs` runs the same files with random faults.
 
 mod elsewhere;
-mod file;
 mod in_memory;
 mod in_store;
 mod machine;
 mod node;
 mod pipeline;
 mod start;
+mod support;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+use raft_rocks::StoreOptions;
 use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeType, Message};
 use raft_rocks::raft::{Config, StateRole};
-use raft_rocks::{RaftMachineStorage, StoreOptions};
 
-use file::replace_file;
 use machine::Machine;
 use node::Node;
 use pipeline::{Pipeline, Written};
-
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+use support::Result;
 
 const FOUNDERS: [u64; 3] = [1, 2, 3];
 /// This node also shows the asynchronous writes.

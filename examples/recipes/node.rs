@@ -8,7 +8,7 @@ use raft_rocks::raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 use raft_rocks::{RaftMessage, SnapshotRequest};
 
 use super::machine::{Machine, encode};
-use super::{RaftMachineStorage, Result};
+use super::support::{RaftMachineStorage, Result};
 
 /// One member of a group. Pass ticks, messages and proposals to `raw`, and then call
 /// [`handle_readies`](Self::handle_readies). After an error, drop the node and open its store again.

@@ -1,8 +1,8 @@
 use raft_rocks::raft::StateRole;
 use raft_rocks::raft::eraftpb::Message;
 
-use super::Result;
 use super::node::Node;
+use super::support::Result;
 
 /// The end of a submitted write, and the messages that have waited for it.
 pub struct Written {

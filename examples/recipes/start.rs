@@ -2,7 +2,7 @@ use std::path::Path;
 
 use raft_rocks::StoreOptions;
 
-use super::{RaftMachineStorage, Result};
+use super::support::{RaftMachineStorage, Result};
 
 /// The metadata record that binds the store to one node.
 const NODE_ID: &str = "node-id";

@@ -7,7 +7,22 @@
 
 mod history;
 mod member;
-mod recipes;
+mod support;
+
+#[path = "../../examples/recipes/elsewhere.rs"]
+mod elsewhere;
+#[path = "../../examples/recipes/in_memory.rs"]
+mod in_memory;
+#[path = "../../examples/recipes/in_store.rs"]
+mod in_store;
+#[path = "../../examples/recipes/machine.rs"]
+mod machine;
+#[path = "../../examples/recipes/node.rs"]
+mod node;
+#[path = "../../examples/recipes/pipeline.rs"]
+mod pipeline;
+#[path = "../../examples/recipes/start.rs"]
+mod start;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +38,6 @@ use raft_rocks_testkit::{scratch, small_files};
 
 use history::{History, is_change};
 use member::{ELECTION_TICKS, Member, Shared};
-use recipes::{in_store, start};
 
 const FAULT_TICKS: usize = 150;
 const RECOVERY_TICKS: usize = 50 * ELECTION_TICKS;

@@ -9,9 +9,9 @@ use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
 use raft_rocks::RaftMessage;
 
-use super::recipes::machine::{Counters, Machine, counter_of};
-use super::recipes::node::Node;
-use super::recipes::{RaftMachineStorage, Result};
+use super::machine::{Counters, Machine, counter_of};
+use super::node::Node;
+use super::support::{RaftMachineStorage, Result};
 
 /// Invariants, each checked with every event:
 /// 1. All nodes apply the same entry at an index.

@@ -14,14 +14,15 @@ use raft_rocks::StoreOptions;
 use raft_rocks_testkit::{fail_wal_writes, scratch};
 use tempfile::TempDir;
 
+use super::elsewhere::Elsewhere;
 use super::history::{History, Observed};
-use super::recipes::elsewhere::Elsewhere;
-use super::recipes::in_memory::InMemory;
-use super::recipes::in_store::InStore;
-use super::recipes::machine::Machine;
-use super::recipes::node::Node;
-use super::recipes::pipeline::{Pipeline, Written};
-use super::recipes::{RaftMachineStorage, Result, start, stop_point, stoppable};
+use super::in_memory::InMemory;
+use super::in_store::InStore;
+use super::machine::Machine;
+use super::node::Node;
+use super::pipeline::{Pipeline, Written};
+use super::start;
+use super::support::{RaftMachineStorage, Result, stop_point, stoppable};
 use crate::common::{copy_live, wal_files};
 
 pub const ELECTION_TICKS: usize = 6;

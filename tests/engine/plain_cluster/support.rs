@@ -1,24 +1,9 @@
-//! The files of `examples/recipes`, compiled so that a node can stop between any two of its calls.
+//! Replaces the module `support` of the recipes, so that a node can stop between any two of its calls.
 //!
-//! The recipes take the store's type and `replace_file` from their parent module. This one gives them
-//! wrappers that pass a [`stop_point`] before each call.
+//! The recipes get wrappers of the store and of `replace_file`, which pass a [`stop_point`] before each call.
 
-#[path = "../../../examples/recipes/elsewhere.rs"]
-pub mod elsewhere;
-#[path = "../../../examples/recipes/file.rs"]
-mod file;
-#[path = "../../../examples/recipes/in_memory.rs"]
-pub mod in_memory;
-#[path = "../../../examples/recipes/in_store.rs"]
-pub mod in_store;
-#[path = "../../../examples/recipes/machine.rs"]
-pub mod machine;
-#[path = "../../../examples/recipes/node.rs"]
-pub mod node;
-#[path = "../../../examples/recipes/pipeline.rs"]
-pub mod pipeline;
-#[path = "../../../examples/recipes/start.rs"]
-pub mod start;
+#[path = "../../../examples/recipes/support.rs"]
+mod original;
 
 use std::cell::Cell;
 use std::ops::Deref;
@@ -33,7 +18,7 @@ use raft_rocks::StoreOptions;
 
 use crate::common::wal_files_in;
 
-pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+pub use original::Result;
 
 thread_local! {
     /// The number of stop points that the running node still passes.
@@ -60,29 +45,29 @@ pub fn stoppable<T>(points: &mut Option<u32>, calls: impl FnOnce() -> T) -> Opti
     }
 }
 
-fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
+pub fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
     stop_point();
-    file::replace_file(path, content)
+    original::replace_file(path, content)
 }
 
 #[derive(Clone)]
 pub struct RaftMachineStorage {
-    pub real: raft_rocks::RaftMachineStorage,
+    pub real: original::RaftMachineStorage,
     /// The number of syncs, and the newest WAL with its length after the last of them.
     synced: Rc<Cell<Option<(u64, PathBuf, u64)>>>,
 }
 
 impl RaftMachineStorage {
-    fn open(dir: &Path, options: StoreOptions) -> Result<Self> {
-        Ok(raft_rocks::RaftMachineStorage::open(dir, options)?.into())
+    pub fn open(dir: &Path, options: StoreOptions) -> Result<Self> {
+        Ok(original::RaftMachineStorage::open(dir, options)?.into())
     }
 
-    fn open_existing(dir: &Path, options: StoreOptions) -> Result<Self> {
-        Ok(raft_rocks::RaftMachineStorage::open_existing(dir, options)?.into())
+    pub fn open_existing(dir: &Path, options: StoreOptions) -> Result<Self> {
+        Ok(original::RaftMachineStorage::open_existing(dir, options)?.into())
     }
 
     /// Waits for the callback, so that a seed repeats its run. The node learns the result later.
-    fn submit_ready(
+    pub fn submit_ready(
         &self,
         ready: &Ready,
         on_durable: impl FnOnce(raft_rocks::Result<()>),
@@ -108,15 +93,15 @@ impl RaftMachineStorage {
     }
 }
 
-impl From<raft_rocks::RaftMachineStorage> for RaftMachineStorage {
-    fn from(real: raft_rocks::RaftMachineStorage) -> Self {
+impl From<original::RaftMachineStorage> for RaftMachineStorage {
+    fn from(real: original::RaftMachineStorage) -> Self {
         let synced = Rc::default();
         RaftMachineStorage { real, synced }
     }
 }
 
 impl Deref for RaftMachineStorage {
-    type Target = raft_rocks::RaftMachineStorage;
+    type Target = original::RaftMachineStorage;
 
     fn deref(&self) -> &Self::Target {
         // The previous call may have synced, and the next one may append to the WAL.

@@ -2,6 +2,10 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{self, Path};
 
+pub use raft_rocks::RaftMachineStorage;
+
+pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
 /// Replaces the content of a file atomically and durably.
 pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
