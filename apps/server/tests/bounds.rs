@@ -7,9 +7,9 @@
 
 mod common;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use common::{Cluster, Connect, Raw, TokenFile};
+use common::{Cluster, Connect, DEADLINE, Raw, TokenFile};
 
 async fn assert_serving(cluster: &Cluster) {
     let mut raw = cluster.raw(1).await;
@@ -94,10 +94,7 @@ async fn request_that_is_too_large_is_skipped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn random_bytes_do_not_stop_server() {
     let cluster = Cluster::of(1).await;
-    let seed = std::env::var("RAFT_ROCKS_SEED");
-    let seed = seed.map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
-    eprintln!("RAFT_ROCKS_SEED={seed}");
-    let mut rng = fastrand::Rng::with_seed(seed);
+    let mut rng = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
     for _ in 0..100 {
         let mut raw = cluster.raw(1).await;
         // Characters of the protocol reach more code.
@@ -227,14 +224,16 @@ async fn client_that_does_not_read_blocks_only_itself() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_request_does_not_delay_shutdown() {
-    let cluster = Cluster::of(1).await;
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| settings.limits.shutdown_timeout = 10 * DEADLINE);
+    cluster.start_all(1).await;
     let mut half = cluster.raw(1).await;
     half.send(b"*2\r\n$4\r\nECHO\r\n$1000\r\nabc").await;
     assert_serving(&cluster).await;
-    let start = Instant::now();
-    cluster.shutdown().await;
+    tokio::time::timeout(DEADLINE, cluster.shutdown())
+        .await
+        .unwrap();
     assert_eq!(half.rest().await, "");
-    assert!(start.elapsed() < Duration::from_secs(9));
 }
 
 #[tokio::test(flavor = "multi_thread")]

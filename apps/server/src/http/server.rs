@@ -39,6 +39,7 @@ const REFUSAL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\n\
 /// Serves HTTP for one node.
 #[derive(Clone)]
 pub struct Server {
+    shutdown_timeout: Duration,
     router: Router,
     tls: Option<Arc<ClientTls>>,
     send_timeout: Duration,
@@ -53,6 +54,7 @@ impl Server {
             tls: settings.client_tls.clone(),
             send_timeout: settings.limits.send_timeout,
             stalled: Arc::default(),
+            shutdown_timeout: settings.limits.shutdown_timeout,
             router: router(AppState::new(slot, settings)),
         }
     }
@@ -64,6 +66,7 @@ impl Server {
             max: CONNECTIONS_MAX,
             refusal: REFUSAL,
             tls: self.tls.clone(),
+            shutdown_timeout: self.shutdown_timeout,
         };
         let serve = move |stream, peer, stop| serve_connection(stream, peer, self.clone(), stop);
         limit.serve_each(listener, shutdown, serve).await;

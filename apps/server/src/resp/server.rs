@@ -36,6 +36,7 @@ impl Server {
             max: self.context.frontend.settings().limits.connections_max,
             refusal: b"-ERR max number of clients reached\r\n",
             tls: self.context.frontend.settings().client_tls.clone(),
+            shutdown_timeout: self.context.frontend.settings().limits.shutdown_timeout,
         };
         let context = self.context;
         let serve = move |stream, peer: std::net::SocketAddr, stop| {

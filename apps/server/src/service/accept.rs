@@ -19,8 +19,6 @@ use crate::settings::client_tls::ClientTls;
 
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Time that connections get at shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The limit of a server's connections.
 pub struct ConnectionLimit {
@@ -32,6 +30,8 @@ pub struct ConnectionLimit {
     pub refusal: &'static [u8],
     /// `None`: connections are not encrypted.
     pub tls: Option<Arc<ClientTls>>,
+    /// Time that connections get at shutdown.
+    pub shutdown_timeout: Duration,
 }
 
 /// The stream of a client, encrypted or not.
@@ -51,7 +51,7 @@ pub fn affordable(max: usize) -> usize {
 }
 
 impl ConnectionLimit {
-    /// Runs `serve` for each connection until `shutdown` completes, then waits up to 10 s for all
+    /// Runs `serve` for each connection until `shutdown` completes, then waits up to the timeout for all
     /// connections. Their receivers become true at shutdown.
     pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         self,
@@ -122,7 +122,7 @@ impl ConnectionLimit {
         drop(listener);
         stop.send_replace(true);
         let all = async { while connections.join_next().await.is_some() {} };
-        if timeout(SHUTDOWN_TIMEOUT, all).await.is_err() {
+        if timeout(self.shutdown_timeout, all).await.is_err() {
             tracing::warn!("closing {protocol} connections that are still busy");
         }
     }

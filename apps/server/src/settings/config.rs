@@ -339,6 +339,8 @@ pub struct ClientLimits {
     pub send_timeout: Duration,
     /// How long a request waits for a leader and its result. Default: 4 s.
     pub request_timeout: Duration,
+    /// How long a shutdown waits for requests in progress. Default: 10 s.
+    pub shutdown_timeout: Duration,
     /// How long the response to a wrong token is delayed. Default: 200 ms.
     pub wrong_token_delay: Duration,
     /// Memory for large requests and responses of all connections, in bytes. Default: 256 MiB.
@@ -354,6 +356,7 @@ impl Default for ClientLimits {
             send_timeout: Duration::from_secs(30),
             // Some clients repeat a command after 5 s.
             request_timeout: Duration::from_secs(4),
+            shutdown_timeout: Duration::from_secs(10),
             // redis-py reports the error only after ten more connections.
             wrong_token_delay: Duration::from_millis(200),
             buffer_bytes: 256 << 20,

@@ -99,7 +99,9 @@ pub struct Client(MultiplexedConnection);
 impl Client {
     pub async fn connect(url: &str) -> RedisResult<Self> {
         let client = redis::Client::open(url)?;
-        let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(DEADLINE));
+        let config = redis::AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(DEADLINE))
+            .set_response_timeout(Some(DEADLINE));
         let connected = client.get_multiplexed_async_connection_with_config(&config);
         connected.await.map(Client)
     }

@@ -152,7 +152,9 @@ async fn endless_headers_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_connection_does_not_delay_shutdown() {
-    let cluster = Cluster::of(1).await;
+    let mut cluster = Cluster::default();
+    cluster.configure = Box::new(|settings| settings.limits.shutdown_timeout = 10 * DEADLINE);
+    cluster.start_all(1).await;
     let address = cluster.nodes[&1].http_address().unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     let request = b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n";
@@ -160,9 +162,6 @@ async fn idle_connection_does_not_delay_shutdown() {
     let mut answer = [0; 1024];
     let read = stream.read(&mut answer).await.unwrap();
     assert!(answer[..read].starts_with(b"HTTP/1.1 200 OK\r\n"));
-    // Less than the shutdown timeout of connections.
-    timeout(Duration::from_secs(9), cluster.shutdown())
-        .await
-        .unwrap();
+    timeout(DEADLINE, cluster.shutdown()).await.unwrap();
     assert_eq!(stream.read(&mut answer).await.unwrap(), 0);
 }

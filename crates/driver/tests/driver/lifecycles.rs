@@ -73,8 +73,29 @@ async fn store_is_free_after_drop_of_last_handle() {
     }
 }
 
+thread_local! {
+    static WARNINGS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) };
+}
+
+/// Counts the warnings of each thread.
+struct WarningCounter;
+
+impl log::Log for WarningCounter {
+    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, _: &log::Record<'_>) {
+        WARNINGS.set(WARNINGS.get() + 1);
+    }
+
+    fn flush(&self) {}
+}
+
 #[tokio::test]
 async fn query_with_last_handle_does_not_deadlock() {
+    log::set_logger(&WarningCounter).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
     let mut cluster = Cluster::of(&[1]).await;
     let (held, node) = (cluster.node(1), cluster.nodes.remove(&1).unwrap());
     let (reached, reaches) = tokio::sync::oneshot::channel();
@@ -84,8 +105,9 @@ async fn query_with_last_handle_does_not_deadlock() {
         let query = move |_: &Journal| {
             reached.send(()).unwrap();
             goes_on.recv().unwrap();
+            WARNINGS.set(0);
             drop(held);
-            dropped.send(()).unwrap();
+            dropped.send(WARNINGS.get()).unwrap();
         };
         node.query(Consistency::Stale, query).await
     });
@@ -93,9 +115,8 @@ async fn query_with_last_handle_does_not_deadlock() {
     asked.abort();
     assert!(asked.await.unwrap_err().is_cancelled());
     go_on.send(()).unwrap();
-    // Shorter than the timeout for the drop of a handle.
-    let dropped = tokio::time::timeout(Duration::from_secs(8), drops).await;
-    dropped.unwrap().unwrap();
+    // A drop that waits for its own thread gives up with a warning.
+    assert_eq!(drops.await.unwrap(), 0);
     // RocksDB aborts a process that exits while a database closes.
     let (dir, options) = (cluster.dir(1), &cluster.store_options);
     until("the store is closed", async || {

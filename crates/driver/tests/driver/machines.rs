@@ -10,6 +10,7 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{
     Command, Durability, Preprocessor, RequestError, SnapshotSource, StateMachine, Writes,
 };
+use raft_rocks_testkit::until_blocking;
 
 /// Keeps every command in order. The output is the position of the command.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +18,8 @@ pub struct Journal {
     pub commands: Vec<Vec<u8>>,
     /// The duration of a command.
     pub pause: Arc<AtomicU64>,
+    /// Whether commands wait.
+    pub held: Arc<AtomicBool>,
     /// The prefix that the leader adds to each command.
     pub stamp: Option<u8>,
     /// Whether snapshots fail.
@@ -34,6 +37,9 @@ impl Journal {
     fn apply(&mut self, command: &[u8]) -> Vec<u8> {
         assert_ne!(command, PANIC.as_bytes(), "on purpose");
         pause(Duration::from_millis(self.pause.load(Ordering::SeqCst)));
+        until_blocking("the machine is released", || {
+            (!self.held.load(Ordering::SeqCst)).then_some(())
+        });
         self.commands.push(command.to_vec());
         let position = self.commands.len() as u64 - 1 + self.shift.get();
         position.to_be_bytes().to_vec()

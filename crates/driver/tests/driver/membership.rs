@@ -6,7 +6,7 @@ use raft_rocks_driver::{
     Error, JoinOptions, MemberChange, MembershipError, RequestError, StartError,
 };
 
-use crate::cluster::{Cluster, DEADLINE, TICK, address, commands, retried, status_when, until};
+use crate::cluster::{Cluster, DEADLINE, address, commands, retried, status_when, until};
 
 #[tokio::test]
 async fn new_member_gets_id_and_becomes_voter() {
@@ -129,11 +129,10 @@ async fn leader_transfers_leadership_at_shutdown() {
     let leader = cluster.leader().await;
     let term = leader.leader().term;
     cluster.nodes.remove(&leader.id());
-    let begun = std::time::Instant::now();
     leader.shutdown().await;
     let next = cluster.leader().await;
-    // The others did not wait for an election timeout.
-    assert!(begun.elapsed() < 100 * TICK, "{:?}", begun.elapsed());
+    // The election has begun while the old leader ran, and not after a timeout without it.
+    assert!(leader.leader().term > term);
     assert_ne!(next.id(), leader.id());
     assert!(next.leader().term > term);
     cluster.propose("after").await;

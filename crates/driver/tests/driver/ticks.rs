@@ -1,30 +1,29 @@
 //! Ticks during slow syncs and slow applies.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks_driver::{Packet, SendError, Transport};
 
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
 use crate::slow_store::SlowStore;
 
-/// Long enough for a loaded machine, and short enough to notice a tick that waits for a sync.
+/// Long enough for a loaded machine.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Records the heartbeats to node 2, one per tick.
+/// Counts the heartbeats to node 2, one per tick.
 struct Listening {
     inner: Arc<dyn Transport>,
-    heartbeats: Arc<Mutex<Vec<Instant>>>,
+    heartbeats: Arc<AtomicU64>,
 }
 
 impl Transport for Listening {
     fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
         let is_heartbeat = |message: &Message| message.get_msg_type() == MessageType::MsgHeartbeat;
         if packet.to == 2 && packet.raft_messages().iter().any(is_heartbeat) {
-            self.heartbeats.lock().push(Instant::now());
+            self.heartbeats.fetch_add(1, Ordering::SeqCst);
         }
         self.inner.send(to, packet)
     }
@@ -34,7 +33,7 @@ struct Watched {
     cluster: Cluster,
     leader: TestNode,
     store: SlowStore,
-    heartbeats: Arc<Mutex<Vec<Instant>>>,
+    heartbeats: Arc<AtomicU64>,
 }
 
 /// Starts a cluster whose leader, node 1, has a slow disk and reads all entries from it.
@@ -81,7 +80,6 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
     })
     .await;
     leader.propose("warm").await.unwrap();
-    heartbeats.lock().clear();
     Watched {
         cluster,
         leader,
@@ -91,15 +89,21 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
 }
 
 impl Watched {
-    /// Returns the longest time between two ticks during `load`.
-    async fn longest_gap(&self, load: impl Future<Output = ()>) -> Duration {
-        let begin = self.heartbeats.lock().len();
-        load.await;
-        let heartbeats = self.heartbeats.lock();
-        let seen = &heartbeats[begin..];
-        assert!(seen.len() > 5, "{} ticks", seen.len());
-        let gaps = seen.windows(2).map(|pair| pair[1] - pair[0]);
-        gaps.max().unwrap()
+    /// Proposes a command before each of several heartbeats, and checks that none of the commands has completed.
+    async fn assert_ticks_while_commands_wait(&self) {
+        let (mut proposals, heartbeats) = (tokio::task::JoinSet::new(), || {
+            self.heartbeats.load(Ordering::SeqCst)
+        });
+        for _ in 0..6 {
+            let (leader, before) = (self.leader.clone(), heartbeats());
+            proposals.spawn(async move { leader.propose("waits").await });
+            until("a heartbeat", async || {
+                (heartbeats() > before).then_some(())
+            })
+            .await;
+        }
+        assert!(proposals.try_join_next().is_none());
+        assert_eq!(self.leader.leader().leader, Some(1));
     }
 }
 
@@ -116,25 +120,11 @@ async fn propose_some(node: &TestNode, count: usize) {
     proposals.join_all().await;
 }
 
-/// Proposes for longer than several syncs take.
-async fn propose_for_a_while(node: &TestNode) {
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(4) {
-        propose_some(node, 10).await;
-    }
-}
-
 #[tokio::test]
 async fn slow_sync_does_not_delay_tick() {
-    let watched = watched().await;
-    watched.store.delay_ms.store(500, Ordering::SeqCst);
-    let gap = watched
-        .longest_gap(propose_for_a_while(&watched.leader))
-        .await;
-    assert!(gap <= 2 * TICK, "{gap:?}");
-    // It remained the leader.
-    assert_eq!(watched.leader.leader().leader, Some(1));
-    drop(watched.cluster);
+    let watched = watched_with(|options| options.peer.stall_ticks = 0).await;
+    watched.store.delay_ms.store(600_000, Ordering::SeqCst);
+    watched.assert_ticks_while_commands_wait().await;
 }
 
 /// Of equal followers a leader hands over to node 3. The others refused it for its priority, which
@@ -217,10 +207,9 @@ async fn machine_that_is_ahead_of_its_log_applies_nothing_twice() {
 #[tokio::test]
 async fn slow_apply_does_not_delay_tick() {
     let watched = watched().await;
-    watched.cluster.machine.pause.store(1000, Ordering::SeqCst);
-    let gap = watched.longest_gap(propose_some(&watched.leader, 3)).await;
-    assert!(gap <= 2 * TICK, "{gap:?}");
-    assert_eq!(watched.leader.leader().leader, Some(1));
+    watched.cluster.machine.held.store(true, Ordering::SeqCst);
+    watched.assert_ticks_while_commands_wait().await;
+    watched.cluster.machine.held.store(false, Ordering::SeqCst);
 }
 
 /// Regression: the leader read up to 32 MiB between two ticks.

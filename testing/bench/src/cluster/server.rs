@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use raft_rocks_testkit::Servers;
+use raft_rocks_testkit::{DEADLINE, Servers};
 use redis::aio::MultiplexedConnection;
 
 use crate::args::ClusterArgs;
@@ -50,5 +50,11 @@ fn program(args: &ClusterArgs) -> Result<PathBuf> {
 
 pub async fn connect(address: &str) -> Result<MultiplexedConnection> {
     let client = redis::Client::open(format!("redis://{address}/"))?;
-    Ok(client.get_multiplexed_async_connection().await?)
+    // The client's defaults, such as 500 ms for a response, would end a run at the first slow sync.
+    let config = redis::AsyncConnectionConfig::new()
+        .set_connection_timeout(Some(DEADLINE))
+        .set_response_timeout(Some(DEADLINE));
+    Ok(client
+        .get_multiplexed_async_connection_with_config(&config)
+        .await?)
 }
