@@ -19,6 +19,34 @@ const IOC_GOING_DOWN: libc::c_ulong = (2 << 30) | (4 << 16) | ((b'X' as libc::c_
 /// Does not even write the journal.
 const GOING_FLAGS_NO_LOG_FLUSH: u32 = 2;
 
+/// Runs before `main`: a mount namespace belongs to a thread, and RocksDB's threads serve all tests of a process.
+#[used]
+#[expect(
+    unsafe_code,
+    reason = "the test harness has no hook before its threads start"
+)]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_MAIN: extern "C" fn() = enter_private_namespace;
+
+/// Hides the mounts from other processes. One that copied the namespace would keep a file system alive after
+/// its power cut, and the next mount would get that one again. The mounts also end with a killed test.
+#[expect(
+    unsafe_code,
+    reason = "no other thread exists yet, and the string is static"
+)]
+extern "C" fn enter_private_namespace() {
+    // The child processes of a test stay in its namespace.
+    const ENTERED: &str = "HAS_PRIVATE_MOUNTS";
+    let (none, private) = (std::ptr::null(), libc::MS_REC | libc::MS_PRIVATE);
+    unsafe {
+        // Without the privilege for this, the tests cannot mount either, and report that.
+        if std::env::var_os(ENTERED).is_none() && libc::unshare(libc::CLONE_NEWNS) == 0 {
+            libc::mount(none, c"/".as_ptr(), none, private, none.cast());
+            std::env::set_var(ENTERED, "1");
+        }
+    }
+}
+
 /// A file system on an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {

@@ -24,3 +24,18 @@ fn snapshot_of_a_disk_cannot_use_the_logs() {
     tools::delete(&snapshot.store()).unwrap();
     assert_eq!(open(&disk).unwrap().log_range(), 1..6);
 }
+
+/// Power cuts got EIO after a remount, probably because another process had a copy of the mount.
+#[test]
+fn mounts_are_hidden_from_other_processes() {
+    let disk = match Disk::tmpfs(1 << 20) {
+        Ok(disk) => disk,
+        Err(error) => return skip("a mount needs root", &error),
+    };
+    let is_seen_by = |process: u32| {
+        let mounts = std::fs::read_to_string(format!("/proc/{process}/mounts")).unwrap();
+        mounts.contains(disk.mount_point().to_str().unwrap())
+    };
+    assert!(is_seen_by(std::process::id()));
+    assert!(!is_seen_by(std::os::unix::process::parent_id()));
+}
