@@ -24,8 +24,11 @@ CLUSTER_SEEDS ?= 2000
 IMPORT_SEEDS ?= 300
 CARGO_TARGET_DIR ?= target
 NEMESIS_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-nemesis
-# Tests mostly wait for disks and elections.
-export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(getconf _NPROCESSORS_ONLN))))
+# `make test` uses fixed seeds. The long targets run the same tests with more rounds, and with new seeds.
+ifndef SEED
+SEED := $(shell echo $$((RANDOM * 32768 + RANDOM)))
+endif
+CAMPAIGN := RAFT_ROCKS_SEED=$(SEED) cargo test --workspace $(FEATURES)
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
@@ -54,7 +57,8 @@ demo: nemesis-program ## Runs three servers under load with crashes, partitions 
 	@$(STAGE) "demo: a cluster under load and kills" $(NEMESIS_PROGRAM) demo $(DEMO)
 
 test: setup ## Runs the tests of every crate once
-	@scripts/test --workspace $(FEATURES)
+	@scripts/setup test
+	@scripts/test --doc --workspace $(FEATURES)
 
 check: setup ## Checks format, lints, the second codec, benches, alerts, documents and packages
 	@$(STAGE) "format" cargo fmt --all --check
@@ -80,8 +84,9 @@ fuzz: setup ## Runs each fuzz target for FUZZ_SECONDS (60); stops at the first f
 sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--seeds 100"), 50 on a RAM disk, CLUSTER_SEEDS of plain nodes
 	@$(STAGE) "simulation" cargo run --release $(LOCKED) --package raft-rocks-sim -- $(or $(SIM),--seeds 10000)
 	@$(STAGE) "simulation on the durable store" cargo run --release $(LOCKED) --package raft-rocks-sim -- --seeds 50 --durable /dev/shm
-	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) cargo test --workspace $(FEATURES) \
-		--test engine recipes_survive -- --nocapture
+	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) --test engine recipes_survive -- --nocapture
+	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=1000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
+		$(CAMPAIGN) --test conformance --test group_commit_model
 
 nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")
 	@$(STAGE) "nemesis: clusters under faults" $(NEMESIS_PROGRAM) run $(NEMESIS)
@@ -91,11 +96,14 @@ sharded: nemesis-program ## Checks 50 histories of the sharded counter: 64 group
 
 damage: nemesis-program ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes"), then checks IMPORT_SEEDS imports per source
 	@$(STAGE) "damage to one node of three" $(NEMESIS_PROGRAM) damage $(or $(DAMAGE),--cases 10000)
-	@$(STAGE) "imports against a model" env RAFT_ROCKS_IMPORT_SEEDS=$(IMPORT_SEEDS) cargo test --workspace $(FEATURES) \
-		--test import --test copies equals_the_model
+	@$(STAGE) "imports against a model" env RAFT_ROCKS_IMPORT_SEEDS=$(IMPORT_SEEDS) $(CAMPAIGN) --test import --test copies equals_the_model
+	@$(STAGE) "the tool on damaged stores" env RAFT_ROCKS_CTL_CASES=500 $(CAMPAIGN) --test damaged
 
 crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
 	@$(STAGE) "fault harness" $(NEMESIS_PROGRAM) crash --rounds $(CRASH_ROUNDS) $(CRASH)
+	@$(if $(CRASH),,$(STAGE) "kills, a second disk and openraft" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) \
+		RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) $(CAMPAIGN) --test faults --test crashes \
+		-- crash:: crash_groups:: survive_with_logs_on_another_disk survive_a_)
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -1,7 +1,7 @@
 //! Runs the cluster benchmark with and without etcd on a minimal load, and checks its report. etcd is optional, also in
 //! CI: without it the benchmark reports only the server.
 //!
-//! The test has no harness: with the arguments of a node it runs one, so that the benchmark needs
+//! The test has its own `main`: with the arguments of a node it runs one, so that the benchmark needs
 //! no other program.
 #![allow(
     clippy::unwrap_used,
@@ -12,6 +12,7 @@
 use std::fs;
 use std::process::{Command, ExitCode};
 
+use libtest_mimic::{Arguments, Trial};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -20,12 +21,19 @@ fn main() -> ExitCode {
     if is_node {
         return raft_rocks_server::cli::main(std::env::args_os());
     }
+    let test = Trial::test("cluster_benchmark_reports_each_system", || {
+        check_reports();
+        Ok(())
+    });
+    libtest_mimic::run(&Arguments::from_args(), vec![test]).exit_code()
+}
+
+fn check_reports() {
     let has_etcd = Command::new("etcd").arg("--version").output().is_ok();
     check_report("no-etcd-here", &["raft-rocks-server"]);
     if has_etcd {
         check_report("etcd", &["raft-rocks-server", "etcd"]);
     }
-    ExitCode::SUCCESS
 }
 
 fn check_report(etcd: &str, systems: &[&str]) {

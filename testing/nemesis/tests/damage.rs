@@ -2,13 +2,13 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use raft_rocks_nemesis::damage::{Arguments, cases, finds_rollback};
+use raft_rocks_testkit::environment::seed;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_nodes_return_with_all_data() {
-    let seed = std::env::var("RAFT_ROCKS_SEED").ok();
     let arguments = Arguments {
         cases: 20,
-        seed: seed.map(|seed| seed.parse().unwrap()),
+        seed: Some(seed()),
         processes: false,
         clusters: 2,
         only: None,

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use raft_rocks_nemesis::fault::Kind;
 use raft_rocks_nemesis::run::{Arguments, histories};
+use raft_rocks_testkit::environment::seed;
 
 const FAULTS: [Kind; 7] = [
     Kind::KillLeader,
@@ -18,10 +19,9 @@ const FAULTS: [Kind; 7] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn histories_are_linearizable_under_faults() {
-    let seed = std::env::var("RAFT_ROCKS_SEED").ok();
     let arguments = Arguments {
         histories: FAULTS.len() as u64,
-        seed: seed.map(|seed| seed.parse().unwrap()),
+        seed: Some(seed()),
         fault: FAULTS.map(|kind| kind.name().to_owned()).to_vec(),
         only: None,
         keep_going: false,

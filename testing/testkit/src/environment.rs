@@ -1,6 +1,7 @@
 //! Settings of a test run, and tests that cannot run.
 
 use std::fmt::Display;
+use std::fs::File;
 use std::io::Write as _;
 use std::str::FromStr;
 
@@ -13,15 +14,16 @@ pub fn var<T: FromStr>(name: &str) -> Option<T> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text}")))
 }
 
-/// Returns `RAFT_ROCKS_SEED`, or a random seed, and prints it for a replay.
+/// Returns `RAFT_ROCKS_SEED`, or a fixed seed, and prints it for a replay. The long targets of the Makefile
+/// set the variable to a new seed.
 pub fn seed() -> u64 {
-    let seed = var("RAFT_ROCKS_SEED").unwrap_or_else(|| fastrand::u64(..));
+    let seed = var("RAFT_ROCKS_SEED").unwrap_or(1);
     eprintln!("RAFT_ROCKS_SEED={seed}");
     seed
 }
 
-/// Reports that this machine cannot run the current test, which then returns. `scripts/test` counts
-/// these lines.
+/// Reports that this machine cannot run the current test, which then returns. `scripts/test` collects
+/// these lines in the file `SKIPPED_TESTS_FILE`.
 ///
 /// # Panics
 /// Under `CI=true`, where every test has to run.
@@ -29,10 +31,15 @@ pub fn skip(needs: &str, error: impl Display) {
     let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     assert!(!is_ci, "{needs}: {error}");
     let thread = std::thread::current();
-    let line = format!(
-        "\nSKIPPED {} ({needs}: {error})\n",
-        thread.name().unwrap_or("a test")
-    );
-    // The test harness hides the output of `eprintln!` in tests that pass.
-    drop(std::io::stderr().write_all(line.as_bytes()));
+    let name = thread.name().unwrap_or("a test");
+    let line = format!("SKIPPED {name} ({needs}: {error})").replace('\n', " ") + "\n";
+    let written = match std::env::var_os("SKIPPED_TESTS_FILE") {
+        Some(path) => File::options()
+            .append(true)
+            .open(path)
+            .and_then(|mut file| file.write_all(line.as_bytes())),
+        // The test harness hides the output of `eprintln!` in tests that pass.
+        None => std::io::stderr().write_all(line.as_bytes()),
+    };
+    assert!(written.is_ok(), "cannot report {line}: {written:?}");
 }
