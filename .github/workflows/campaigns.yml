@@ -1,0 +1,53 @@
+# The long runs, with new seeds. Checked with actionlint; it has not run on a host yet.
+name: Campaigns
+
+on:
+  schedule:
+    - cron: "17 2 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  campaign:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - make crash CRASH_ROUNDS=1000
+          - make sim
+          - make damage
+          - make nemesis
+          - make sharded
+          - make soak
+          - make fuzz FUZZ_SECONDS=600
+          - scripts/rocksdb-version 0.23.0
+          - scripts/rocksdb-version 0.24.0
+          - scripts/rocksdb-version 0.25.0
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/hosted scripts/setup test
+      - run: .ci/hosted ${{ matrix.command }}
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: campaign-${{ strategy.job-index }}
+          path: |
+            fuzz/artifacts
+            target/crash
+            target/nemesis
+            target/tmp
+
+  deny:
+    name: cargo deny
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          arguments: --workspace --all-features
