@@ -13,7 +13,6 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 
 use crate::args::Common;
-use crate::directory::check_destination;
 use crate::exit::Exit;
 
 #[derive(Args)]
@@ -33,12 +32,12 @@ enum LayoutArgs {
 pub fn run(common: &Common, args: &ImportArgs) -> Result<Exit> {
     match &args.layout {
         LayoutArgs::Json(args) => {
-            check_destination(&args.paths.store)?;
+            args.paths.check()?;
             let layout = json::Json::open(args, common)?;
             write::import(&layout, &args.paths.store)
         }
         LayoutArgs::RaftEngine(args) => {
-            check_destination(&args.paths.store)?;
+            args.paths.check()?;
             let layout = engine::RaftEngine::open(args, common)?;
             write::import(&layout, &args.paths.store)
         }

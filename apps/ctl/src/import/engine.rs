@@ -141,6 +141,14 @@ impl RaftEngine<'_> {
             );
         }
         if last == index {
+            // No later entry can confirm the truncated one, on which the node's votes depend.
+            let is_plausible =
+                stored.map_or(index <= states.hard_state.commit, |stored| stored == term);
+            ensure!(
+                is_plausible || given.is_some(),
+                "the source does not confirm entry {index} of term {term}; correct --truncated-index and \
+                 --truncated-term, or give --last-index {index} if the application's log ends there"
+            );
             return Ok(last);
         }
         let next = self.term(region, index + 1)?.with_context(|| {

@@ -24,7 +24,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use protobuf::Message as _;
 use raft_rocks::Error;
-use raft_rocks::raft::eraftpb::{Entry, Snapshot};
+use raft_rocks::raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft_rocks::record::{HardState, SnapshotRecord};
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::tools::ForeignWal;
@@ -68,6 +68,10 @@ pub struct JsonArgs {
     /// Keep the stored term and vote, because the node is known to have had no later term
     #[arg(long, conflicts_with = "term")]
     keep_term: bool,
+
+    /// Keep the stored configuration, because it is known to be that at the index of --applied
+    #[arg(long, requires = "applied")]
+    keep_members: bool,
 
     /// Leave out the stored snapshot
     #[arg(long)]
@@ -225,6 +229,7 @@ impl Layout for Json<'_> {
             snapshot: None,
         };
         group.check()?;
+        self.check_members_are_applied(&group)?;
         (group.hard_state.term, group.hard_state.vote) = self.term_and_vote(&hard_state)?;
         group.snapshot = self.snapshot(&group, snapshot.filter(|_| !self.args.skip_snapshot))?;
         Ok(vec![group])
@@ -237,6 +242,20 @@ impl Layout for Json<'_> {
 }
 
 impl Json<'_> {
+    /// Refuses a configuration that may be newer than the applied index: this layout stores it without an index.
+    fn check_members_are_applied(&self, group: &Group) -> Result<()> {
+        for index in group.applied + 1..=group.hard_state.commit {
+            ensure!(
+                self.args.keep_members
+                    || self.entry(group, index)?.get_entry_type() == EntryType::EntryNormal,
+                "the stored configuration may include the change at {index}, which is not applied; add \
+                 --keep-members if it is known to be that at {}, or {REPLACE}",
+                group.applied
+            );
+        }
+        Ok(())
+    }
+
     /// Returns the stored term and vote if no commit can have lowered the term, or the given term, in which no
     /// node has voted.
     fn term_and_vote(&self, hard_state: &HardState) -> Result<(u64, u64)> {

@@ -12,6 +12,7 @@ use protobuf::Message as _;
 use raft_rocks::raft::eraftpb::{self, Entry};
 use raft_rocks::record::{ConfState, HardState, SnapshotRecord};
 
+use crate::directory::check_destination;
 use crate::exit::Failure;
 
 /// The remedy for a source that cannot be imported.
@@ -23,6 +24,22 @@ pub struct Paths {
     pub source: PathBuf,
     /// The store's directory, which must be missing or empty
     pub store: PathBuf,
+}
+
+impl Paths {
+    /// Refuses a destination that is in use, or whose creation would change the source.
+    pub fn check(&self) -> Result<()> {
+        check_destination(&self.store)?;
+        let store = std::path::absolute(&self.store)?;
+        let parent = store.ancestors().find_map(|dir| dir.canonicalize().ok());
+        let dirs = parent.zip(self.source.canonicalize().ok());
+        ensure!(
+            !dirs.is_some_and(|(parent, source)| parent.starts_with(source)),
+            "{} is inside the source; name a directory outside of it",
+            self.store.display()
+        );
+        Ok(())
+    }
 }
 
 #[derive(Args)]
@@ -141,6 +158,19 @@ impl Group {
             "group {id}: the voters {:?} and the learners {:?} are no configuration",
             conf.voters,
             conf.learners
+        );
+        // The invariants of `confchange::Changer` in raft-rs, which refuses to start without them.
+        let outgoing = &conf.voters_outgoing;
+        ensure!(
+            outgoing
+                .iter()
+                .all(|id| *id != 0 && !conf.learners.contains(id))
+                && conf
+                    .learners_next
+                    .iter()
+                    .all(|id| outgoing.contains(id) && !distinct.contains(id))
+                && !(conf.auto_leave && outgoing.is_empty()),
+            "group {id}: the outgoing voters {outgoing:?} contradict the learners, learners_next or auto_leave"
         );
         Ok(())
     }

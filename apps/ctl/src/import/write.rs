@@ -39,6 +39,9 @@ pub fn import(layout: &impl Layout, dir: &Path) -> Result<Exit> {
             group.applied
         );
     }
+    if groups.iter().any(|group| group.base.0 == 0) {
+        outln!("before you add a node, create a snapshot and compact entry 1 on every member");
+    }
     Ok(Exit::Sound)
 }
 

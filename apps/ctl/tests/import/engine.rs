@@ -480,6 +480,35 @@ fn import_refuses_the_key_of_another_record() {
     );
 }
 
+/// Each of these imports was "copied and compared". The node then voted wrongly, or did not start.
+#[test]
+fn import_refuses_states_that_the_source_or_raft_contradicts() {
+    let places = Places::new();
+    let source = engine(&places.source);
+    put_region(&source, 3, &entries(1..11, 6), 10);
+    let sole_voter = ConfState::from(([6], [])).write_to_bytes().unwrap();
+    write(&source, |batch| batch.put(3, vec![3], sole_voter).unwrap());
+    drop(source);
+    let with = |field: &str, value: Value| {
+        let mut line = json!({"region": 3, "truncated_index": 10, "truncated_term": 6, "voters": [1], "learners": [2]});
+        line[field] = value;
+        format!("{KEYS} {}", states(&places, &[line]))
+    };
+    for (field, value, evidence) in [
+        ("truncated_term", json!(3), "does not confirm"),
+        ("truncated_index", json!(1000), "does not confirm"),
+        ("auto_leave", json!(true), "contradict"),
+        ("learners_next", json!([4]), "contradict"),
+        ("voters_outgoing", json!([2]), "contradict"),
+    ] {
+        let refusal = places.refusal(LAYOUT, &with(field, value));
+        assert!(refusal.contains(evidence), "{refusal}");
+    }
+    let refusal = places.refusal(LAYOUT, &WHOLE.replace("key 01", "key 03"));
+    assert!(refusal.contains("may contain a configuration"), "{refusal}");
+    places.imported(LAYOUT, &with("voters_outgoing", json!([4])));
+}
+
 /// An application of raft-engine.
 struct Application {
     config: Config,
@@ -653,7 +682,7 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
         let advises = |flag: &str| output.stderr.contains(flag) && !options.contains(flag);
         let is_named = |line: &&mut Value| {
             let name = format!("region {}: ", line["region"]);
-            output.stderr.lines().last().unwrap().contains(&name) && line["last_index"].is_null()
+            output.stderr.lines().last().unwrap().contains(&name)
         };
         if output.code == 0 {
             break output.stderr;
@@ -664,17 +693,25 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
             options += " --skip-purged-files";
             met.push("purged files");
         } else {
-            let line = lines
-                .iter_mut()
-                .find(is_named)
-                .filter(|_| advises("--last-index"));
+            let line = lines.iter_mut().find(is_named);
             let line = line.unwrap_or_else(|| panic!("{output}"));
-            line["last_index"] = regions[line["region"].as_u64().unwrap() as usize - 1]
-                .model
-                .last()
-                .into();
+            let model = &regions[line["region"].as_u64().unwrap() as usize - 1].model;
+            if advises("--vote") && line["term"].is_null() {
+                let HardState {
+                    term, vote, commit, ..
+                } = model.hard_state;
+                (line["term"], line["vote"], line["commit"]) =
+                    (term.into(), vote.into(), commit.into());
+                met.push("hard state by value");
+            } else {
+                assert!(
+                    advises("--last-index") && line["last_index"].is_null(),
+                    "{output}"
+                );
+                line["last_index"] = model.last().into();
+                met.push("replaced tail");
+            }
             states(&places, &lines);
-            met.push("replaced tail");
         }
     };
     assert_equals_model();

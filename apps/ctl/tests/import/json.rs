@@ -115,7 +115,7 @@ fn import_drops_stale_entries_of_compacted_json_layout() {
     snapshot.mut_metadata().set_conf_state(members());
     origin.put("/raft/snapshot", snapshot.write_to_bytes().unwrap());
     drop(origin);
-    let output = places.import("json", "--group 4 --applied 70");
+    let output = places.import("json", "--group 4 --applied 70 --keep-members");
     assert_eq!(output.code, 0, "{output}");
     assert_imported(&places.store, 4, &entries[59..95]);
     let storage = open(&places.store).group(4).unwrap();
@@ -125,6 +125,20 @@ fn import_drops_stale_entries_of_compacted_json_layout() {
         (70, 80)
     );
     assert_eq!(storage.snapshot_metadata().unwrap().index, 60);
+}
+
+#[test]
+fn import_refuses_members_that_may_be_ahead_and_a_store_in_the_source() {
+    let mut places = Places::new();
+    drop(Origin::make(&places.source, &random_entries(1..101), 9, 80));
+    assert!(
+        places
+            .refusal("json", "--applied 5")
+            .contains("--keep-members")
+    );
+    places.imported("json", "--applied 5 --keep-members");
+    places.store = places.source.join("new");
+    assert!(places.refusal("json", "").contains("inside the source"));
 }
 
 #[test]
@@ -374,6 +388,9 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
         } else if advises("--accept-torn-tail") && is_killed {
             options += " --accept-torn-tail";
             met.push("torn tail");
+        } else if advises("--keep-members") {
+            options += " --keep-members";
+            met.push("unapplied change");
         } else if advises("--skip-snapshot") {
             options += " --skip-snapshot";
             met.push("snapshot of a later term");

@@ -208,6 +208,13 @@ impl StateArgs {
             Some(Applied::Commit) => hard_state.commit,
             None => bail!("the applied index is unknown; give --applied, an index or \"commit\""),
         };
+        // rust-protobuf encodes the term 7 and the voters [7] as the same bytes.
+        let is_doubtful = hard_state.commit == 0 && (hard_state.vote == 0 || applied > 0);
+        ensure!(
+            region.term.is_some() || !is_doubtful,
+            "the hard state has no commit index, so its key may contain a configuration; give --term, --vote \
+             and --commit instead of the key"
+        );
         let truncated = region.truncated_index.zip(region.truncated_term).context(
             "the start of the log is unknown, because raft-engine can forget a compaction; give \
              --truncated-index and --truncated-term of the last entry that the application has compacted or \
