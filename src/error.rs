@@ -295,6 +295,17 @@ pub enum Error {
         evidence: &'static str,
     },
 
+    /// A `Ready` gives a node without a configuration the log from index 1. That log lacks the founders, so the
+    /// node could take itself for the only voter.
+    #[error(
+        "group {group} has no configuration, and the leader's log from index 1 does not contain the first one; \
+         create a snapshot and compact entry 1 on every member, then start this node again"
+    )]
+    ConfStateMissing {
+        /// The group.
+        group: u64,
+    },
+
     /// The term of a hard state is lower than the stored one.
     #[error(
         "outdated hard state: term {term} is lower than the stored term {current}; drop the node and its unsent messages, and start it again from the store"
@@ -511,7 +522,7 @@ impl ForeignKind {
         match self {
             ForeignKind::RocksDb | ForeignKind::RaftEngine => {
                 "copy a Raft log to a new directory with `raft-rocks-ctl import`, share a RocksDB of the \
-                 application with RaftStore::with_db, or name a new directory for a new node"
+                 application with RaftStore::with_db on an empty column family, or name a new directory for a new node"
             }
             ForeignKind::OtherLog => {
                 "`raft-rocks-ctl import` cannot read it, so name a new directory and start a new node with a new id"
@@ -682,6 +693,7 @@ impl Error {
             | Error::CommittedEntry { .. }
             | Error::AlreadyInLog { .. }
             | Error::IncompleteReady { .. }
+            | Error::ConfStateMissing { .. }
             | Error::HardStateOutOfDate { .. }
             | Error::AlreadyVoted { .. }
             | Error::AppliedOutOfDate { .. }

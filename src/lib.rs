@@ -70,9 +70,10 @@
 //!    messages, drop the node and the store, and open the store again. Until then the store refuses
 //!    all writes and each `RawNode::new`, because the state on disk is unknown.
 //! 3. **Commit.** Write entries with `write_ready` or [`Batch::ready`]. The store then records the
-//!    commit of configuration changes itself, as far as a restart needs it. With
+//!    commit of all configuration changes but the last, which is enough for safety. With
 //!    [`append`](RaftMachineStorage::append), also store the commit index of each `Ready` and
-//!    `LightReady`: a node that forgets it may be elected by outdated voters.
+//!    `LightReady`: a node that forgets it may be elected by outdated voters. Sync the commit of a
+//!    change that you apply, or a restarted node may wait for voters that were removed.
 //! 4. **Configurations.** Record the result of `apply_conf_change` together with the applied index:
 //!    with [`Batch::conf_state`], or in a snapshot. The store refuses an applied index that passes a
 //!    configuration change without a configuration ([`Error::ConfChangeSkipped`]).

@@ -428,7 +428,8 @@ impl RaftMachineStorage {
     ///
     /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not in the log. A
     /// new node that gets the log from index 1 therefore knows only the later changes, can take itself for the only
-    /// voter, and commits other entries than the group. If a group began this way, create a snapshot and
+    /// voter, and commits other entries than the group. [`write_ready`](Self::write_ready) refuses that log on a node
+    /// without a configuration ([`Error::ConfStateMissing`]), but [`append`](Self::append) cannot. If a group began this way, create a snapshot and
     /// [`compact`](Self::compact) at least entry 1 on every member before you add a node.
     ///
     /// # Errors

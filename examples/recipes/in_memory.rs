@@ -16,6 +16,11 @@ impl Machine for InMemory {
         if let Some(snapshot) = stored_snapshot(storage, self.index + 1)? {
             (self.index, self.counters) = snapshot;
         }
+        if self.index < storage.applied_index() {
+            return Err(
+                "no snapshot has the applied entries; replace the node under a new id".into(),
+            );
+        }
         Ok(())
     }
 

@@ -10,6 +10,7 @@ mod in_store;
 mod machine;
 mod node;
 mod pipeline;
+#[expect(dead_code, reason = "this program imports no store")]
 mod start;
 mod support;
 

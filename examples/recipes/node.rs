@@ -105,6 +105,9 @@ impl Node {
             // Every node refuses the same changes, such as the removal of the last voter.
             if let Ok(members) = changed {
                 self.members = members;
+                // After a restart with the former members, their majority may be gone.
+                let batch = self.raw.store().batch().commit_index(entry.index);
+                batch.must_sync(true).write()?;
             }
         }
         // raft-rs 0.7 leaves it to the application to end the term of a removed or demoted leader.

@@ -16,15 +16,35 @@ const NODE_ID: &str = "node-id";
 /// its directory would vote a second time. An interrupted call can be repeated.
 pub fn create(dir: &Path, options: StoreOptions, id: u64, founders: Option<&[u64]>) -> Result<()> {
     let storage = RaftMachineStorage::open(dir, options)?;
-    if storage.metadata(NODE_ID)?.is_some() {
+    if storage.creation_id().is_some() {
         return check_id(&storage, id);
     }
-    let mut batch = storage.batch().put_metadata(NODE_ID, id.to_be_bytes());
+    let mut batch = storage
+        .batch()
+        .put_metadata(NODE_ID, identity(&storage, id)?);
     if let Some(voters) = founders {
         // The bytes are a snapshot of the initial state, which has no counters here.
         batch = batch.bootstrap((voters.to_vec(), vec![]), b"");
     }
     Ok(batch.must_sync(true).write()?)
+}
+
+/// Replaces [`create`] for a store that was imported from the former storage of node `id`. `data` is
+/// a snapshot of the state machine at the imported applied index.
+pub fn adopt(dir: &Path, options: StoreOptions, id: u64, data: &[u8]) -> Result<()> {
+    let storage = RaftMachineStorage::open_existing(dir, options)?;
+    if storage.metadata(NODE_ID)?.is_some() {
+        return check_id(&storage, id);
+    }
+    let applied = storage.applied_index();
+    if applied > 0 {
+        storage.create_snapshot(applied, &storage.conf_state(), data)?;
+    }
+    // Without entry 1, a node that joins gets a snapshot, and with it the configuration.
+    let batch = storage.batch().compact(applied.min(1) + 1).must_sync(true);
+    Ok(batch
+        .put_metadata(NODE_ID, identity(&storage, id)?)
+        .write()?)
 }
 
 /// Opens the store for each start of the node, including the first one.
@@ -34,10 +54,23 @@ pub fn open(dir: &Path, options: StoreOptions, id: u64) -> Result<RaftMachineSto
     Ok(storage)
 }
 
+/// Includes the id of the store, which changes with a restore from a backup.
+fn identity(storage: &RaftMachineStorage, id: u64) -> Result<Vec<u8>> {
+    Ok([&id.to_be_bytes()[..], &storage.store().store_id()?].concat())
+}
+
 fn check_id(storage: &RaftMachineStorage, id: u64) -> Result<()> {
-    match storage.metadata(NODE_ID)? {
-        Some(stored) if stored == id.to_be_bytes() => Ok(()),
-        Some(_) => Err(format!("the store is not that of node {id}; correct the path").into()),
-        None => Err("the creation of the store was interrupted; repeat it".into()),
-    }
+    let expected = identity(storage, id)?;
+    let refusal = match storage.metadata(NODE_ID)? {
+        Some(stored) if stored == expected => return Ok(()),
+        Some(stored) if stored.get(8..) == expected.get(8..) => {
+            "belongs to another node; correct the path or the id"
+        }
+        Some(_) => "is a restored copy; create a node with a new id in an empty directory",
+        None if storage.creation_id().is_some() => {
+            "has a log but no node id; adopt it if it was imported for this node"
+        }
+        None => "was not created completely; repeat its creation",
+    };
+    Err(format!("the store {refusal}").into())
 }

@@ -10,6 +10,8 @@ use std::io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
+
 /// The device and the inode of a file.
 type FileId = (u64, u64);
 
@@ -17,6 +19,8 @@ type FileId = (u64, u64);
 #[derive(Default)]
 pub(crate) struct Presence {
     files: Vec<(PathBuf, FileId)>,
+    /// The WAL at the last check. No other lock is taken while this one is held.
+    wal: Mutex<Option<(PathBuf, FileId)>>,
 }
 
 impl Presence {
@@ -24,7 +28,15 @@ impl Presence {
     pub(crate) fn of(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let with_id = |path: PathBuf| id_of(&path).ok().map(|id| (path, id));
         let files = paths.into_iter().filter_map(with_id).collect();
-        Presence { files }
+        let wal = Mutex::default();
+        Presence { files, wal }
+    }
+
+    /// Returns whether the path of the newest WAL led to another file at the last call. RocksDB uses each name once.
+    pub(crate) fn is_replaced(&self, wal: &Path) -> bool {
+        let Ok(id) = id_of(wal) else { return false };
+        let last = self.wal.lock().replace((wal.to_owned(), id));
+        last.is_some_and(|last| last.0 == wal && last.1 != id)
     }
 
     /// Returns a path that no longer leads to its file.

@@ -432,6 +432,10 @@ impl Draft<'_> {
         if let Some(from) = rest.truncate {
             self.truncate(from)?;
         }
+        let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
+        if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
+            return Err(Error::ConfStateMissing { group: self.group });
+        }
         for entries in std::iter::once(&write.entries).chain(&rest.runs) {
             self.append(entries)?;
         }

@@ -110,20 +110,42 @@ impl RaftMachineStorage {
     /// Opens or creates the store in `dir` and its group 0, for a node with one group.
     ///
     /// # Errors
-    /// As [`RaftStore::open`] and [`RaftStore::group`].
-    pub fn open(dir: impl AsRef<Path>, mut options: StoreOptions) -> Result<Self> {
-        options.is_for_group_zero = true;
-        RaftStore::open(dir, options)?.group(0)
+    /// As [`RaftStore::open`] and [`RaftStore::group`]. [`Error::InvalidOptions`]: the store has other groups but no
+    /// group 0, so the node's log and vote are probably in one of those.
+    pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        open_group_zero(dir.as_ref(), options, IfMissing::Create)
     }
 
     /// Opens the store in `dir` and its group 0, and never creates a store.
     ///
     /// # Errors
-    /// As [`RaftStore::open_existing`] and [`RaftStore::group`].
-    pub fn open_existing(dir: impl AsRef<Path>, mut options: StoreOptions) -> Result<Self> {
-        options.is_for_group_zero = true;
-        RaftStore::open_existing(dir, options)?.group(0)
+    /// [`Error::StoreMissing`]: nothing was created. Otherwise as [`open`](Self::open).
+    pub fn open_existing(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        open_group_zero(dir.as_ref(), options, IfMissing::Refuse)
     }
+}
+
+fn open_group_zero(
+    dir: &Path,
+    mut options: StoreOptions,
+    if_missing: IfMissing,
+) -> Result<RaftMachineStorage> {
+    options.is_for_group_zero = true;
+    let storage = RaftStore::in_directory(dir, options, if_missing)?.group(0)?;
+    if storage.creation_id().is_none()
+        && let Some(other) = storage.store().groups()?.first()
+    {
+        let reason = format!(
+            "the store in {} has group {other} but no group 0; open it with RaftStore::open_existing and \
+             call group({other})",
+            dir.display()
+        );
+        return Err(Error::InvalidOptions {
+            field: "dir",
+            reason,
+        });
+    }
+    Ok(storage)
 }
 
 fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()> {

@@ -173,6 +173,7 @@ fn other_logs_and_taken_names_are_refused_without_changes() {
         ("member/wal/0000000000000000-0000000000000000.wal", OtherLog),
         ("raft/raft.db", OtherLog),
         ("raft_state.json", OtherLog),
+        ("snapshots/000008.sst", ForeignKind::RocksDb),
         ("db", TakenName),
         ("db/users.sqlite", TakenName),
         ("reserve", TakenName),
@@ -486,7 +487,7 @@ fn assert_poisoned(storage: RaftMachineStorage) {
 /// Every vote was acknowledged, although no restart would have found it.
 #[test]
 fn store_is_poisoned_when_its_files_disappear() {
-    let losses: [fn(&Path); 7] = [
+    let losses: [fn(&Path); 8] = [
         |dir| fs::remove_dir_all(dir).unwrap(),
         |dir| fs::remove_dir_all(dir.join("db")).unwrap(),
         |dir| fs::remove_file(witness_file(dir)).unwrap(),
@@ -497,6 +498,11 @@ fn store_is_poisoned_when_its_files_disappear() {
             copy_store(&dir.with_extension("moved"), dir);
         },
         |dir| fs::remove_dir_all(dir.with_extension("wal")).unwrap(),
+        |dir| {
+            let (wal, copy) = (wal_files(dir).pop().unwrap(), dir.with_extension("copy"));
+            fs::copy(&wal, &copy).unwrap();
+            fs::rename(copy, wal).unwrap();
+        },
     ];
     let root = tempfile::tempdir().unwrap();
     let dir = |case: usize| root.path().join(case.to_string());

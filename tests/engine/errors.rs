@@ -69,6 +69,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error::CommittedEntry { index: 3, term: 4 }, NOTHING),
         (Error::AlreadyInLog { index: 7, last: 10 }, NOTHING),
         (Error::IncompleteReady { last: 10, evidence: "acknowledges later ones" }, NOTHING),
+        (Error::ConfStateMissing { group: 1 }, NOTHING),
         (Error::HardStateOutOfDate { term: 2, current: 3 }, NOTHING),
         (Error::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }, NOTHING),
         (Error::AppliedOutOfDate { applied: 4, current: 9 }, NOTHING),

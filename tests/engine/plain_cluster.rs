@@ -37,6 +37,7 @@ use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::{scratch, small_files};
 
 use history::{History, is_change};
+use machine::Machine;
 use member::{ELECTION_TICKS, Member, Shared};
 
 const FAULT_TICKS: usize = 150;
@@ -326,4 +327,39 @@ fn recipe_starts_a_node_only_on_its_own_store() {
     start::create(&dir, small_files(), 1, None).unwrap();
     start::create(&dir, small_files(), 2, None).unwrap_err();
     assert!(opens(1) && !opens(2));
+
+    let restored = root.path().join("restored");
+    raft_rocks::tools::restore(&dir, &restored).unwrap();
+    assert!(start::open(&restored, small_files(), 1).is_err());
+    start::adopt(&restored, small_files(), 1, b"").unwrap_err();
+}
+
+/// The recipes advised to create the store again, and then started without the applied data.
+#[test]
+fn recipe_adopts_an_imported_store_with_its_data() {
+    let (dir, imported) = crate::contract::empty();
+    imported.append(&crate::common::entries(1..13, 2)).unwrap();
+    imported.set_conf_state(&([1, 2], []).into(), 10).unwrap();
+    in_memory::InMemory::default()
+        .restore(&imported.into())
+        .unwrap_err();
+
+    let options = || small_files().with_column_families([in_store::FAMILY]);
+    let error = start::create(dir.path(), options(), 1, None).unwrap_err();
+    assert!(error.to_string().contains("adopt"), "{error}");
+    start::adopt(dir.path(), options(), 1, b"x 10").unwrap();
+    let storage = start::open(dir.path(), options(), 1).unwrap();
+    assert_eq!(storage.log_range(), 2..13);
+    let machines: [&mut dyn Machine; 3] = [
+        &mut in_memory::InMemory::default(),
+        &mut in_store::InStore,
+        &mut elsewhere::Elsewhere::open(dir.path().join("data")).unwrap(),
+    ];
+    for machine in machines {
+        machine.restore(&storage).unwrap();
+        assert_eq!(
+            machine.read(&storage).unwrap(),
+            (10, [("x".into(), 10)].into())
+        );
+    }
 }

@@ -208,3 +208,48 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     refused!(Error::ColumnFamily { .. } = borrowed(&["raft"]));
     borrowed(&["raft", "data"]).unwrap();
 }
+
+/// In a group that was imported or began like `MemStorage`, the new node took itself for the only voter.
+#[test]
+fn joiner_is_refused_until_the_first_entry_is_compacted() {
+    let [(_first_dir, first), (_second_dir, second)] = [empty(), empty()];
+    first.initialize_with_conf_state(([1], [2])).unwrap();
+    let mut leader = start_node(1, &first).unwrap();
+    leader.campaign().unwrap();
+    let mut join = || {
+        let (mut joiner, mut messages) = (start_node(2, &second).unwrap(), Vec::new());
+        for _ in 0..10 {
+            for node in [&mut leader, &mut joiner] {
+                node.tick();
+                messages.drain(..).for_each(|m| node.step(m).unwrap());
+                let mut ready = node.ready();
+                node.store().write_ready(&ready)?;
+                messages = [ready.take_messages(), ready.take_persisted_messages()].concat();
+                messages.extend(node.advance(ready).take_messages());
+            }
+        }
+        Ok(second.conf_state())
+    };
+    refused!(Error::ConfStateMissing { .. } = join());
+    first.create_snapshot(1, &first.conf_state(), b"").unwrap();
+    first.compact(2).unwrap();
+    assert_eq!(join().unwrap(), first.conf_state());
+}
+
+/// An import had made region 7 group 7. The node opened an empty group 0, and voted a second time.
+#[test]
+fn store_without_group_zero_names_its_group() {
+    let (dir, zero) = empty();
+    zero.store()
+        .group(7)
+        .unwrap()
+        .append(&entries(1..3, 2))
+        .unwrap();
+    zero.close().unwrap();
+    for open in [RaftMachineStorage::open, RaftMachineStorage::open_existing] {
+        refused!(Error::InvalidOptions { reason, .. } = open(dir.path(), unsynced()));
+        assert!(reason.ends_with("group(7)"), "{reason}");
+    }
+    let store = RaftStore::open_existing(dir.path(), unsynced()).unwrap();
+    assert_eq!(store.group(7).unwrap().log_range(), 1..3);
+}

@@ -31,6 +31,7 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
     let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+    storage.initialize_with_conf_state(([1, 2], [])).unwrap();
     let mut node = start_node(2, &storage).unwrap();
     receive_entry(&mut node);
     fail_wal_writes(&store).unwrap();

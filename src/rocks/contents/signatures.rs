@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use crate::error::ForeignKind;
-use crate::files::fs::list;
+use crate::files::fs::{default_snapshot_dir, list};
 use crate::rocks::wal_scan;
 
 /// Returns the first of a directory's files that belongs to another database or log.
@@ -16,13 +16,15 @@ pub(super) fn find(files: &[PathBuf]) -> Option<(ForeignKind, PathBuf)> {
 
 /// Returns the subdirectory `dir` if it holds another Raft log. An unreadable one, such as `lost+found`, holds none.
 ///
-/// A RocksDB there may as well be the state machine of a new node, so it counts only if its name suggests a log.
+/// A RocksDB there may as well be the state machine of a new node, so it counts only if its name suggests a log,
+/// or if the store would write to it.
 pub(super) fn find_below(dir: &Path) -> Option<(ForeignKind, PathBuf)> {
     let (kind, _) = find(&list(dir).ok()?)?;
     let name = name_of(dir)?.to_ascii_lowercase();
     let mut words = name.split(|c: char| !c.is_ascii_alphabetic());
     let is_log = |word: &str| word.contains("raft") || ["log", "logs", "wal"].contains(&word);
-    if kind == ForeignKind::RocksDb && !words.any(is_log) {
+    let is_needed = dir == default_snapshot_dir(dir.parent()?);
+    if kind == ForeignKind::RocksDb && !words.any(is_log) && !is_needed {
         log::debug!("{} is taken for data of the application", dir.display());
         return None;
     }

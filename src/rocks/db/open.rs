@@ -120,6 +120,8 @@ impl Db {
         let (marker, lock) = (sync_marker::path(dir), path.join(ROCKSDB_LOCK_FILE));
         db.presence = Presence::of([lock, marker, dir.join(LOCK_FILE), logs.clone()]);
         db.logs_dir = Some(logs);
+        // The first call only notes the file of the WAL.
+        db.lost_logs();
         db._logs_lock = logs_lock;
         Ok(db)
     }

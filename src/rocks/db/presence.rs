@@ -26,11 +26,19 @@ impl Db {
         Err(self.poisoned())
     }
 
-    /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`.
-    fn lost_logs(&self) -> Option<String> {
+    /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`, or if a copy has
+    /// replaced the newest since the last call.
+    pub(super) fn lost_logs(&self) -> Option<String> {
         let dir = self.logs_dir.as_ref()?;
         let first = min_log_number(&self.rocks).ok()?;
-        let newest = live_logs::list(dir).ok()?.pop().map(|(number, _)| number);
+        let newest = live_logs::list(dir).ok()?.pop();
+        if let Some((_, wal)) = newest
+            .as_ref()
+            .filter(|(_, wal)| self.presence.is_replaced(wal))
+        {
+            return Some(wal.display().to_string());
+        }
+        let newest = newest.map(|(number, _)| number);
         // RocksDB deletes or recycles a file only after it has raised this number.
         let is_lost = newest < Some(first) && min_log_number(&self.rocks).ok()? == first;
         is_lost.then(|| format!("the write-ahead log in {}", dir.display()))

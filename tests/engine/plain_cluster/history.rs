@@ -19,7 +19,8 @@ use super::support::{RaftMachineStorage, Result};
 /// 3. A term has one leader, and a node votes once in it.
 /// 4. A node sends only durable terms and acknowledgements, and still has them after any stop.
 /// 5. A starting node knows the commit of each configuration change but the last. Otherwise its
-///    majority need not overlap that of the others (`findings/raft-lost-commit.sh`).
+///    majority need not overlap that of the others (`findings/raft-lost-commit.sh`). It also knows that of
+///    each change that it has applied, because removed nodes may be gone.
 pub struct History {
     pub entries: BTreeMap<u64, Entry>,
     /// The configurations, by the index from which they are in force.
@@ -31,6 +32,8 @@ pub struct History {
     votes: BTreeMap<(u64, u64), u64>,
     /// The highest term in the messages of each node, and the index that it has acknowledged in it.
     promises: BTreeMap<u64, (u64, u64)>,
+    /// The index of the last change that each node has applied.
+    applied_changes: BTreeMap<u64, u64>,
 }
 
 fn sorted(mut members: ConfState) -> ConfState {
@@ -57,6 +60,7 @@ impl History {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             promises: BTreeMap::new(),
+            applied_changes: BTreeMap::new(),
         }
     }
 
@@ -118,6 +122,11 @@ impl History {
             Some(&stored) >= promise,
             "node {id} has term and index {stored:?}, but has sent {promise:?}"
         );
+        let change = self.applied_changes.get(&id);
+        assert!(
+            Some(&state.commit) >= change,
+            "node {id} has forgotten the commit of {change:?}"
+        );
         let uncommitted = storage.read_entries(state.commit + 1..end, None).unwrap();
         let changes = uncommitted.iter().filter(|entry| is_change(entry)).count();
         assert!(changes <= 1, "node {id} has {changes} uncommitted changes");
@@ -133,9 +142,11 @@ impl History {
         }
     }
 
-    pub fn check_state(&self, node: &Node) {
+    pub fn check_state(&mut self, node: &Node) {
         let (raft, storage) = (&node.raw.raft, node.raw.store());
         let (id, applied) = (raft.id, raft.raft_log.applied);
+        let (change, _) = self.configurations.range(..=applied).next_back().unwrap();
+        self.applied_changes.insert(id, *change);
         let in_force = (applied, raft.prs().conf().to_conf_state());
         let stored = (storage.applied_index(), storage.conf_state());
         for (index, members) in [in_force, stored].into_iter().filter(|at| at.0 > 0) {
