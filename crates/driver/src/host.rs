@@ -5,6 +5,7 @@
 //! Node ---------------------------^               |-> transport           |-> transport (acknowledgements)
 //!                                                 |-> apply pool -> Replica::on_applied -> responses
 //!                                                 |-> snapshot pool: snapshots, compactions, received data
+//!                                                 |-> restore pool
 //!                                                 |-> a task per outgoing snapshot
 //! ```
 

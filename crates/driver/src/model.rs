@@ -5,6 +5,7 @@ pub(crate) mod destruction;
 pub(crate) mod error;
 pub(crate) mod identity;
 pub(crate) mod ids;
+pub(crate) mod load;
 pub(crate) mod log_store;
 pub(crate) mod membership;
 pub(crate) mod request;
@@ -18,6 +19,7 @@ pub(crate) use self::destruction::has_machine_data;
 pub(crate) use self::error::{Error, Result, decode};
 pub(crate) use self::identity::Identity;
 pub(crate) use self::ids::{GroupId, NodeId, node_number, zone_of};
+pub(crate) use self::load::{GroupLoad, HostLoad, Load};
 pub(crate) use self::log_store::{DRIVER_FAMILY, LogStore, METADATA, Writes};
 pub(crate) use self::membership::{
     ADDRESS_BYTES_MAX, CHANGES_MAX, CONTEXT_BYTES_MAX, ChangeContext, MemberChange, Membership,

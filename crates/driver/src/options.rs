@@ -30,7 +30,7 @@ pub struct HostOptions {
     /// block. Default: 4.
     pub apply_threads: usize,
     /// The same for writing and reading snapshots, for compactions, and for the start of joining nodes.
-    /// Default: 4.
+    /// As many further threads restore machines from received snapshots. Default: 4.
     pub snapshot_threads: usize,
     /// Bytes of commands in progress; more are refused as [`Busy`](crate::RequestError::Busy). One group
     /// gets at most this divided by `apply_threads`. Beyond half of the limit, a group gets one command, or else the

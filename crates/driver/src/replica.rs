@@ -7,7 +7,8 @@
 //! Invariants:
 //! 1. Every request has exactly one response, from the one table in `requests.rs`.
 //! 2. Every [`Action::SendSnapshot`] and [`Action::MakeSnapshot`] is reported back once.
-//! 3. Entries are submitted only while the host's limit has room. Heartbeats and votes do not wait.
+//! 3. Entries are submitted only while the host's limit has room. Heartbeats, votes, changes of the members and
+//!    empty entries do not wait.
 //! 4. A response follows the entries that were committed before it on their way to the machine.
 
 mod forwarding;
@@ -31,8 +32,8 @@ use self::requests::{Caller, Requests, Wait};
 use crate::apply::{Applier, Comparison};
 use crate::consensus::peer::{self, Committed, OnDurable, Peer};
 use crate::model::{
-    Error, LogStore, NodeId, NodeInfo, Preprocessor, RequestKey, Reservation, Result, Share,
-    StateMachine, contains, has_machine_data,
+    Error, GroupLoad, Load, LogStore, NodeId, NodeInfo, Preprocessor, RequestKey, Reservation,
+    Result, Share, StateMachine, contains, has_machine_data,
 };
 use crate::options::NodeOptions;
 use crate::protocol::{AddressBook, Body, ReceivedRequests, Rejection};
@@ -62,7 +63,8 @@ pub struct Replica<S: LogStore, R> {
     request_share: Share,
     /// The entries that raft has accepted and that are not durable.
     unpersisted: Reservation,
-    /// Messages with entries that wait for the disk.
+    load: GroupLoad,
+    /// Appends that wait for the disk.
     held: VecDeque<(Message, Reservation)>,
     /// Committed entries that are collected, and when they are due.
     collected: Option<(Committed, Duration)>,
@@ -114,6 +116,7 @@ impl<S: LogStore, R> Replica<S, R> {
             applied_term: 0,
             request_share: Share::new(&memory.requests, memory.group_request_bytes),
             unpersisted: memory.unpersisted.reserve(0),
+            load: GroupLoad::new(memory.load.clone()),
             memory,
             held: VecDeque::new(),
             collected: None,
@@ -171,6 +174,7 @@ impl<S: LogStore, R> Replica<S, R> {
             return Err(cause);
         }
         self.release_held();
+        self.release_changes();
         if self.unshared.take_if(|(_, at)| *at <= now).is_some() {
             self.peer.share_commit();
         }
@@ -278,6 +282,10 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn tick(&mut self, now: Duration) {
+        self.peer.host = self.load.update(Load {
+            stalled_ticks: self.peer.stalled_ticks(),
+            leaders: u64::from(self.peer.is_leader()),
+        });
         if self.is_quiet {
             self.peer.tick_quietly(now);
         } else {
@@ -344,7 +352,7 @@ impl<S: LogStore, R> Replica<S, R> {
     fn begin_shutdown(&mut self, cause: Error) {
         if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
             self.stopping = Some((cause, self.peer.ticks + 2 * self.election_ticks()));
-            if let Some(to) = self.peer.status().successor() {
+            if let Some(to) = self.peer.successor() {
                 self.peer.transfer_leader(to);
             }
         }
@@ -353,7 +361,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Returns whether a shutdown is complete, or has taken too long.
     fn is_shut_down(&self) -> bool {
         self.stopping.as_ref().is_some_and(|(_, until)| {
-            let leads_others = self.peer.is_leader() && self.peer.status().successor().is_some();
+            let leads_others = self.peer.successor().is_some();
             self.peer.ticks >= *until || (!leads_others && self.requests.len() == 0)
         })
     }
@@ -363,6 +371,7 @@ impl<S: LogStore, R> Replica<S, R> {
         self.expire(u64::MAX);
         self.held.clear();
         self.unpersisted.resize(0);
+        self.load.update(Load::default());
         self.actions.retain(|action| match action {
             Action::Send(envelope) => matches!(envelope.packet.body, Body::Response(..)),
             action => matches!(action, Action::SaveIdentity(_)),
@@ -387,6 +396,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Returns the status, without the mailbox and the clock of the host.
     pub fn status(&self) -> NodeStatus {
         let mut raft = self.peer.status();
+        raft.has_pending_change |= self.requests.has(Wait::VOTERS);
         raft.proposals = self.requests.count(Wait::ENTRIES);
         raft.reads = self
             .requests
@@ -400,6 +410,7 @@ impl<S: LogStore, R> Replica<S, R> {
             messages_dropped: self.messages_dropped,
             packets_refused: self.packets_refused,
             differing_members: differing.filter(is_member).collect(),
+            successor: self.peer.successor(),
             raft,
         }
     }

@@ -10,6 +10,8 @@ mod changes;
 mod commits;
 mod compaction;
 mod damage;
+mod flow;
+mod followers;
 mod options;
 mod output;
 mod priority;
@@ -30,10 +32,12 @@ use raft_rocks::EntryId;
 pub use self::options::PeerOptions;
 pub use self::output::{Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome};
 pub(crate) use self::output::{OnDurable, Output};
-use self::state::{Compaction, Priorities};
+use self::state::{Compaction, Flow, Follower, Priorities};
 use super::logger::logger;
 use super::reads::Reads;
-use crate::model::{CommandContext, Error, LogStore, Membership, NodeId, RequestError, Result};
+use crate::model::{
+    CommandContext, Error, Load, LogStore, Membership, NodeId, RequestError, Result,
+};
 
 /// One node of one group. An error of its output stops the node.
 pub struct Peer<S: LogStore> {
@@ -60,8 +64,17 @@ pub struct Peer<S: LogStore> {
     pub(crate) ticks: u64,
     /// On a leader, the tick of the last message, by sender.
     heard: HashMap<NodeId, u64>,
-    /// The same, of the last response.
-    responded: HashMap<NodeId, u64>,
+    /// On a leader, the nodes that have responded.
+    followers: HashMap<NodeId, Follower>,
+    flows: HashMap<NodeId, Flow>,
+    /// The number of the last roll call.
+    roll_call: u64,
+    /// The applied index at the last two heartbeat intervals, the earlier one first.
+    applied_at_heartbeats: [u64; 2],
+    /// The load of the host at the last tick.
+    pub(crate) host: Load,
+    /// The first tick at which another empty entry may test the disks.
+    disk_test_at: u64,
     /// The last tick at which this node was not the leader.
     followed_at: u64,
     now: Duration,
@@ -141,7 +154,12 @@ impl<S: LogStore> Peer<S> {
             applied,
             ticks: 0,
             heard: HashMap::new(),
-            responded: HashMap::new(),
+            followers: HashMap::new(),
+            flows: HashMap::new(),
+            roll_call: 0,
+            applied_at_heartbeats: [applied; 2],
+            host: Load::default(),
+            disk_test_at: 0,
             followed_at: 0,
             now: Duration::ZERO,
             handover: None,
@@ -215,6 +233,8 @@ impl<S: LogStore> Peer<S> {
             .ticks
             .is_multiple_of(self.options.heartbeat_ticks as u64)
         {
+            let [_, last] = self.applied_at_heartbeats;
+            self.applied_at_heartbeats = [last, self.applied];
             self.promote_learner();
             self.check_snapshots();
         }
@@ -263,7 +283,7 @@ impl<S: LogStore> Peer<S> {
         if !self.is_leader() {
             self.followed_at = self.ticks;
             self.heard.clear();
-            self.responded.clear();
+            self.followers.clear();
         }
     }
 
@@ -281,12 +301,8 @@ impl<S: LogStore> Peer<S> {
         self.priorities.receive(&mut message);
         if self.is_leader() {
             self.heard.insert(message.from, self.ticks);
-            if matches!(
-                message.get_msg_type(),
-                MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
-            ) {
-                self.responded.insert(message.from, self.ticks);
-            }
+            self.record_response(&message);
+            self.resume_flow(&message);
         }
         self.check_acknowledged(&message);
         if !self.is_unwelcome(&message) && message.get_msg_type() != MessageType::MsgSnapshot {

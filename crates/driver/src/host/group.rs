@@ -8,6 +8,7 @@
 //! 4. Waiting entries are applied together: each batch costs a write, and a slow node would fall behind with
 //!    one write per entry.
 //! 5. After a stop the machine gets no further work, but the identity and finished snapshots are stored.
+//! 6. A restore keeps its place in the machine's queue, but runs in a pool of its own: it cannot yield its thread.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::apply::{Applier, Progress};
 use crate::consensus::peer::{Committed, SnapshotOutcome};
 use crate::model::{Error, LogStore, NodeId, Result, StateMachine, identity};
 use crate::protocol::{Incoming, SnapshotFrame};
-use crate::replica::{Action, Input, Replica};
+use crate::replica::{Action, Input, Refusal, Replica};
 
 /// The time after which a group lets others have its pool thread.
 const TIME_SLICE: Duration = Duration::from_millis(10);
@@ -41,6 +42,7 @@ pub(super) enum Queue {
 
 pub(super) enum Job<G> {
     Apply(Committed),
+    Restore,
     Call(Call<G>),
 }
 
@@ -64,18 +66,26 @@ pub(super) struct Group<S: LogStore, M: StateMachine> {
 impl<S: LogStore, M: StateMachine> Group<S, M> {
     pub(super) fn carry_out(self: &Arc<Self>, actions: Vec<Action<Responder>>) {
         let (host, mailbox) = (&self.place.host, &self.place.mailbox);
+        // Receivers with a full queue. They would reject the appends after the refused one.
+        let mut full = Vec::new();
         for action in actions {
             match action {
-                Action::Send(envelope) => host.send_for(mailbox, envelope),
+                Action::Send(mut envelope) => {
+                    if (!full.contains(&envelope.packet.to) || envelope.packet.remove_appends())
+                        && let Some(Refusal::Entries { to, .. }) = host.send_for(mailbox, envelope)
+                    {
+                        full.push(to);
+                    }
+                }
                 Action::Apply(committed) => {
                     self.enqueue(Queue::Machine, |jobs| match jobs.back_mut() {
                         Some(Job::Apply(earlier)) => earlier.append(committed),
                         _ => jobs.push_back(Job::Apply(committed)),
                     })
                 }
-                Action::Restore => self.call(Queue::Machine, |group| {
-                    group.report(group.applier.lock().restore()?)
-                }),
+                Action::Restore => {
+                    self.enqueue(Queue::Machine, |jobs| jobs.push_back(Job::Restore))
+                }
                 Action::MakeSnapshot => self.call(Queue::Machine, Self::make_snapshot),
                 Action::Compact(to) => self.call(Queue::Store, move |group| group.compact(to)),
                 Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
@@ -130,7 +140,17 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
 
     fn spawn(self: &Arc<Self>, queue: Queue) {
         let group = Arc::clone(self);
-        self.queue(queue).1.handle.spawn_blocking(move || {
+        let (jobs, pool, _) = self.queue(queue);
+        let restores = matches!(
+            jobs.lock().as_ref().and_then(VecDeque::front),
+            Some(Job::Restore)
+        );
+        let pool = if restores {
+            &self.place.host.0.restore_pool
+        } else {
+            pool
+        };
+        pool.handle.spawn_blocking(move || {
             let ((jobs, _, name), begun) = (group.queue(queue), Instant::now());
             let next = || {
                 let mut jobs = jobs.lock();
@@ -138,10 +158,15 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 jobs.as_mut()?.pop_front()
             };
             while let Some(job) = next() {
+                if matches!(job, Job::Restore) != restores {
+                    jobs.lock().get_or_insert_default().push_front(job);
+                    return group.spawn(queue);
+                }
                 let is_closed = group.place.mailbox.is_closed();
                 let ended = catch(name, || match job {
                     _ if is_closed && matches!(queue, Queue::Machine | Queue::Frames) => Ok(()),
                     Job::Apply(committed) => group.apply(committed),
+                    Job::Restore => group.report(group.applier.lock().restore()?),
                     Job::Call(job) => job(&group),
                 });
                 ended.unwrap_or_else(|cause| group.place.mailbox.close(cause));

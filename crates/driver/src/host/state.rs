@@ -47,6 +47,8 @@ pub(crate) struct HostState {
     pub executor: Threads,
     pub apply_pool: Threads,
     pub snapshot_pool: Threads,
+    /// Restores machines, which must delay neither the entries nor the snapshots of other groups.
+    pub restore_pool: Threads,
     /// Stores identities and ends groups, which must not wait for snapshots.
     pub control_pool: Threads,
     /// Runs the turns in which a replica may read the disk.
@@ -84,6 +86,7 @@ impl Host {
             executor: Threads::executor(options.runtime.as_ref())?,
             apply_pool: Threads::pool("raft-apply", options.apply_threads)?,
             snapshot_pool: Threads::pool("raft-snapshot", options.snapshot_threads)?,
+            restore_pool: Threads::pool("raft-restore", options.snapshot_threads)?,
             control_pool: Threads::pool("raft-control", 2)?,
             read_pool: Threads::pool("raft-read", 2)?,
             streams: Mutex::default(),
@@ -123,14 +126,18 @@ impl Host {
     }
 
     /// Sends a packet of the group with this mailbox, and notifies it if the packet has not left.
-    pub(crate) fn send_for(&self, mailbox: &Mailbox, envelope: Envelope) {
-        let refusal = Refusal::of(&envelope.packet);
-        match (self.send(envelope), refusal) {
-            (Err(panic), _) => mailbox.close(panic),
-            (Ok(Err(_)), Some(refusal)) => drop(mailbox.input(Input::Refused(refusal))),
-            // The receiver asks again, or has a timeout.
-            (Ok(_), _) => {}
-        }
+    /// Returns that notification.
+    pub(crate) fn send_for(&self, mailbox: &Mailbox, envelope: Envelope) -> Option<Refusal> {
+        let packet = &envelope.packet;
+        let (full, unreachable) = (Refusal::at_full_queue(packet), Refusal::of(packet));
+        let sent = self.send(envelope).map_err(|panic| mailbox.close(panic));
+        // Without a notification, the receiver asks again or has a timeout.
+        let refusal = match sent.ok()?.err()? {
+            SendError::Full => full?,
+            SendError::Unreachable => unreachable?,
+        };
+        mailbox.input(Input::Refused(refusal));
+        Some(refusal)
     }
 
     /// Returns the places for snapshot streams to this address.

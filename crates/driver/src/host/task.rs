@@ -57,9 +57,9 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
             // Before the packets: the leader may commit the entries at once, and a client that learns
             // of that reads them here.
             mailbox.input(Input::Persisted(number, result));
-            envelopes
-                .into_iter()
-                .for_each(|envelope| host.send_for(&mailbox, envelope));
+            for envelope in envelopes {
+                host.send_for(&mailbox, envelope);
+            }
         }),
     };
     let group = Arc::new(Group {

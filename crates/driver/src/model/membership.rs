@@ -80,7 +80,7 @@ pub struct Membership {
     pub level: u32,
 }
 
-/// The reason why a membership change is invalid, the same on every node.
+/// The reason why a membership change is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MembershipError {
@@ -122,6 +122,17 @@ pub enum MembershipError {
     /// raft-rs rejected the change.
     #[error("rejected by raft: {0}")]
     Raft(String),
+    /// The voters after the change could commit nothing: too few of them have responded to the leader within two election
+    /// timeouts, or only those of one [zone](crate::PeerOptions::commit_zones).
+    #[error(
+        "no live majority would remain: nodes {silent:?} do not respond, or their disks hang; start or \
+         remove them first, and add a new node as a learner"
+    )]
+    NoLiveMajority {
+        /// The future voters that have not responded, ascending.
+        #[serde(deserialize_with = "bounded")]
+        silent: Vec<NodeId>,
+    },
 }
 
 /// A part of a membership change. A member keeps its stored address and context, unless a

@@ -38,6 +38,9 @@ impl<M: StateMachine> Node<M> {
     /// A new voter without a log counts for the quorum at once: prefer to add a learner, and
     /// promote it when it has caught up.
     ///
+    /// The leader proposes a change of the voters once a majority of the future voters has responded to it. After two
+    /// election timeouts it refuses with [`MembershipError::NoLiveMajority`]. A node that is no member yet cannot respond.
+    ///
     /// # Errors
     /// As [`propose`](Node::propose). [`RequestError::ChangeInProgress`] and
     /// [`RequestError::InvalidChange`]: nothing has happened.
@@ -96,9 +99,9 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     /// As [`change_membership`](Node::change_membership), so repeat it after a retryable one. A
-    /// single voter cannot leave.
+    /// single voter cannot leave, nor can one without which [no live majority](MembershipError::NoLiveMajority) remains.
     pub async fn leave(&self) -> Result<(), RequestError> {
-        if let Some(successor) = self.status().await?.raft.successor() {
+        if let Some(successor) = self.status().await?.successor {
             // Without a transfer the others would wait for an election timeout.
             self.transfer_leader(successor).await?;
         }

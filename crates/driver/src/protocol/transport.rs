@@ -143,6 +143,15 @@ impl Packet {
         }
     }
 
+    /// Removes the appends, and returns whether any content remains.
+    pub(crate) fn remove_appends(&mut self) -> bool {
+        let Body::Raft(messages) = &mut self.body else {
+            return true;
+        };
+        messages.retain(|message| message.get_msg_type() != MessageType::MsgAppend);
+        !messages.is_empty()
+    }
+
     /// Returns the approximate size of the parts that can be large.
     pub(crate) fn bytes(&self) -> usize {
         let content = match &self.body {
@@ -195,7 +204,7 @@ impl Packet {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The receiver is slow.
+    /// The receiver is slow. The packets that were accepted earlier are still on their way.
     #[error("queue for the receiver is full")]
     Full,
     /// There is no connection.

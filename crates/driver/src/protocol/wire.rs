@@ -187,6 +187,7 @@ mod tests {
             MembershipError::EarlierVersion,
             MembershipError::ConfigurationChanged,
             MembershipError::Raft("8".to_owned()),
+            MembershipError::NoLiveMajority { silent: vec![4] },
         ];
         let errors = errors.into_iter().chain(invalid_changes.map(Into::into));
         let results = responses.map(Ok).into_iter().chain(errors.map(Err));

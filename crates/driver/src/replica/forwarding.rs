@@ -105,6 +105,7 @@ impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn on_refused(&mut self, refusal: Refusal) {
         let counter = match refusal {
             Refusal::Messages(to) => return self.peer.report_unreachable(to),
+            Refusal::Entries { to, term, index } => return self.peer.report_full(to, term, index),
             Refusal::Request(counter) => counter,
         };
         let wait = Wait::Response(counter);

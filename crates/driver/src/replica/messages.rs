@@ -8,9 +8,11 @@ use raft::eraftpb::Message;
 use raft::{GetEntriesContext, SnapshotStatus};
 
 use crate::consensus::peer::{Committed, Consistency, RaftStatus, SnapshotOutcome};
-use crate::model::{Budget, GroupId, Identity, Membership, NodeId, Request, RequestResult};
+use crate::model::{
+    Budget, GroupId, HostLoad, Identity, Membership, NodeId, Request, RequestResult,
+};
 use crate::options::{HostOptions, NodeOptions};
-use crate::protocol::{Body, Envelope, Packet, SnapshotFrame};
+use crate::protocol::{Body, Envelope, Packet, SnapshotFrame, has_entries};
 
 /// Called with the number of a Ready when it is durable or has failed. It has to cause an
 /// [`Input::Persisted`], and then to send the packets, which acknowledge the entries. It must not block: it
@@ -46,6 +48,7 @@ pub struct MemoryLimits {
     pub unpersisted: Arc<Budget>,
     /// Groups whose machines block leave a share for the others.
     pub(super) group_request_bytes: usize,
+    pub(super) load: HostLoad,
 }
 
 impl MemoryLimits {
@@ -56,6 +59,7 @@ impl MemoryLimits {
             held: Budget::new(options.received_bytes_max),
             unpersisted: Budget::new(options.unpersisted_bytes_max),
             group_request_bytes: options.request_bytes_max / options.apply_threads.max(1),
+            load: HostLoad::default(),
         }
     }
 }
@@ -101,10 +105,30 @@ pub enum Refusal {
     Messages(NodeId),
     /// It had the forwarded request with this number.
     Request(u64),
+    /// It had entries and met a full queue, so the earlier packets are still on their way.
+    Entries {
+        /// The receiver.
+        to: NodeId,
+        /// The term of the sender.
+        term: u64,
+        /// The index before the first entry.
+        index: u64,
+    },
 }
 
 impl Refusal {
-    /// Returns what to report if the transport does not accept this packet.
+    /// Returns what to report if the transport's queue is too full for this packet. Raft repeats messages without entries.
+    pub fn at_full_queue(packet: &Packet) -> Option<Self> {
+        let Body::Raft(messages) = &packet.body else {
+            return Refusal::of(packet);
+        };
+        let &Message {
+            to, term, index, ..
+        } = messages.iter().find(|message| has_entries(message))?;
+        Some(Refusal::Entries { to, term, index })
+    }
+
+    /// Returns what to report if the transport cannot reach the receiver of this packet.
     pub fn of(packet: &Packet) -> Option<Self> {
         match packet.body {
             Body::Raft(_) => Some(Refusal::Messages(packet.to)),
@@ -169,4 +193,6 @@ pub struct NodeStatus {
     /// Members whose state has differed from that of this node since its start
     /// ([`NodeOptions::digest_entries`](crate::NodeOptions::digest_entries)).
     pub differing_members: Vec<NodeId>,
+    /// On the leader, the voter to which it would hand over.
+    pub(crate) successor: Option<NodeId>,
 }

@@ -137,6 +137,6 @@ impl<S: LogStore, R> Replica<S, R> {
             MemberChange::Learner(stored)
         };
         let seen = Some(roles(seen));
-        self.peer.propose_change(vec![change], seen).map(Some)
+        self.peer.propose_change(vec![change], seen, None).map(Some)
     }
 }

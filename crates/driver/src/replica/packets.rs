@@ -96,7 +96,10 @@ impl<S: LogStore, R> Replica<S, R> {
     fn step(&mut self, message: Message) {
         // The candidate still counts this removed node, and cannot win if its log is shorter.
         self.is_quiet &= message.get_msg_type() != MessageType::MsgRequestPreVote;
-        if !has_entries(&message) {
+        // raft would reject an empty append that overtakes entries, and the leader would send those again.
+        let follows_held =
+            !self.held.is_empty() && message.get_msg_type() == MessageType::MsgAppend;
+        if !has_entries(&message) && !follows_held {
             self.peer.step(message);
         } else if self.held.is_empty() && self.memory.unpersisted.has_room() {
             self.append(message);

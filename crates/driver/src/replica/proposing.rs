@@ -7,6 +7,8 @@
 //!    never decrease along the log. Its absence from this node's log proves nothing: a later leader may still
 //!    have it. Every other end has an unknown outcome.
 //! 3. A linearizable read is served once the machine has applied the index of its round.
+//! 4. A change of the voters is proposed only once a majority of the future voters has responded *after* its arrival.
+//!    Earlier responses prove nothing about a node that has just stopped, and a new leader has none.
 
 use std::time::Duration;
 
@@ -25,6 +27,8 @@ use crate::protocol::{Body, encoded_len};
 
 /// The limit for the output of a preprocessor, which must fit a packet.
 const PROCESSED_BYTES_MAX: usize = 5 << 20;
+/// Election timeouts for which a change waits for the responses of the future voters.
+const ROLL_CALL_ELECTIONS: u64 = 2;
 
 impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
@@ -84,19 +88,62 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
+    /// Proposes or refuses the changes that wait for the responses of voters, as far as these suffice or are overdue.
+    pub(super) fn release_changes(&mut self) {
+        let all: Vec<_> = std::iter::from_fn(|| self.requests.pop(Wait::VOTERS)).collect();
+        for (wait, waiting) in all {
+            let (proposed, until) = match (wait, waiting.request.as_deref()) {
+                (
+                    Wait::Voters(roll_call, until),
+                    Some(Request::ChangeMembership(changes, seen)),
+                ) if self.peer.is_leader() => (
+                    self.peer
+                        .propose_change(changes.clone(), seen.clone(), Some(roll_call)),
+                    until,
+                ),
+                _ => (Err(RequestError::Dropped), 0),
+            };
+            match proposed {
+                Err(RequestError::InvalidChange(MembershipError::NoLiveMajority { .. }))
+                    if self.peer.ticks < until =>
+                {
+                    self.requests.insert(wait, waiting)
+                }
+                proposed => self.await_entry(proposed.map(Some), waiting),
+            }
+        }
+    }
+
+    /// Lets a change wait for the responses of the future voters.
+    fn await_voters(&mut self, change: Request, mut waiting: Waiting<R>) {
+        // The refusal has to reach the caller before the request expires.
+        let ticks_max = self.options.peer.request_ticks.div_ceil(2);
+        let until = self.peer.ticks + ticks_max.min(ROLL_CALL_ELECTIONS * self.election_ticks());
+        waiting.request = Some(Box::new(change));
+        self.requests
+            .insert(Wait::Voters(self.peer.begin_roll_call(), until), waiting);
+    }
+
     fn start(&mut self, request: Request, mut waiting: Waiting<R>) {
         if !self.peer.is_leader() {
             return self.forward_to_leader(request, waiting);
         }
         let proposed = match request {
             Request::Propose(proposal) => self.propose(proposal, &waiting.caller).map(Some),
-            Request::ChangeMembership(changes, seen) => {
-                self.peer.propose_change(changes, seen).map(Some)
-            }
+            Request::ChangeMembership(..) => return self.await_voters(request, waiting),
             Request::Join(node) => self.join(node, &mut waiting.joined),
             Request::Publish(node) => self.store_address(node),
             Request::TransferLeader(to) => return self.transfer_leader(to, waiting),
         };
+        self.await_entry(proposed, waiting);
+    }
+
+    /// Lets a request wait for its entry, or ends it if it has none.
+    fn await_entry(
+        &mut self,
+        proposed: Result<Option<EntryId>, RequestError>,
+        waiting: Waiting<R>,
+    ) {
         match proposed {
             Ok(Some(EntryId { index, term })) => {
                 self.requests.insert(Wait::Entry(index, term), waiting)
@@ -150,7 +197,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         *joined = Some(node.id);
         let change = vec![MemberChange::Learner(node)];
-        self.peer.propose_change(change, None).map(Some)
+        self.peer.propose_change(change, None, None).map(Some)
     }
 
     fn transfer_leader(&mut self, to: NodeId, mut waiting: Waiting<R>) {
@@ -272,9 +319,11 @@ impl<S: LogStore, R> Replica<S, R> {
             let error = match wait {
                 Wait::Entry(..) | Wait::Response(_) => RequestError::OutcomeUnknown,
                 Wait::Leader(_) if tick == u64::MAX => RequestError::OutcomeUnknown,
-                Wait::Disk | Wait::Round(_) | Wait::Machine(_) | Wait::Leader(_) => {
-                    RequestError::Dropped
-                }
+                Wait::Disk
+                | Wait::Round(_)
+                | Wait::Machine(_)
+                | Wait::Leader(_)
+                | Wait::Voters(..) => RequestError::Dropped,
             };
             self.finish(waiting, Err(error));
         }

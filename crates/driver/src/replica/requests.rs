@@ -20,6 +20,8 @@ pub(super) enum Wait {
     Response(u64),
     /// The election of this node.
     Leader(NodeId),
+    /// The answers of the future voters to the roll call with this number, until this tick.
+    Voters(u64, u64),
 }
 
 pub(super) type Waits = RangeInclusive<Wait>;
@@ -27,6 +29,7 @@ pub(super) type Waits = RangeInclusive<Wait>;
 impl Wait {
     pub(super) const DISK: Waits = Wait::Disk..=Wait::Disk;
     pub(super) const ENTRIES: Waits = Wait::Entry(0, 0)..=Wait::Entry(u64::MAX, u64::MAX);
+    pub(super) const VOTERS: Waits = Wait::Voters(0, 0)..=Wait::Voters(u64::MAX, u64::MAX);
     pub(super) const MACHINE: Waits = Wait::Machine(0)..=Wait::Machine(u64::MAX);
     pub(super) const RESPONSES: Waits = Wait::Response(0)..=Wait::Response(u64::MAX);
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Host, HostOptions, JoinOptions, LogStore, Node, NodeInfo, NodeOptions, NodeStatus,
-    RequestError, StartError, StateMachine, Transport, store_options,
+    Builder, Host, HostOptions, JoinOptions, LogStore, MembershipError, Node, NodeInfo,
+    NodeOptions, NodeStatus, RequestError, StartError, StateMachine, Transport, store_options,
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
@@ -92,6 +92,8 @@ pub async fn retried<T, F: Future<Output = Result<T, RequestError>>>(
             match asked.await {
                 Ok(answer) => Some(answer),
                 Err(e) if e.is_retryable() => None,
+                // A busy machine delays the responses of running nodes.
+                Err(RequestError::InvalidChange(MembershipError::NoLiveMajority { .. })) => None,
                 Err(e) => panic!("{what}: {e}"),
             }
         }

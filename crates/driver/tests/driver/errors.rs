@@ -117,6 +117,7 @@ fn error_texts_match_the_golden_file() {
             MembershipError::ConfigurationChanged,
             MembershipError::AddressInUse(3),
             MembershipError::Raft("removed all voters".to_owned()),
+            MembershipError::NoLiveMajority { silent: vec![3] },
         ]),
         texts([SendError::Full, SendError::Unreachable]),
         texts([ReceiveError::UnknownGroup, ReceiveError::Stopped]),

@@ -1,5 +1,6 @@
 //! Hosts with several groups.
 
+mod catching_up;
 mod stalls;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -71,7 +72,8 @@ impl Gate {
     }
 }
 
-/// A journal that waits at a gate for the command "block", and in snapshots after the command "large".
+/// A journal that waits at a gate for the command "block", in snapshots after the command "large", and in
+/// restores of the command "slow".
 #[derive(Clone, Default)]
 struct Gated {
     journal: Journal,
@@ -112,7 +114,16 @@ impl StateMachine for Gated {
     }
 
     fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
-        self.journal.restore_from(source)
+        self.journal.restore_from(source)?;
+        if self
+            .journal
+            .commands
+            .iter()
+            .any(|command| command == b"slow")
+        {
+            self.gate.pass();
+        }
+        Ok(())
     }
 }
 

@@ -283,3 +283,47 @@ async fn refused_commands_succeed_once_they_are_corrected() {
     retried("the second part", || propose(3, "def")).await;
     assert_eq!(cluster.agreed(2).await.concat(), b"abcdef");
 }
+
+#[tokio::test]
+async fn voter_leaves_once_the_silent_one_is_started_or_removed() {
+    for removes in [false, true] {
+        let mut cluster = Cluster::empty();
+        // A busy machine must not let the request expire.
+        cluster.adapt = Box::new(|options| options.peer.request_ticks = 1_000);
+        let mut cluster = cluster.start(&[1, 2, 3]).await;
+        let node = cluster.leader().await;
+        let dead = node.id() % 3 + 1;
+        cluster.halt(dead).await;
+        cluster.propose("before").await;
+        let refused = refusal(|| node.leave()).await;
+        assert!(
+            matches!(&refused, RequestError::InvalidChange(MembershipError::NoLiveMajority { silent }) if silent.contains(&dead)),
+            "{refused}"
+        );
+        cluster.propose("refused").await;
+        if removes {
+            retried("the removal", || node.remove(dead)).await;
+        } else {
+            cluster.reopen(dead);
+        }
+        until("leaving", async || node.leave().await.ok()).await;
+        // It keeps running: the others may need its vote until they know of the commit.
+        cluster.nodes.remove(&node.id());
+        cluster.propose("after").await;
+    }
+}
+
+#[tokio::test]
+async fn second_voter_is_added_as_a_learner_first() {
+    let mut cluster = Cluster::of(&[1]).await;
+    let (node, info) = (cluster.node(1), cluster.builder(2).node_info(2).unwrap());
+    let refused = refusal(|| node.change_membership(vec![MemberChange::Voter(info.clone())])).await;
+    assert_eq!(
+        refused,
+        MembershipError::NoLiveMajority { silent: vec![2] }.into()
+    );
+    retried("a learner", || node.add_learner(info.clone())).await;
+    cluster.join(2, 1).await;
+    retried("the promotion", || node.promote(2)).await;
+    cluster.propose("after").await;
+}

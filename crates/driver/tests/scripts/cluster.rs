@@ -14,7 +14,8 @@ use std::time::Duration;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use raft_rocks_driver::core::{
-    Action, Body, Envelope, Input, Refusal, RequestResult, Response, SnapshotOutcome, save_identity,
+    Action, Body, Envelope, Input, MemoryLimits, Refusal, RequestResult, Response, SnapshotOutcome,
+    save_identity,
 };
 use raft_rocks_driver::{Error, HostOptions, LogStore, NodeOptions, Packet, RequestError};
 
@@ -65,7 +66,10 @@ pub struct Cluster {
     pub last_packet: Option<Packet>,
     /// The responses to nodes that are no members yet.
     pub join_results: Vec<RequestResult>,
-    starts: u64,
+    /// The hosts that these nodes share with other clusters.
+    pub shared_hosts: BTreeMap<u64, MemoryLimits>,
+    /// The incarnation of the last start.
+    pub starts: u64,
     /// The nodes and names of the requests without a result.
     pending: Vec<(u64, String)>,
     /// The requests whose result says that nothing has happened.
@@ -90,6 +94,7 @@ impl Cluster {
             output: String::new(),
             last_packet: None,
             join_results: Vec::new(),
+            shared_hosts: BTreeMap::new(),
             starts: 0,
             pending: Vec::new(),
             refused: Vec::new(),
@@ -125,7 +130,9 @@ impl Cluster {
     pub fn start(&mut self, n: u64) {
         self.starts += 1;
         let node = self.nodes.get_mut(&n).expect("a known node");
-        match node.start(self.starts, (&self.host, &self.options)) {
+        let shared = self.shared_hosts.get(&n).cloned();
+        let memory = shared.unwrap_or_else(|| MemoryLimits::new(&self.host));
+        match node.start(self.starts, (memory, &self.options)) {
             Ok(()) => self.turn(n, []),
             Err(error) => self.print(n, format!("does not start: {error:?}")),
         }

@@ -143,12 +143,16 @@ impl Cluster {
             "snapshot_entries" => options.log.snapshot_entries = value.parse()?,
             "stall_ticks" => options.peer.stall_ticks = value.parse()?,
             "unpersisted_bytes_max" => host.unpersisted_bytes_max = value.parse()?,
+            // One digit for each node, from node 1 on.
+            "zones" => {
+                options.peer.commit_zones = (1..).zip(value.bytes().map(u64::from)).collect()
+            }
             _ => return Err(format!("unknown option {name}").into()),
         }
         Ok(())
     }
 
-    fn bootstrap(&mut self, voters: u64, leader: Option<u64>) {
+    pub fn bootstrap(&mut self, voters: u64, leader: Option<u64>) {
         let members = Vec::from_iter((1..=voters).map(|n| node_info(n, n, &format!("n{n}"))));
         for member in &members {
             let node = Node::new(member.id, member.address.clone());
@@ -173,6 +177,15 @@ impl Cluster {
             self.settle();
         }
         self.output.clear();
+    }
+
+    /// Ticks these nodes, or all running ones, and settles.
+    pub fn tick(&mut self, nodes: &[u64]) {
+        self.now += self.host.tick;
+        for n in self.or_running(nodes) {
+            self.turn(n, [Input::Tick]);
+        }
+        self.settle();
     }
 
     fn tick_alone(&mut self, n: u64) {
@@ -257,15 +270,7 @@ impl Runner for Script {
             Step::Cluster(voters, leader) => cluster.bootstrap(voters, leader),
             Step::Show(ref kinds) => cluster.shown.clone_from(kinds),
             Step::Settle => cluster.settle(),
-            Step::Tick(count, ref nodes) => {
-                for _ in 0..count {
-                    cluster.now += cluster.host.tick;
-                    for n in cluster.or_running(nodes) {
-                        cluster.turn(n, [Input::Tick]);
-                    }
-                    cluster.settle();
-                }
-            }
+            Step::Tick(count, ref nodes) => (0..count).for_each(|_| cluster.tick(nodes)),
             Step::Timeout(ref nodes) => {
                 for &n in nodes {
                     while cluster.process(n).leadership.leader.is_some() {

@@ -12,6 +12,7 @@
 mod cluster;
 mod commands;
 mod describe;
+mod hosts;
 mod node;
 
 /// Defines a module for each folder, with a test for each of its scripts.
@@ -65,17 +66,23 @@ scripts! {
     }
     limits {
         commands_beyond_the_memory_limit_are_refused
+        empty_append_does_not_overtake_held_entries
         follower_holds_entries_and_hears_heartbeats_behind_a_stalled_disk
         forwarded_requests_are_limited_in_number
         proposals_wait_for_a_stalled_disk_while_heartbeats_continue
+        repeated_probe_has_no_entries
         waiting_proposal_is_released_when_the_leadership_ends
     }
     membership {
+        change_waits_for_a_late_voter
+        change_without_a_live_majority_is_refused
+        change_without_a_second_live_zone_is_refused
         committed_change_survives_a_crash_of_all_nodes
         demoted_node_stays_a_learner
         downgraded_node_stops_and_can_be_upgraded_again
         id_of_removed_node_is_refused
         joint_change_needs_both_majorities
+        learner_is_promoted_after_its_restore
         level_rises_when_all_members_support_it
         lost_store_is_replaced_under_a_new_id
         new_node_joins_as_learner_and_is_promoted
@@ -127,6 +134,7 @@ scripts! {
         older_copy_of_a_store_stops_at_the_first_heartbeat
         shutdown_ends_after_two_election_timeouts
         shutdown_ends_with_the_last_response
+        successor_has_applied_its_log
     }
     snapshots {
         lagging_follower_gets_a_snapshot

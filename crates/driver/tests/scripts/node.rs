@@ -10,7 +10,7 @@ use raft_rocks_driver::core::{
     Action, Applier, Envelope, MemoryLimits, Replica, ReplicaConfig, load_identity,
 };
 use raft_rocks_driver::{
-    Error, HostOptions, Leadership, LogStore, Membership, MemoryMachine, NodeOptions, Packet,
+    Error, Leadership, LogStore, Membership, MemoryMachine, NodeOptions, Packet,
 };
 use raft_rocks_testkit::MemoryLog;
 
@@ -81,7 +81,7 @@ impl Node {
     pub fn start(
         &mut self,
         incarnation: u64,
-        (host, options): (&HostOptions, &NodeOptions),
+        (memory, options): (MemoryLimits, &NodeOptions),
     ) -> Result<(), Error> {
         let identity = load_identity(&self.store)?.expect("an identity");
         let mut applier = Applier::open(self.store.clone(), Commands::default())?;
@@ -93,7 +93,6 @@ impl Node {
             applier.begin(&ConfState::from((voters, vec![])), membership)?;
         }
         let (sender, persisted) = mpsc::channel();
-        let memory = MemoryLimits::new(host);
         let config = ReplicaConfig {
             group: self.store.group_id(),
             identity,

@@ -1,6 +1,6 @@
 //! Configuration changes: proposed, and followed once they are committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use raft::ProgressState;
@@ -20,11 +20,13 @@ const SILENT_ELECTIONS: u64 = 2;
 
 impl<S: LogStore> Peer<S> {
     /// Proposes a change on the leader. An empty one leaves a joint configuration. With `seen`, the members
-    /// must still have these roles.
+    /// must still have these roles. A change of the voters needs their answers to the
+    /// [roll call](Self::begin_roll_call) with this number; without one, only this node counts as live.
     pub(crate) fn propose_change(
         &mut self,
         mut changes: Vec<MemberChange>,
         seen: Option<Roles>,
+        roll_call: Option<u64>,
     ) -> Result<EntryId, RequestError> {
         for node in &self.membership.nodes {
             // A replacement leaves with the member that it replaces.
@@ -50,11 +52,42 @@ impl<S: LogStore> Peer<S> {
             return Err(RequestError::ChangeInProgress);
         }
         self.membership.check_addresses(&change, &nodes)?;
+        self.check_live_majority(&change, roll_call)?;
         let merged = |node| self.merged(&change, node, may_move);
         let nodes = nodes.into_iter().map(merged).collect();
         let proposed = self.pass_change(&ChangeContext { nodes, level: 0 }, change);
         proposed.map_err(|_| RequestError::Dropped)?;
         Ok(self.last_entry())
+    }
+
+    /// Refuses a change after which the live voters could commit nothing, not even its reversal. Only a proposal is
+    /// checked: all nodes must apply a committed change alike.
+    fn check_live_majority(
+        &self,
+        change: &ConfChangeV2,
+        roll_call: Option<u64>,
+    ) -> Result<(), MembershipError> {
+        let [before, ..] = roles(&self.conf_state);
+        let mut voters = before.clone();
+        for part in change.get_changes() {
+            match part.get_change_type() {
+                ConfChangeType::AddNode => voters.insert(part.node_id),
+                ConfChangeType::AddLearnerNode | ConfChangeType::RemoveNode => {
+                    voters.remove(&part.node_id)
+                }
+            };
+        }
+        let is_live = |id: &NodeId| self.has_answered(*id, roll_call.unwrap_or(u64::MAX));
+        let (live, silent): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_live);
+        let zones = &self.options.commit_zones;
+        let all_zones: BTreeSet<_> = voters.iter().map(|id| zone_of(zones, *id)).collect();
+        let live_zones: BTreeSet<_> = live.iter().filter_map(|id| zone_of(zones, *id)).collect();
+        let spans_zones = zones.is_empty() || live_zones.len() >= all_zones.len().min(2);
+        // raft-rs itself refuses the removal of all voters.
+        if voters == before || silent.is_empty() || (live.len() > silent.len() && spans_zones) {
+            return Ok(());
+        }
+        Err(MembershipError::NoLiveMajority { silent })
     }
 
     /// Returns the description to store for a node. The caller's one of a member may be outdated,
@@ -93,6 +126,8 @@ impl<S: LogStore> Peer<S> {
         let conf_state = self.raw.apply_conf_change(change);
         let conf_state = conf_state.map_err(|e| MembershipError::Raft(e.to_string()))?;
         self.membership.follow(&conf_state, context);
+        self.flows
+            .retain(|id, _| membership::contains(&conf_state, *id));
         let id = self.id();
         let votes = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
         if !votes.iter().any(|voters| voters.contains(&id)) {
@@ -200,11 +235,11 @@ impl<S: LogStore> Peer<S> {
     pub(super) fn leave_joint(&mut self) {
         if self.is_leader() && !self.conf_state.get_voters_outgoing().is_empty() {
             // A refused proposal is repeated.
-            let _ = self.propose_change(Vec::new(), None);
+            let _ = self.propose_change(Vec::new(), None, None);
         }
     }
 
-    /// Promotes a learner that has caught up, and removes the members that it replaces.
+    /// Promotes a learner whose log and machine have caught up, and removes the members that it replaces.
     pub(super) fn promote_learner(&mut self) {
         if !self.can_change() {
             return;
@@ -228,6 +263,7 @@ impl<S: LogStore> Peer<S> {
             // A member that is running was not lost.
             let is_due = (promoted.is_some() || !replaced.is_empty())
                 && has_caught_up(node.id)
+                && self.has_applied(node.id, lag_max)
                 && !replaced.iter().any(|id| self.may_be_running(*id));
             let removed = replaced.into_iter().map(MemberChange::Remove);
             is_due.then(|| promoted.into_iter().chain(removed).collect())

@@ -40,12 +40,12 @@ pub struct PeerOptions {
     /// over that time, and the same on all nodes: with leases a node that knows a leader ignores
     /// requests to campaign. Default: `None`.
     pub lease: Option<Duration>,
-    /// Ticks after which a write that is not durable yet makes this leader hand over to a node that
-    /// has the same entries on its disk; 0: never. Default: 10.
+    /// Ticks after which a write of any group of the host that is not durable yet makes this leader hand over to a
+    /// node that has the same entries on its disk; 0: never. Default: 10.
     pub stall_ticks: u64,
     /// Ticks after which the outcome of a request is unknown. Default: 100.
     pub request_ticks: u64,
-    /// Missing entries with which a learner may be promoted. Default: 100.
+    /// Entries that the log and the machine of a learner may lack at its promotion. Default: 100.
     pub promote_lag_max: u64,
     /// Committed entries that a leader may apply before they are on its own disk. A slow disk then does not
     /// delay the responses, as long as a majority of the others is fast. Default: 0.

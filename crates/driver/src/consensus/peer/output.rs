@@ -111,7 +111,7 @@ pub struct RaftStatus {
     pub reads: usize,
     /// Ticks for which the oldest write that is not durable has been waiting.
     pub stalled_ticks: u64,
-    /// On the leader, whether a change of the configuration may be in the log but not in force yet.
+    /// On the leader, whether a change of the configuration waits for the voters, or may be in the log but not in force yet.
     pub has_pending_change: bool,
     /// The configuration in force.
     pub conf_state: ConfState,
@@ -121,18 +121,6 @@ pub struct RaftStatus {
     pub membership: Membership,
     /// On the leader, the replication progress of each node.
     pub progress: Vec<PeerProgress>,
-}
-
-impl RaftStatus {
-    /// Returns the live voter with the longest log, other than this leader.
-    pub(crate) fn successor(&self) -> Option<NodeId> {
-        let voters = self.conf_state.get_voters();
-        let others = self.progress.iter().filter(|progress| {
-            progress.id != self.id && progress.recent_active && voters.contains(&progress.id)
-        });
-        let successor = others.max_by_key(|progress| progress.matched);
-        successor.map(|progress| progress.id)
-    }
 }
 
 /// The replication progress of a node, as its leader sees it.

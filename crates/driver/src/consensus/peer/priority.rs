@@ -58,7 +58,7 @@ impl<S: LogStore> Peer<S> {
         } else {
             self.can_change() && !self.is_serving_snapshot()
         };
-        let has_stalled = self.has_left_stalled_disk();
+        let has_stalled = self.has_left_stalled_disk() || self.is_host_stalled();
         let state = &mut self.priorities;
         let earlier_commit = std::mem::replace(&mut state.commit, commit);
         state.is_healthy = self.applied >= earlier_commit && !has_stalled && !is_damaged;

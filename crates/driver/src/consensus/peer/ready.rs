@@ -87,6 +87,7 @@ impl<S: LogStore> Peer<S> {
         let mut ready = self.raw.ready();
         let mut messages = ready.take_messages();
         let mut held = ready.take_persisted_messages();
+        self.add_reports(&mut held);
         if self.raw.raft.term > self.durable_term {
             held.append(&mut messages);
         }
@@ -202,6 +203,7 @@ impl<S: LogStore> Peer<S> {
             self.priorities.send(&mut message, self.options.priority);
             if message.get_msg_type() == MessageType::MsgAppend {
                 self.shared_commits.insert(message.to, message.commit);
+                self.shorten_repeated_probe(&mut message);
             }
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.send_snapshot(message);

@@ -7,6 +7,9 @@
 //!    slow, they have not.
 //! 2. A node hands over at most once in [`PAUSE`] election timeouts, so that leadership does not
 //!    wander between slow disks. Within a term it may repeat an attempt that failed.
+//! 3. The groups of a host share the disk, so the oldest write of any of them counts. A leader without a waiting
+//!    entry appends an empty one for the first invariant. That entry ignores the host's limit, which another
+//!    group may have filled.
 
 use super::{Handover, Peer, Unpersisted};
 use crate::model::LogStore;
@@ -30,10 +33,15 @@ impl<S: LogStore> Peer<S> {
             .is_some_and(|last| self.ticks < last.tick + pause)
     }
 
+    /// Returns whether a write of any group of this host has waited too long.
+    pub(super) fn is_host_stalled(&self) -> bool {
+        let limit = self.options.stall_ticks;
+        limit > 0 && self.stalled_ticks().max(self.host.stalled_ticks) >= limit
+    }
+
     /// Hands leadership over if this node's disk hangs and another one's does not.
     pub(super) fn leave_stalled_disk(&mut self) {
-        let limit = self.options.stall_ticks;
-        if !self.is_leader() || limit == 0 || self.stalled_ticks() < limit {
+        if !self.is_leader() || !self.is_host_stalled() {
             return;
         }
         let election_ticks = self.options.election_ticks as u64;
@@ -46,12 +54,17 @@ impl<S: LogStore> Peer<S> {
             return;
         }
         let has_entries = |ready: &&Unpersisted| !ready.is_durable && ready.last > 0;
-        let oldest = self.unpersisted.iter().find(has_entries);
-        if oldest.is_none_or(|ready| ready.last > self.commit()) {
+        let Some(to) = self.successor() else { return };
+        let Some(oldest) = self.unpersisted.iter().find(has_entries) else {
+            if self.ticks >= self.disk_test_at {
+                self.disk_test_at = self.ticks + election_ticks;
+                // A dropped proposal is repeated.
+                let _ = self.raw.propose(Vec::new(), Vec::new());
+            }
             return;
-        }
-        let ticks = self.stalled_ticks();
-        if let Some(to) = self.status().successor() {
+        };
+        if oldest.last <= self.commit() && self.stalled_ticks() > 0 {
+            let ticks = self.stalled_ticks().max(self.host.stalled_ticks);
             let tick = self.ticks;
             self.handover = Some(Handover { tick, term });
             self.transfer_leader(to);

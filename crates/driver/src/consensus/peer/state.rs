@@ -1,4 +1,4 @@
-//! The state that `compaction.rs` and `priority.rs` keep in a peer; they list its invariants.
+//! The state that `compaction.rs`, `flow.rs`, `followers.rs` and `priority.rs` keep in a peer; they list its invariants.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -47,4 +47,26 @@ pub(super) struct Priorities {
     /// The target of the last attempt, and the rounds for which it has led since.
     pub target: Option<NodeId>,
     pub led_rounds: u64,
+}
+
+/// The last response of a follower.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Follower {
+    /// The tick of its arrival.
+    pub responded_at: u64,
+    /// The last roll call that the follower has answered.
+    pub roll_call: u64,
+    /// The entries that its machine lacks; `None` if the machine has no state yet, or the disk hangs.
+    pub lag: Option<u64>,
+    /// The number of leaders on its host.
+    pub host_leaders: u64,
+}
+
+/// The replication to a member. It outlasts a term, like the size of the window in raft-rs.
+#[derive(Default)]
+pub(super) struct Flow {
+    /// The term of the last probe with entries, and the index before them.
+    pub probe: Option<(u64, u64)>,
+    /// The limit of unacknowledged messages, once a full queue has lowered it.
+    pub window: Option<usize>,
 }

@@ -8,7 +8,10 @@ impl<S: LogStore> Peer<S> {
     /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
     /// tell: it is false for a moment in every election timeout.
     pub(super) fn is_recent_active(&self, id: NodeId) -> bool {
-        let responded = self.responded.get(&id).copied().unwrap_or(0);
+        let responded = self
+            .followers
+            .get(&id)
+            .map_or(0, |follower| follower.responded_at);
         // A new leader has no responses yet.
         let last = responded.max(self.followed_at);
         id == self.id() || self.ticks <= last + self.options.election_ticks as u64

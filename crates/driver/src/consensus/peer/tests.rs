@@ -155,7 +155,7 @@ fn refused_change_does_not_block_the_next() {
             ..NodeInfo::default()
         };
         let change = vec![MemberChange::Learner(node)];
-        alone.peer.propose_change(change, None)
+        alone.peer.propose_change(change, None, None)
     };
     alone
         .peer
@@ -184,7 +184,7 @@ fn new_members_and_replacements_get_their_commit_zones() {
         })
     });
     for change in added {
-        alone.peer.propose_change(vec![change], None).unwrap();
+        alone.peer.propose_change(vec![change], None, None).unwrap();
         alone.settle();
     }
     let progress = alone.peer.raw.raft.prs().iter();
