@@ -37,10 +37,12 @@ pub(crate) enum Fault {
     Succession,
     Move,
     Damage,
+    Reopen,
+    Shutdown,
 }
 
 /// The relative frequency of each fault.
-const WEIGHTS: [(Fault, usize); 34] = [
+const WEIGHTS: [(Fault, usize); 36] = [
     (Fault::Crash, 14),
     (Fault::CrashAtPoint, 10),
     (Fault::CrashAll, 2),
@@ -63,7 +65,7 @@ const WEIGHTS: [(Fault, usize); 34] = [
     (Fault::LostStore, 4),
     (Fault::Demote, 4),
     (Fault::Rejoin, 8),
-    (Fault::Divergence, 4),
+    (Fault::Divergence, 10),
     (Fault::Snapshot, 12),
     (Fault::Burst, 14),
     (Fault::PausedLeader, 8),
@@ -75,6 +77,8 @@ const WEIGHTS: [(Fault, usize); 34] = [
     (Fault::Succession, 10),
     (Fault::Move, 5),
     (Fault::Damage, 10),
+    (Fault::Reopen, 6),
+    (Fault::Shutdown, 6),
 ];
 
 impl Fault {
@@ -126,6 +130,8 @@ impl Fault {
             Fault::Succession => "leader missed by a follower",
             Fault::Move => "host moved",
             Fault::Damage => "host damaged",
+            Fault::Reopen => "restart on the open store",
+            Fault::Shutdown => "shutdown",
         }
     }
 }
@@ -214,4 +220,12 @@ pub const COUNTED: &[&str] = &[
     "learner promoted",
     "lease read",
     "command repeated",
+    "restart on the open store",
+    "start on a failed store refused",
+    "shutdown",
+    "rolling restart",
+    "voter left during an outage",
+    "change without a live majority",
+    "write next to a hanging disk",
+    "entries met a full queue",
 ];

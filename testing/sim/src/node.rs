@@ -57,6 +57,8 @@ pub(crate) enum Caller {
         host: u64,
         asked_at: Time,
     },
+    /// An operator, who changes the members.
+    Operator,
     /// A fault, which needs no result.
     Fault,
 }
@@ -92,6 +94,7 @@ pub(crate) struct Running<S: SimStore> {
     pub differing: Vec<u64>,
     /// Whether it has found that its state has diverged.
     pub has_diverged: bool,
+    pub is_shutting_down: bool,
     /// The terms of the log at the last check.
     pub terms: BTreeMap<u64, u64>,
     /// The first index of the log at the last check.
@@ -135,7 +138,10 @@ pub(crate) struct Node<S: SimStore> {
     /// Whether the next sync takes [`LONG_SYNC`], and the next apply [`LONG_APPLY`].
     pub long_sync: bool,
     pub long_apply: bool,
+    /// Its store has failed, and was not opened again.
     pub disk_failed: bool,
+    /// No sync of its Readies begins.
+    pub disk_hangs: bool,
     /// What its machine gets or reads is wrong.
     pub alteration: Option<Alteration>,
     /// It has had an alteration, so that its digests may differ.
@@ -174,6 +180,7 @@ impl<S: SimStore> Node<S> {
             long_sync: false,
             long_apply: false,
             disk_failed: false,
+            disk_hangs: false,
             alteration: None,
             was_altered: false,
             is_lost: false,
@@ -215,7 +222,6 @@ impl<S: SimStore> Node<S> {
         };
         self.start += 1;
         self.seeds.clone_from(&options.seeds);
-        self.disk_failed = false;
         let machine = self.machine(durability, &store)?;
         let mut applier = Applier::open(store.clone(), machine)?;
         let persisted = Persisted::default();
@@ -257,6 +263,7 @@ impl<S: SimStore> Node<S> {
             forwarded: 0,
             differing: Vec::new(),
             has_diverged: false,
+            is_shutting_down: false,
             terms: BTreeMap::new(),
             first_index: 0,
             commit: 0,
@@ -269,16 +276,24 @@ impl<S: SimStore> Node<S> {
         Ok(())
     }
 
+    /// Ends the node, and leaves its store open with all unsynced writes.
+    pub(crate) fn halt(&mut self) {
+        if let Some(running) = self.running.take() {
+            self.store = Some(running.replica.peer().store().clone());
+            self.paused_until = 0;
+            self.alteration = None;
+        }
+    }
+
     /// Crashes the node; `kept` of its unsynced writes survive.
     pub(crate) fn crash(&mut self, kept: usize) -> std::io::Result<()> {
-        let Some(running) = self.running.take() else {
-            return Ok(());
-        };
-        let store = running.replica.peer().store().clone();
-        self.paused_until = 0;
-        self.alteration = None;
-        drop(running);
-        self.store = Some(store.after_crash(kept)?);
+        self.halt();
+        self.disk_failed = false;
+        self.store = self
+            .store
+            .take()
+            .map(|store| store.after_crash(kept))
+            .transpose()?;
         Ok(())
     }
 

@@ -205,6 +205,10 @@ impl SimStore for DurableLog {
 
 impl raft::Storage for DurableLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
+        // As the store does with real syncs and failures.
+        while self.sync_one() {}
+        self.check()
+            .map_err(|e| raft::StorageError::Other(Box::new(e)))?;
         self.storage.initial_state()
     }
 

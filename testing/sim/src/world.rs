@@ -17,6 +17,7 @@ mod lost_store;
 mod outputs;
 mod packets;
 mod recovery;
+mod routines;
 mod rules;
 mod steps;
 mod versions;
@@ -141,14 +142,13 @@ impl<S: SimStore> World<S> {
         }
         self.in_each_group(Self::calm_down)?;
         self.finish_recoveries()?;
-        for phase in [
-            Self::write_without_a_minority,
-            Self::complete_a_transfer,
-            Self::find_divergence,
-        ] {
+        for phase in [Self::write_without_a_minority, Self::complete_a_transfer] {
             self.in_each_group(phase)?;
             self.in_each_group(Self::rest)?;
         }
+        self.follow_a_routine()?;
+        self.in_each_group(Self::find_divergence)?;
+        self.in_each_group(Self::rest)?;
         self.in_each_group(Self::check_history)
     }
 
@@ -321,8 +321,19 @@ impl<S: SimStore> World<S> {
             store.set_damaged(is_damaged);
         }
         let start = (group, self.rng.u64(..));
-        node.start(self.group.durability, start, options, memory, self.now)
-            .map_err(unexplained(id))?;
+        let failed_store = node.store.clone().filter(|_| node.disk_failed);
+        let started = node.start(self.group.durability, start, options, memory, self.now);
+        if let Some(store) = failed_store {
+            if started.is_ok() {
+                return Err(("no node starts on a failed store", format!("{id} does")));
+            }
+            // The operator opens the store again, as the error advises.
+            (node.store, node.disk_failed) = (Some(store.after_crash(0).map_err(io(id))?), false);
+            self.count("start on a failed store refused");
+            self.forget_what_nobody_saw(id);
+            return self.start(id);
+        }
+        started.map_err(unexplained(id))?;
         let (start, tick) = (node.start, node.tick);
         let at = self.now + self.rng.u64(0..tick);
         self.note(|| format!("node {id} starts"));

@@ -8,7 +8,7 @@ use crate::network::MILLISECOND;
 use crate::node::Caller;
 use crate::store::SimStore;
 use raft_rocks_driver::core::{Input, Proposal, Request, RequestResult, Response};
-use raft_rocks_driver::{Applied, Consistency, RequestError};
+use raft_rocks_driver::{Applied, Consistency, MembershipError, RequestError};
 
 impl<S: SimStore> World<S> {
     pub(super) fn ask(&mut self, client: usize) -> Step {
@@ -141,6 +141,15 @@ impl<S: SimStore> World<S> {
             Some((Caller::Recovery { host, asked_at }, _)) => {
                 if result.is_ok() {
                     self.report_to(host, asked_at, id);
+                }
+                return Ok(());
+            }
+            Some((Caller::Operator, _)) => {
+                if let Err(RequestError::InvalidChange(MembershipError::NoLiveMajority {
+                    ..
+                })) = result
+                {
+                    self.count("change without a live majority");
                 }
                 return Ok(());
             }

@@ -18,7 +18,8 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         let has_diverged = running.has_diverged && matches!(error, Error::StateDiverged { .. });
-        if !(node.disk_failed || has_diverged) {
+        let is_shut_down = running.is_shutting_down && matches!(error, Error::ShutDown);
+        if !(node.disk_failed || has_diverged || is_shut_down) {
             return Err(unexplained(id)(error));
         }
         // A host answers these itself.
@@ -37,7 +38,19 @@ impl<S: SimStore> World<S> {
             let found = format!("{id} has stopped without one for {:?}", running.requests);
             return Err(("every request has one response", found));
         }
+        if is_shut_down || (!has_diverged && self.rng.bool()) {
+            return self.restart_on_open_store(id);
+        }
         self.crash(id, has_diverged)
+    }
+
+    /// Restarts one node at once, while its store stays open and the other groups of its host run.
+    pub(super) fn restart_on_open_store(&mut self, id: u64) -> Step {
+        self.note(|| format!("node {id} ends, and its store stays open"));
+        if let Some(node) = self.group.nodes.get_mut(&id) {
+            node.halt();
+        }
+        self.start(id)
     }
 
     /// Crashes a node, and restarts it `soon` or later.
@@ -66,7 +79,7 @@ impl<S: SimStore> World<S> {
     }
 
     /// Forgets entries that were neither durable nor sent: others may take their place.
-    fn forget_what_nobody_saw(&mut self, id: u64) {
+    pub(super) fn forget_what_nobody_saw(&mut self, id: u64) {
         let Some(node) = self.group.nodes.get(&id) else {
             return;
         };

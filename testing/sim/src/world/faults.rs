@@ -56,8 +56,14 @@ impl<S: SimStore> World<S> {
         };
         let until = self.now + self.rng.u64(50 * MILLISECOND..2 * SECOND);
         match fault {
-            Fault::FailedSync | Fault::Snapshot if self.is_paused(id) => return Ok(false),
+            Fault::FailedSync | Fault::Snapshot | Fault::Reopen | Fault::Shutdown
+                if self.is_paused(id) =>
+            {
+                return Ok(false);
+            }
             Fault::Crash => self.crash_host(id, false)?,
+            Fault::Reopen => self.restart_on_open_store(id)?,
+            Fault::Shutdown => self.shut_down(id)?,
             Fault::Bounce => self.crash_host(id, true)?,
             Fault::CrashAtPoint => self.plant(id),
             Fault::CrashAll => {
@@ -254,7 +260,27 @@ impl<S: SimStore> World<S> {
         Ok(true)
     }
 
-    fn change_members(&mut self, fault: Fault) -> Result<bool, Broken> {
+    pub(super) fn request_change(&mut self, leader: u64, changes: Vec<MemberChange>) -> Step {
+        self.enqueue(
+            leader,
+            Request::ChangeMembership(changes, None),
+            Caller::Operator,
+        );
+        self.after(leader)
+    }
+
+    /// Returns whether a change has no result yet. It may wait for the voters, and be in no log.
+    pub(super) fn has_requested_change(&self) -> bool {
+        let running = self
+            .group
+            .nodes
+            .values()
+            .filter_map(|node| node.running.as_ref());
+        let mut requests = running.flat_map(|running| running.requests.values());
+        requests.any(|(caller, _)| matches!(caller, Caller::Operator))
+    }
+
+    pub(super) fn change_members(&mut self, fault: Fault) -> Result<bool, Broken> {
         let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) else {
             return Ok(false);
         };
@@ -303,9 +329,7 @@ impl<S: SimStore> World<S> {
         } else if let Some(leaving) = leaving.filter(|_| removes) {
             changes.push(MemberChange::Remove(leaving));
         }
-        let request = Request::ChangeMembership(changes, None);
-        self.enqueue(leader, request, Caller::Fault);
-        self.after(leader)?;
+        self.request_change(leader, changes)?;
         if let Some(any) = self.any_running().filter(|_| self.rng.bool()) {
             let id = if adds && self.rng.bool() { new } else { any };
             self.then(0..150, Then::Damage(id));

@@ -8,7 +8,7 @@ use crate::store::SimStore;
 use raft_rocks_driver::core::Request;
 
 /// Election timeouts within which a quorum commits a write.
-const WRITE_ELECTIONS: u64 = 50;
+pub(super) const WRITE_ELECTIONS: u64 = 50;
 /// The longest pause, sync or apply that may have begun before the faults ended.
 const AFTERMATH: Time = 2 * SECOND;
 /// A node that has just started, or a handover to a preferred one, can defeat a transfer.
@@ -16,7 +16,7 @@ const TRANSFER_ATTEMPTS: u32 = 3;
 
 impl<S: SimStore> World<S> {
     /// Runs for at most so many election timeouts. Returns whether the condition came true.
-    fn run_until(
+    pub(super) fn run_until(
         &mut self,
         elections: u64,
         is_done: impl Fn(&Self) -> bool,
@@ -38,14 +38,33 @@ impl<S: SimStore> World<S> {
         if away.is_empty() {
             return Ok(());
         }
+        self.take_down(&away)?;
+        self.commit_a_write("a quorum commits a write")?;
+        self.count("write without a minority");
+        self.bring_back(&away)
+    }
+
+    pub(super) fn take_down(&mut self, away: &[u64]) -> Step {
         self.note(|| format!("nodes {away:?} stay down"));
-        self.set_away(&away);
-        away.iter().try_for_each(|id| self.crash(*id, true))?;
+        self.set_away(away);
+        away.iter().try_for_each(|id| self.crash(*id, true))
+    }
+
+    pub(super) fn commit_a_write(&mut self, rule: &'static str) -> Step {
+        self.complete_a_write(rule, |world| world.group.checks.last_committed())
+    }
+
+    /// Proposes commands until the index that `reached` returns is that of a new entry. A timeout breaks `rule`.
+    pub(super) fn complete_a_write(
+        &mut self,
+        rule: &'static str,
+        reached: impl Fn(&Self) -> u64,
+    ) -> Step {
         let deadline = self.now + AFTERMATH + WRITE_ELECTIONS * self.election_timeout();
         let mut proposed = None;
-        while proposed.is_none_or(|index| self.group.checks.last_committed() < index) {
+        while proposed.is_none_or(|index| reached(self) < index) {
             if self.now > deadline {
-                return Err(("a quorum commits a write", self.describe()));
+                return Err((rule, self.describe()));
             }
             if let Some(status) = self.leader().and_then(|leader| self.status(leader)) {
                 proposed = Some(proposed.unwrap_or(u64::MAX).min(status.last_index + 1));
@@ -54,7 +73,10 @@ impl<S: SimStore> World<S> {
             }
             self.run_until(1, |_| false)?;
         }
-        self.count("write without a minority");
+        Ok(())
+    }
+
+    pub(super) fn bring_back(&mut self, away: &[u64]) -> Step {
         self.set_away(&[]);
         away.iter().try_for_each(|id| self.start(*id))
     }
@@ -67,7 +89,7 @@ impl<S: SimStore> World<S> {
 
     /// Returns voters without which the others are a quorum. A configuration is in force as long as
     /// a voter does not know the commit of a later one.
-    fn choose_minority(&mut self) -> Vec<u64> {
+    pub(super) fn choose_minority(&mut self) -> Vec<u64> {
         let Some((_, latest)) = self.latest_configuration() else {
             return Vec::new();
         };

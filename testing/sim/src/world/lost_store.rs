@@ -63,7 +63,7 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    /// Returns the configuration of the highest index, if no log has a later change: that could
+    /// Returns the configuration of the highest index, if no log or request has a later change: that could
     /// remove the remaining healthy members.
     pub(super) fn latest_configuration(&self) -> Option<(u64, ConfState)> {
         let (index, conf_state) = self.group.checks.latest_configuration()?;
@@ -76,7 +76,7 @@ impl<S: SimStore> World<S> {
             let mut entries = entries.and_then(Result::ok).into_iter().flatten();
             entries.any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
         });
-        (!has_later_change).then(|| (index, conf_state.clone()))
+        (!has_later_change && !self.has_requested_change()).then(|| (index, conf_state.clone()))
     }
 
     /// Returns a removed node whose vote no member can need any more.

@@ -123,7 +123,9 @@ impl<S: SimStore> World<S> {
         let Some(running) = node.running.as_mut() else {
             return;
         };
-        let syncs = !running.is_syncing && running.replica.peer().store().unsynced() > 0;
+        let syncs = !node.disk_hangs
+            && !running.is_syncing
+            && running.replica.peer().store().unsynced() > 0;
         let applies = !running.is_applying && !running.to_apply.is_empty();
         let fetches = !running.is_fetching && running.replica.peer().store().deferred() > 0;
         let has_inputs = !running.mailbox.is_empty() || !running.persisted.lock().is_empty();

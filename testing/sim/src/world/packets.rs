@@ -99,6 +99,12 @@ impl<S: SimStore> World<S> {
                 self.count("packet refused");
                 self.report(id, 0, Input::Refused(refusal));
             }
+            (1, Some(Refusal::Messages(_))) if is_lost => {
+                if let Some(refusal) = Refusal::at_full_queue(&envelope.packet) {
+                    self.count("entries met a full queue");
+                    self.report(id, 0, Input::Refused(refusal));
+                }
+            }
             (0 | 1, _) => {}
             _ => {
                 self.count("host unreachable");
