@@ -218,7 +218,8 @@ async fn run_once(
         stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
         damage = store.closing() => damage,
         cause = instance.node().stopped() => {
-            if matches!(*cause, Error::ShutDown) {
+            // After a failure, a service manager would start a removed learner again and again.
+            if matches!(*cause, Error::ShutDown | Error::Removed) {
                 tracing::info!("shutting down");
                 return instance.shutdown().await;
             }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::recovery::Store;
-use raft_rocks_driver::{Node, NodeOptions};
+use raft_rocks_driver::{JoinFilter, MembershipError, Node, NodeOptions, node_number};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -278,6 +278,13 @@ fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOp
     options.digest_entries = config.digest_entries;
     options.application_version = env!("STATE_VERSION").to_owned();
     options.alone_when_removed = config.alone_when_removed;
+    // A certificate cannot be revoked, so the removal of its node has to lock it out.
+    options.join_filter = Some(JoinFilter::new(|node, members| {
+        if members.has_left(node.id) {
+            return Err(MembershipError::RetiredId(node_number(node.id)).to_string());
+        }
+        Ok(())
+    }));
     options.command_bytes_max = COMMAND_BYTES_MAX;
     options.forward_requests = config.redirect == Redirect::Forward;
     Ok(options)

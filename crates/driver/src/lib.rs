@@ -40,7 +40,7 @@ pub use model::state_machine::{
 };
 pub use node::Node;
 pub use node::lifecycle::{Builder, JoinOptions, StartError};
-pub use options::{HostOptions, NodeOptions, store_options};
+pub use options::{HostOptions, JoinFilter, NodeOptions, store_options};
 pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};
 pub use protocol::wire::PacketError;
 pub use replica::{Leadership, NodeStatus};

@@ -170,8 +170,12 @@ impl<M: StateMachine> Node<M> {
     }
 
     fn stopped_error(&self) -> RequestError {
-        let cause = self.cause().to_string().into();
-        RequestError::Stopped { cause }
+        match &*self.cause() {
+            Error::Removed => RequestError::Removed,
+            cause => RequestError::Stopped {
+                cause: cause.to_string().into(),
+            },
+        }
     }
 
     /// Waits until this node's state machine may be read with this consistency. Returns an index
@@ -245,7 +249,7 @@ impl<M: StateMachine> Node<M> {
     /// Returns the status of the node.
     ///
     /// # Errors
-    /// [`RequestError::Stopped`].
+    /// [`RequestError::Stopped`]; [`RequestError::Removed`] if that is why it has stopped.
     pub async fn status(&self) -> Result<NodeStatus, RequestError> {
         let (sender, status) = oneshot::channel();
         self.0.mailbox.send(Event::Status(sender));

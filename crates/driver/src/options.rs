@@ -1,12 +1,16 @@
 //! The options of a host, of its nodes and of its store.
 
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::{DamageCallback, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
 use crate::consensus::peer::PeerOptions;
-use crate::model::{ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX, DRIVER_FAMILY, LogLimits};
+use crate::model::{
+    ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX, DRIVER_FAMILY, LogLimits, Membership, NodeInfo,
+};
 
 /// The name of an invalid option, and the rule that it breaks.
 pub(crate) type Broken = (&'static str, &'static str);
@@ -80,6 +84,33 @@ impl HostOptions {
     }
 }
 
+type CheckJoin = dyn Fn(&NodeInfo, &Membership) -> Result<(), String> + Send + Sync;
+
+/// Decides on the leader whether a node may [join](crate::Builder::join) its group.
+#[derive(Clone)]
+pub struct JoinFilter(pub(crate) Arc<CheckJoin>);
+
+impl JoinFilter {
+    /// Creates a filter from a function of the new node and the current members.
+    ///
+    /// The node has its future id, and [`replaces`](NodeInfo::replaces) if a member has lost its store. Accept such
+    /// a node, or that member cannot recover. A certificate proves only the [number](crate::node_number) of the id.
+    ///
+    /// An error ends the join with [`Rejected`](crate::RequestError::Rejected) and this reason. The function runs in
+    /// a task and must not block. It can run several times for one join.
+    pub fn new(
+        check: impl Fn(&NodeInfo, &Membership) -> Result<(), String> + Send + Sync + 'static,
+    ) -> Self {
+        JoinFilter(Arc::new(check))
+    }
+}
+
+impl fmt::Debug for JoinFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JoinFilter")
+    }
+}
+
 /// The options of a node: one group's replica on a host.
 #[derive(Clone, Debug)]
 // A simulator must name every option.
@@ -105,6 +136,10 @@ pub struct NodeOptions {
     pub snapshot_timeout: Duration,
     /// The time after which [`join`](crate::Builder::join) fails. Default: 30 s.
     pub join_timeout: Duration,
+    /// The filter for the joins of other nodes while this one leads; set it on every member. It does not apply to
+    /// nodes that a member [adds](crate::Node::add_learner). Default: none, so every host that the transport accepts
+    /// can join, also one that was removed.
+    pub join_filter: Option<JoinFilter>,
     /// Applied entries after which the nodes compare digests of them and of their results; 0: never. The same
     /// on all nodes. A node with another digest than a majority of the voters stops with
     /// [`Error::StateDiverged`](crate::Error::StateDiverged), and can
@@ -136,6 +171,7 @@ impl Default for NodeOptions {
             requests_max: 4096,
             snapshot_timeout: Duration::from_secs(30),
             join_timeout: Duration::from_secs(30),
+            join_filter: None,
             digest_entries: 0,
             application_version: String::new(),
             level: 0,

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::SnapshotStatus;
-use raft::eraftpb::Message;
+use raft::eraftpb::{ConfState, Message};
 
 pub use self::messages::{
     Action, Input, Leadership, MemoryLimits, NodeStatus, PersistedHook, Refusal, ReplicaConfig,
@@ -76,6 +76,8 @@ pub struct Replica<S: LogStore, R> {
     has_leftover_data: bool,
     /// Set on a removed node: it neither campaigns nor leads.
     is_quiet: bool,
+    /// Whether the node had no vote in its last configuration as a member, or has had none yet.
+    is_learner: bool,
     /// The cause of a shutdown, and the tick at which it ends even with requests in progress.
     stopping: Option<(Error, u64)>,
     /// Whether the applier's report has left work for the next drain.
@@ -104,6 +106,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let mut peer = Peer::new(start, options.peer.clone(), store, state)?;
         peer.on_checkpoint(checkpoint);
         let mut replica = Replica {
+            is_learner: identity.removed_as_learner || peer.conf_state().get_voters().is_empty(),
             peer,
             is_quiet: identity.removed,
             book: AddressBook::new(config.group, config.address, options.level, identity),
@@ -134,6 +137,7 @@ impl<S: LogStore, R> Replica<S, R> {
             actions: Vec::new(),
             responses: Vec::new(),
         };
+        replica.follow_role(&replica.peer.conf_state().clone());
         replica.follow_membership()?;
         Ok(replica)
     }
@@ -222,6 +226,16 @@ impl<S: LogStore, R> Replica<S, R> {
                 .push(Action::SendSnapshot(Box::new(message), envelope));
         }
         if output.restore || output.committed.iter().any(|part| !part.changes.is_empty()) {
+            // A promotion and the removal can be committed together.
+            let changes = output
+                .committed
+                .iter()
+                .flat_map(|part| part.changes.values());
+            self.is_learner &= !output.restore;
+            changes
+                .flatten()
+                .for_each(|(conf_state, _)| self.follow_role(conf_state));
+            self.follow_role(&self.peer.conf_state().clone());
             self.follow_membership()?;
         }
         for (round, index) in output.confirmed {
@@ -292,6 +306,7 @@ impl<S: LogStore, R> Replica<S, R> {
             self.peer.tick(now);
         }
         self.follow_addresses();
+        self.stop_removed_learner();
         self.expire(self.peer.ticks);
         if self.options.level > self.peer.membership().level {
             self.peer.raise_level(self.book.common_level());
@@ -323,6 +338,24 @@ impl<S: LogStore, R> Replica<S, R> {
             self.mark_removed(membership.successor(self.peer.id()).cloned());
         }
         Ok(())
+    }
+
+    fn follow_role(&mut self, conf_state: &ConfState) {
+        if contains(conf_state, self.peer.id()) {
+            self.is_learner = conf_state.get_learners().contains(&self.peer.id());
+        }
+    }
+
+    /// Stops a removed learner, once its log can reveal no promotion. A voter continues: members that have lost the
+    /// commit of its removal may need its vote.
+    fn stop_removed_learner(&mut self) {
+        let identity = &mut self.book.identity;
+        if identity.removed && self.is_learner && self.peer.applied >= self.peer.commit() {
+            if !std::mem::replace(&mut identity.removed_as_learner, true) {
+                self.save_identity();
+            }
+            self.begin_shutdown(Error::Removed);
+        }
     }
 
     /// Records that this node is no member, and stops it if `successor` has taken its address too.

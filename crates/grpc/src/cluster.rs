@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::EntrySupplier;
-use raft_rocks_driver::{Node, RequestError, Session, StateMachine, node_number};
+use raft_rocks_driver::{Node, RequestError, Session, StateMachine};
 use tonic::{Request, Response, Status};
 
 use crate::add::{AddError, Newcomer, add_member};
@@ -47,16 +47,12 @@ impl<M: StateMachine> ClusterService<M> {
     fn node_for<T>(&self, request: &Request<T>) -> Result<Node<M>, Status> {
         let party = self.guard.check(request)?;
         let node = (self.node)().ok_or_else(|| self.starting())?;
-        if let Some(Party::Node(number)) = party {
-            let membership = node.membership();
-            let mut members = membership.nodes.iter();
-            if membership.is_retired(number)
-                && !members.any(|member| node_number(member.id) == number)
-            {
-                return Err(Status::permission_denied(format!(
-                    "node {number} was removed from the cluster"
-                )));
-            }
+        if let Some(Party::Node(number)) = party
+            && node.membership().has_left(number)
+        {
+            return Err(Status::permission_denied(format!(
+                "node {number} was removed from the cluster"
+            )));
         }
         Ok(node)
     }

@@ -8,7 +8,9 @@
 //! - [`ClusterClient`] is the client of this service. [`add_member`] adds a node that waits for an
 //!   invitation with [`Invitations`].
 //! - [`fetch_entries`] gets entries from running nodes to repair a closed store.
-//! - [`Tls`] authenticates both sides with certificates that name their cluster and node.
+//! - [`Tls`] authenticates both sides with certificates that name their cluster and node. A node's certificate can join
+//!   and read every group, also after a removal, unless a [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
+//!   `docs/operations.md` lists its rights.
 //!
 //! `proto/raft_rocks.proto` describes the services.
 //!

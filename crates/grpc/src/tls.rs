@@ -47,6 +47,11 @@ pub enum TlsError {
      `raft-rocks-server certs`"
     )]
     Name(String),
+    /// A host was given the certificate of a client.
+    #[error(
+        "the certificate belongs to a client; create that of a node with `raft-rocks-server certs --node`"
+    )]
+    NotOfNode,
     /// Certificate, key and authority do not match, or are malformed.
     #[error("cannot use the certificates: {0}; give PEM files with a matching certificate and key")]
     Mismatch(String),

@@ -38,7 +38,7 @@ impl GrpcTransport {
     /// authenticated: use that on one machine or in a trusted network only.
     ///
     /// # Errors
-    /// [`TlsError::Name`]: the certificate belongs to a client.
+    /// [`TlsError::NotOfNode`].
     ///
     /// # Panics
     /// Panics outside of a tokio runtime.
@@ -46,7 +46,7 @@ impl GrpcTransport {
         if let Some(tls) = &tls
             && *tls.party() == Party::Client
         {
-            return Err(TlsError::Name("it belongs to a client".to_owned()));
+            return Err(TlsError::NotOfNode);
         }
         let context = Arc::new(LinkContext {
             options,
@@ -68,14 +68,21 @@ impl GrpcTransport {
 }
 
 impl Transport for GrpcTransport {
+    fn certified_number(&self) -> Option<u64> {
+        match self.context.tls.as_ref()?.party() {
+            Party::Node(number) => Some(*number),
+            Party::Client => None,
+        }
+    }
+
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
         let (from, to) = (packet.from, packet.to);
-        if let Some(Party::Node(number)) = self.context.tls.as_ref().map(Tls::party)
-            && !packet.may_come_from(*number)
+        if let Some(number) = self.certified_number()
+            && !packet.may_come_from(number)
         {
             // The receiver would end the stream, which other groups share.
             let group = packet.group;
-            self.mismatches.warn(|| format!("node {from} of group {group} cannot send with the certificate of node {number}; give it that id"));
+            self.mismatches.warn(|| format!("node {from} of group {group} cannot send with the certificate of node {number}; start it with its own certificate"));
             return Err(SendError::Unreachable);
         }
         let receiver = Receiver {

@@ -55,6 +55,8 @@ pub(crate) fn draw(rng: &mut Rng) -> NodeOptions {
         snapshot_timeout: default.snapshot_timeout,
         join_timeout: default.join_timeout,
         alone_when_removed: default.alone_when_removed,
+        // Every node may join.
+        join_filter: default.join_filter,
     }
 }
 

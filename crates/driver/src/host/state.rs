@@ -115,6 +115,11 @@ impl Host {
         }
     }
 
+    /// Returns the number that all nodes of this host must have, if any.
+    pub(crate) fn certified_number(&self) -> Option<u64> {
+        self.0.transport.certified_number()
+    }
+
     /// Sends a packet. Fails if the transport panics.
     pub(crate) fn send(
         &self,

@@ -15,6 +15,10 @@ pub enum Error {
     /// The node was shut down, halted or dropped.
     #[error("it was shut down; open it again")]
     ShutDown,
+    /// The node was a learner, and its group has removed it. A removed voter keeps running until it is shut down,
+    /// because members that have missed the commit of its removal may need its vote.
+    #[error("it was removed from its group; delete this replica, and join again if it is needed")]
+    Removed,
     /// The runtime of the host has ended before the node.
     #[error("its runtime was shut down; open it on a new host with a running runtime")]
     RuntimeEnded,
@@ -131,6 +135,7 @@ impl Error {
             | Error::StoreReplaced { .. } => true,
             Error::Raft(_)
             | Error::ShutDown
+            | Error::Removed
             | Error::RuntimeEnded
             | Error::Panicked(_)
             | Error::MissingState { .. }

@@ -43,6 +43,9 @@ pub struct Identity {
     /// The member that has taken the place of this removed node: this store is an older copy.
     #[prost(message, optional, tag = "10")]
     pub successor: Option<NodeInfo>,
+    /// Whether the node had no vote when it was removed, so that it stops after each start.
+    #[prost(bool, tag = "11")]
+    pub removed_as_learner: bool,
 }
 
 pub(crate) fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {

@@ -40,8 +40,8 @@ pub struct NodeInfo {
     /// Whether the leader promotes this learner to a voter once it has caught up.
     #[prost(bool, tag = "5")]
     pub promote: bool,
-    /// The id under which this node was a member before it lost its store. The leader removes
-    /// that member once this one has caught up.
+    /// The id under which this node was a member before it lost its store or left. The leader removes
+    /// a member with that id once this one has caught up.
     #[prost(uint64, optional, tag = "6")]
     pub replaces: Option<NodeId>,
 }
@@ -188,13 +188,17 @@ impl Membership {
         self.retired.binary_search(&id).is_ok()
     }
 
-    /// Returns whether the node with this id was removed, under this or another of its ids. A new
-    /// replacement may not be known here yet, but then the member that it replaces is.
-    pub(crate) fn is_removed(&self, id: NodeId) -> bool {
-        let is_same = |other: NodeId| node_number(other) == node_number(id);
-        self.is_retired(id)
-            || (self.retired.iter().any(|other| is_same(*other))
-                && !self.nodes.iter().any(|node| is_same(node.id)))
+    /// Returns the latest member with the [number](node_number) of this id.
+    pub(crate) fn node_with_number(&self, id: NodeId) -> Option<&NodeInfo> {
+        self.nodes
+            .iter()
+            .rfind(|node| node_number(node.id) == node_number(id))
+    }
+
+    /// Returns whether a node with the [number](node_number) of this id was removed, and no member has that number.
+    pub fn has_left(&self, id: NodeId) -> bool {
+        let is_same = |other: &NodeId| node_number(*other) == node_number(id);
+        self.retired.iter().any(is_same) && self.node_with_number(id).is_none()
     }
 
     /// Returns the member that has taken the place of node `id`, with a later store.

@@ -144,7 +144,8 @@ pub enum RequestError {
     /// Nothing has happened: the membership change is invalid.
     #[error("invalid membership change: {0}")]
     InvalidChange(#[from] MembershipError),
-    /// Nothing has happened: the state machine's preprocessor rejected the command.
+    /// Nothing has happened: the state machine's preprocessor rejected the command, or a
+    /// [`JoinFilter`](crate::JoinFilter) the join.
     #[error("command rejected by the state machine: {0}")]
     Rejected(String),
     /// The command was not applied: a later one of the same client was.

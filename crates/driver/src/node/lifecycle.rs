@@ -19,8 +19,9 @@ use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
 use crate::model::{
-    Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, NodeId, NodeInfo,
-    RequestError, StateMachine, destruction, encode_changes, identity, node_number,
+    Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, MembershipError,
+    NodeId, NodeInfo, RequestError, StateMachine, destruction, encode_changes, identity,
+    node_number,
 };
 use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::Transport;
@@ -89,6 +90,12 @@ fn join_advice(error: &RequestError) -> String {
             "no response; check that the seeds run this group, and that it has a majority"
                 .to_owned()
         }
+        RequestError::Rejected(reason) => format!("the group refuses this node: {reason}"),
+        RequestError::InvalidChange(MembershipError::RetiredId(id)) => {
+            format!(
+                "node id {id} belonged to a removed node; join as a new member, not as its replacement"
+            )
+        }
         error => error.to_string(),
     }
 }
@@ -110,10 +117,22 @@ fn invalid(name: &'static str, rule: &'static str) -> StartError {
     StartError::InvalidOption { name, rule }
 }
 
+/// Refuses an id under which the host could send no packet.
+fn check_number(host: &Host, id: NodeId) -> Result<(), StartError> {
+    match host.certified_number() {
+        Some(number) if number != node_number(id) => Err(invalid(
+            "id",
+            "must have the number in the certificate of this host",
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// The options of a new member.
 #[derive(Clone, Debug)]
 pub struct JoinOptions {
-    /// Its id; `None` lets the leader assign one.
+    /// Its id; `None`: the number in the host's certificate, or else the leader assigns one. If a removed node has had
+    /// the id, the leader assigns a new one with the same [number](node_number).
     pub id: Option<NodeId>,
     /// Whether it becomes a voter once it has caught up. Default: yes.
     pub promote: bool,
@@ -123,7 +142,8 @@ pub struct JoinOptions {
     /// running.
     pub replaces: Option<NodeId>,
     /// Whether a future voter without an id [replaces](Self::replaces) a silent member that has its
-    /// address. Other nodes get [`AddressInUse`](crate::MembershipError::AddressInUse). Turn it off if an empty store may
+    /// address or, with certificates, its number. Other nodes get [`AddressInUse`](MembershipError::AddressInUse) or
+    /// [`StoreMismatch`](MembershipError::StoreMismatch). Turn it off if an empty store may
     /// be a disk that is not mounted. Default: yes.
     pub replaces_by_address: bool,
 }
@@ -269,6 +289,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         members: Vec<NodeInfo>,
     ) -> Result<Node<M>, StartError> {
         self.check_founder()?;
+        check_number(self.host(), id)?;
         let rule =
             "must be at most 64 valid nodes, with unique addresses and ids from 1 to 2^63 - 1";
         let founders = members.iter().cloned().map(MemberChange::Voter).collect();

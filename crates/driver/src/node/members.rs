@@ -96,11 +96,24 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Removes this node from the cluster. Shut it down afterwards. Also succeeds if the node was removed earlier.
+    /// A learner stops by itself, with [`Error::Removed`](crate::Error::Removed).
     ///
     /// # Errors
     /// As [`change_membership`](Node::change_membership), so repeat it after a retryable one. A
     /// single voter cannot leave, nor can one without which [no live majority](MembershipError::NoLiveMajority) remains.
     pub async fn leave(&self) -> Result<(), RequestError> {
+        let Err(error) = self.request_own_removal().await else {
+            return Ok(());
+        };
+        match self.status().await {
+            Ok(status) if status.removed => Ok(()),
+            Err(RequestError::Removed) => Ok(()),
+            _ if self.membership().is_retired(self.id()) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
+    async fn request_own_removal(&self) -> Result<(), RequestError> {
         if let Some(successor) = self.status().await?.successor {
             // Without a transfer the others would wait for an election timeout.
             self.transfer_leader(successor).await?;
@@ -117,10 +130,6 @@ impl<M: StateMachine> Node<M> {
         if lacks_leader {
             removed = self.remove(self.id()).await;
         }
-        match removed {
-            Err(_) if self.membership().is_retired(self.id()) => Ok(()),
-            Err(_) if self.status().await.is_ok_and(|status| status.removed) => Ok(()),
-            result => result,
-        }
+        removed
     }
 }

@@ -152,7 +152,7 @@ impl AddressBook {
     /// Checks whether a packet, other than a response, is for this node and of a member.
     pub(crate) fn check(&self, packet: &Packet) -> Result<(), Rejection> {
         let (identity, membership) = (&self.identity, &self.membership);
-        let is_retired = membership.is_removed(packet.from);
+        let is_retired = membership.is_retired(packet.from);
         let is_join = matches!(packet.body, Body::Request(_, Request::Join(_)));
         if is_join && packet.cluster_id.is_empty() && packet.to == 0 && !is_retired {
             return Ok(());
@@ -176,6 +176,12 @@ impl AddressBook {
                 Err(Rejection::Other(
                     "sender has a new store; join with a new id after the loss of a disk",
                 ))
+            }
+            // Other packets may come from a node that has joined again, and leads while this one lags.
+            None if matches!(packet.body, Body::Request(..))
+                && membership.has_left(packet.from) =>
+            {
+                Err(Rejection::Other("request of a node that has left"))
             }
             _ => Ok(()),
         }

@@ -235,6 +235,11 @@ pub trait Transport: Send + Sync + 'static {
     /// # Errors
     /// The packet was not accepted.
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError>;
+
+    /// Returns the [number](crate::node_number) as which other hosts authenticate this one, if they do.
+    fn certified_number(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Returns whether a message has entries for the log.

@@ -23,6 +23,7 @@ pub(super) trait AnyNode: Send + Sync {
     fn status(&self) -> Boxed<'_, Option<NodeStatus>>;
     /// Returns whether a linearizable read succeeds: the node reaches a leader, and has caught up.
     fn can_read(&self) -> Boxed<'_, bool>;
+    fn cluster_id(&self) -> Vec<u8>;
     fn membership(&self) -> Membership;
     fn stop_cause(&self) -> Option<Arc<Error>>;
     fn shutdown(&self) -> Boxed<'_, ()>;
@@ -35,6 +36,10 @@ impl<M: StateMachine> AnyNode for Node<M> {
 
     fn can_read(&self) -> Boxed<'_, bool> {
         Box::pin(async { self.read(Consistency::Linearizable).await.is_ok() })
+    }
+
+    fn cluster_id(&self) -> Vec<u8> {
+        Node::cluster_id(self)
     }
 
     fn membership(&self) -> Membership {

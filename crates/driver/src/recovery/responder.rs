@@ -70,10 +70,16 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
             Some(Content::Reports(reports(site, request.groups).await))
         }
         Content::EntriesRequest(request) => {
-            // The certificate of a removed node stays valid. A closed store may not know the membership.
+            // A certificate is valid for all groups, also after a removal. A closed store may not know the membership.
             if let Some(node) = site.replicas.get(request.group) {
-                if node.membership().is_removed(packet.from) {
-                    return Some(Content::Entries(Entries::default()));
+                let membership = node.membership();
+                let is_retired = membership.is_retired(packet.from);
+                if is_retired || membership.node_with_number(packet.from).is_none() {
+                    return Some(Content::Entries(Entries {
+                        // This node may lag behind the sender's join.
+                        is_pending: !is_retired && node.cluster_id() == request.cluster_id,
+                        ..Entries::default()
+                    }));
                 }
             } else if site
                 .record

@@ -145,7 +145,9 @@ impl Site {
             self.note(Damage::Latent, cause);
         }
         for (group, cause) in self.replicas.stop_causes() {
-            let Some(cause) = cause.filter(|cause| !matches!(**cause, Error::ShutDown)) else {
+            let Some(cause) =
+                cause.filter(|cause| !matches!(**cause, Error::ShutDown | Error::Removed))
+            else {
                 continue;
             };
             // raft-rs panics if it cannot read an entry, which hides the kind of error.

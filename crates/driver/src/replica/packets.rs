@@ -136,14 +136,21 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         let error = match &request {
             _ if is_joining && level < self.peer.membership().level => {
-                MembershipError::EarlierVersion
+                MembershipError::EarlierVersion.into()
             }
             Request::Publish(node) if node.id != from.id => {
-                MembershipError::UnexpectedNode(node.id)
+                MembershipError::UnexpectedNode(node.id).into()
+            }
+            // A stranger could add itself in spite of the join filter. A new leader may not know a new member yet.
+            _ if !is_joining
+                && self.peer.is_leader()
+                && self.peer.membership().node(from.id).is_none() =>
+            {
+                RequestError::Dropped
             }
             _ => return self.admit(request, Caller::Remote(Box::new(from), key)),
         };
-        self.send(&from, Body::Response(key, Err(error.into())));
+        self.send(&from, Body::Response(key, Err(error)));
     }
 
     /// Sends a digest of this node to the other members. An interval whose digests are lost is not compared.

@@ -195,6 +195,19 @@ impl<S: LogStore, R> Replica<S, R> {
         if node.id == 0 {
             node.id = membership.next_id();
         }
+        let former = Some(node.id).filter(|id| membership.is_retired(*id));
+        if let Some(former) = former {
+            if let Some(member) = membership.node_with_number(former) {
+                return Err(MembershipError::StoreMismatch(member.id).into());
+            }
+            // Its certificate allows no other number.
+            node.id = membership.next_id_of(former);
+        }
+        if let Some(filter) = &self.options.join_filter {
+            (filter.0)(&node, membership).map_err(RequestError::Rejected)?;
+        }
+        // After the loss of its store, the node may know only this id.
+        node.replaces = node.replaces.or(former);
         *joined = Some(node.id);
         let change = vec![MemberChange::Learner(node)];
         self.peer.propose_change(change, None, None).map(Some)

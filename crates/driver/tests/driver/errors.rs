@@ -35,6 +35,7 @@ fn error_texts_match_the_golden_file() {
     let found = [
         texts([
             Error::ShutDown,
+            Error::Removed,
             Error::RuntimeEnded,
             Error::Panicked("the transport"),
             Error::StoreReplaced { by: 1_000_000_003 },
@@ -86,6 +87,8 @@ fn error_texts_match_the_golden_file() {
             StartError::ForceInterrupted,
             StartError::NoState,
             StartError::Join(RequestError::OutcomeUnknown),
+            StartError::Join(RequestError::Rejected("not placed here".to_owned())),
+            StartError::Join(MembershipError::RetiredId(3).into()),
         ]),
         texts([
             RequestError::NotLeader {

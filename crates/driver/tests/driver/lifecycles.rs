@@ -427,10 +427,26 @@ async fn learner_that_was_removed_while_down_learns_of_it() {
         }
         learner.halt().await;
         retried("the removal", || leader.remove(2)).await;
-        let learner = cluster.reopen(2);
-        learner.leave().await.unwrap();
-        assert!(learner.status().await.unwrap().removed);
-        let refused = learner.propose("late").await;
-        assert_eq!(refused, Err(raft_rocks_driver::RequestError::Removed));
+        // The second start needs no notice.
+        for _ in 0..2 {
+            let learner = cluster.reopen(2);
+            retried("its leave", || learner.leave()).await;
+            let cause = crate::cluster::until("its stop", async || learner.stop_cause()).await;
+            assert!(
+                matches!(*cause, raft_rocks_driver::Error::Removed),
+                "{cause}"
+            );
+            learner.leave().await.unwrap();
+            let refused = learner.propose("late").await;
+            assert_eq!(refused, Err(raft_rocks_driver::RequestError::Removed));
+            cluster.halt(2).await;
+            cluster.network.cut(&address(1), &address(2));
+        }
+        cluster.heal();
+        raft_rocks_driver::destroy_replica(cluster.store(2), |_| Ok(())).unwrap();
+        let joined = cluster
+            .builder(2)
+            .join(vec![address(1)], JoinOptions::default());
+        assert_eq!(joined.await.unwrap().id(), 3);
     }
 }

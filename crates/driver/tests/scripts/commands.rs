@@ -57,6 +57,8 @@ pub enum Step {
         #[arg(key)]
         via: u64,
         #[arg(key)]
+        id: Option<u64>,
+        #[arg(key)]
         address: Option<String>,
         #[arg(key)]
         replaces: Option<u64>,
@@ -308,11 +310,16 @@ impl Runner for Script {
             Step::Join {
                 node: n,
                 via,
+                id,
                 ref address,
                 replaces,
                 promote,
             } => {
-                let mut node = node_info(n, 0, address.as_ref().unwrap_or(&format!("n{n}")));
+                let mut node = node_info(
+                    n,
+                    id.unwrap_or(0),
+                    address.as_ref().unwrap_or(&format!("n{n}")),
+                );
                 (node.replaces, node.promote) = (replaces, promote);
                 cluster.join(n, via, node);
             }

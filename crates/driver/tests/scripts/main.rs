@@ -81,6 +81,7 @@ scripts! {
         demoted_node_stays_a_learner
         downgraded_node_stops_and_can_be_upgraded_again
         id_of_removed_node_is_refused
+        lagging_member_follows_a_node_that_has_joined_again
         joint_change_needs_both_majorities
         learner_is_promoted_after_its_restore
         level_rises_when_all_members_support_it
@@ -91,6 +92,7 @@ scripts! {
         removal_includes_replacement_in_progress
         removed_leader_learns_of_it_by_a_notice
         removed_leader_steps_down
+        removed_learner_stops
         removed_node_campaigns_for_a_member_that_cannot_win
         removed_node_is_found_at_its_new_address
         node_that_has_applied_its_removal_is_found_at_its_new_address

@@ -19,7 +19,8 @@ impl<S: SimStore> World<S> {
         };
         let has_diverged = running.has_diverged && matches!(error, Error::StateDiverged { .. });
         let is_shut_down = running.is_shutting_down && matches!(error, Error::ShutDown);
-        if !(node.disk_failed || has_diverged || is_shut_down) {
+        let has_left = node.removed && matches!(error, Error::Removed);
+        if !(node.disk_failed || has_diverged || is_shut_down || has_left) {
             return Err(unexplained(id)(error));
         }
         // A host answers these itself.

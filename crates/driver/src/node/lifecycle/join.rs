@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use tokio::time::sleep_until;
 
-use super::{Builder, JoinOptions, StartError, invalid};
+use super::{Builder, JoinOptions, StartError, check_number, invalid};
 use crate::host::Registration;
 use crate::model::{
     Error, Identity, LogStore, MembershipError, NodeInfo, Request, RequestError, RequestKey,
-    RequestResult, Response, StateMachine,
+    RequestResult, Response, StateMachine, node_number,
 };
 use crate::node::Node;
 use crate::protocol::{AddressBook, Body, node_at};
@@ -62,8 +62,19 @@ impl Registration {
         if seeds.is_empty() {
             return Err(invalid("seeds", "must contain at least one address"));
         }
-        (node.id, node.promote) = (join.id.unwrap_or(0), join.promote);
-        node.replaces = join.replaces.filter(|_| join.id.is_none());
+        for id in join.id.into_iter().chain(join.replaces) {
+            check_number(&self.host, id)?;
+        }
+        let first = match (join.id, join.replaces) {
+            (None, Some(lost)) => (0, Some(lost)),
+            // With a certificate, the leader alone assigns the generation.
+            (id, _) => (self.host.certified_number().or(id).unwrap_or(0), None),
+        };
+        ((node.id, node.replaces), node.promote) = (first, join.promote);
+        let may_replace = match join.id {
+            Some(id) => join.replaces == Some(id),
+            None => join.replaces_by_address && join.promote,
+        };
         let begun = Instant::now();
         let has_time = |_: &_| begun.elapsed() < self.options.join_timeout;
         let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
@@ -80,10 +91,12 @@ impl Registration {
                 }
                 Ok(_) => {}
                 Err(RequestError::NotLeader { leader: Some(node) }) => leader = Some(node.address),
-                Err(RequestError::InvalidChange(
-                    MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
-                )) if node.id == id && join.replaces == Some(id) => {
-                    (node.id, node.replaces) = (0, Some(id))
+                Err(
+                    e @ RequestError::InvalidChange(
+                        MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
+                    ),
+                ) if may_replace && node.id != 0 && node_number(node.id) == node_number(id) => {
+                    (node.id, node.replaces, last) = (0, Some(id), e)
                 }
                 Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
                     if !(join.replaces_by_address && join.promote && node.id == 0) {
@@ -95,9 +108,12 @@ impl Registration {
                 Err(RequestError::InvalidChange(_))
                     if node.replaces.is_some() && join.replaces.is_none() =>
                 {
-                    node.replaces = None
+                    (node.id, node.replaces) = first
                 }
-                Err(e @ RequestError::InvalidChange(MembershipError::RetiredId(_))) => {
+                Err(
+                    e @ (RequestError::InvalidChange(MembershipError::RetiredId(_))
+                    | RequestError::Rejected(_)),
+                ) => {
                     return Err(StartError::Join(e));
                 }
                 Err(e @ RequestError::InvalidChange(_)) if node.id != 0 => {
