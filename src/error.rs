@@ -90,8 +90,8 @@ pub enum Error {
 
     /// Data on disk is damaged or missing.
     #[error(
-        "{kind} damaged at {key}: expected {expected}, found {found}; do not start this node; \
-         `raft-rocks-ctl doctor` lists the remedies"
+        "{kind} damaged at {key}: expected {expected}, found {found}; without automatic recovery, \
+         keep this node stopped; `raft-rocks-ctl doctor` lists the remedies"
     )]
     Corruption {
         /// The kind of damage.

@@ -265,3 +265,30 @@ async fn stop_during_a_remedy_releases_the_store() {
     Locked::take(&dir).unwrap();
     cluster.shutdown().await;
 }
+
+/// The log names the restart for every damaged entry, also one in an intact table.
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_repairs_missing_entry_while_a_node_is_down() {
+    let (mut cluster, node) = start().await;
+    let applied = node.until("its status", |_| true).await.applied;
+    let settings = node.halt().await;
+    let editor = Locked::take(&settings.config.dir.join("store"))
+        .unwrap()
+        .edit(None)
+        .unwrap();
+    editor
+        .write(&[Change::Delete(keys::entry(0, applied - 7))])
+        .unwrap();
+    drop(editor);
+    cluster.kill(2).await;
+    let node = Program::start(settings);
+    node.until("its restart", |_| true).await;
+    node.client().await.unwrap().scrub().await.unwrap();
+    node.until("the damage", |own| own.damaged).await;
+    let node = Program::start(node.halt().await);
+    assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    let dir = node.halt().await.config.dir.join("store");
+    let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
+    assert!(editor.damaged_entries(0).unwrap().is_empty());
+    cluster.shutdown().await;
+}

@@ -363,6 +363,12 @@ fn two_damaged_nodes_of_three_keep_serving() {
     cluster.restart(0);
     for node in &cluster.nodes[1..] {
         node.wait_for_line("intact voters [1] are no majority", 1);
+        let log = node.log();
+        assert!(
+            log.contains("restart the damaged hosts one at a time"),
+            "{log}"
+        );
+        assert!(!log.contains("do not start"), "{log}");
         assert!(!node.log_of_all_starts().contains("the node has stopped"));
     }
     cluster.assert_serving();
@@ -484,4 +490,31 @@ fn start_older_copy(flags: &[&str]) {
         let copied = Command::new("cp").arg("-r").args([&copy, &dir]).status();
         assert!(copied.unwrap().success());
     }
+}
+
+/// A removal is the only way to lock a certificate out.
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_node_joins_only_under_another_number() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.kill(3).await;
+    until("the removal of node 3", || async {
+        let first = cluster.nodes[&1].node();
+        let _ = first.remove(3).await;
+        first.membership().is_retired(3).then_some(())
+    })
+    .await;
+    let mut settings = cluster.settings(3);
+    fs::remove_dir_all(&settings.config.dir).unwrap();
+    settings.config.id = Some(3);
+    let refused = Instance::start(settings.clone())
+        .await
+        .map(drop)
+        .unwrap_err();
+    assert!(
+        format!("{refused:#}").ends_with("join with a new id"),
+        "{refused:#}"
+    );
+    settings.config.id = Some(4);
+    Instance::start(settings).await.unwrap().halt().await;
+    cluster.shutdown().await;
 }

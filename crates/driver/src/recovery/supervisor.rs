@@ -242,8 +242,15 @@ impl<'a> Supervisor<'a> {
     fn log_obstacle(&mut self, finding: &Finding, obstacle: Obstacle) {
         let last = self.logged.as_ref();
         if last.is_none_or(|(last, at)| *last != obstacle || at.elapsed() >= LOG_INTERVAL) {
+            // Only a closed store shows whether its repair succeeds, so the operator chooses the moment.
+            let advice = match self.decide(finding.damage, false, Tried::default(), &[]) {
+                Remedy::Repair => {
+                    "; a restart repairs damaged entries: restart the damaged hosts one at a time"
+                }
+                _ => "",
+            };
             log::error!(
-                "the store is damaged: {}; it is not replaced: {obstacle}",
+                "the store is damaged: {}; it is not replaced: {obstacle}{advice}",
                 finding.cause
             );
             self.logged = Some((obstacle, Instant::now()));
