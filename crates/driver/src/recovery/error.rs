@@ -64,6 +64,18 @@ pub enum RecoveryError {
         /// The group.
         group: GroupId,
     },
+    /// The group has removed this host's node, whose replica is lost. No node was started; other groups can run.
+    #[error(
+        "group {group} has removed this node, and the store no longer has its replica; before it joins again, call \
+         Store::destroy or, if the host has no other groups, delete {}/member.toml",
+        dir.display()
+    )]
+    Removed {
+        /// The supervised directory.
+        dir: PathBuf,
+        /// The group.
+        group: GroupId,
+    },
     /// The directory is a store itself. Nothing in the store has changed.
     #[error(
         "{0} is a store; move its content to the subdirectory store, which the supervisor opens"

@@ -43,6 +43,9 @@ pub(super) enum Content {
 pub(super) struct ReportsRequest {
     #[prost(uint64, repeated, tag = "1")]
     pub groups: Vec<GroupId>,
+    /// The id of the sender in each group. Earlier versions send none.
+    #[prost(btree_map = "uint64, uint64", tag = "2")]
+    pub ids: BTreeMap<GroupId, NodeId>,
 }
 
 /// The requested groups whose nodes have just served a linearizable read.
@@ -75,6 +78,9 @@ pub(super) struct MemberReport {
     pub promoted: Vec<NodeId>,
     #[prost(btree_map = "uint64, uint64", tag = "7")]
     pub commit_zones: BTreeMap<NodeId, u64>,
+    /// The id in the request, if the group has removed that node and has no replacement of it.
+    #[prost(uint64, optional, tag = "8")]
+    pub removed: Option<NodeId>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -101,7 +107,8 @@ pub(super) struct Entries {
     pub anchor_term: u64,
     #[prost(uint64, tag = "3")]
     pub commit: u64,
-    /// The host cannot read this group before its own repair has begun, so the sender should ask again.
+    /// The host cannot read this group before its own repair has begun, or does not know the sender yet. The sender
+    /// should ask again.
     #[prost(bool, tag = "4")]
     pub is_pending: bool,
 }

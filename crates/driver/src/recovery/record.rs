@@ -21,6 +21,16 @@ const FILE: &str = "member.toml";
 const CHECKSUM: &str = "# sha256 ";
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
+/// The reason why a group no longer needs its replica on this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Ending {
+    /// The group has committed the removal of the node.
+    Removed,
+    /// The application has begun to destroy the replica.
+    Destroying,
+}
+
 /// The node of one group. The default describes a group that has not been joined yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct GroupRecord {
@@ -34,6 +44,9 @@ pub(super) struct GroupRecord {
     /// The latest id under which the node was a voter, or 0 since its store was set aside.
     #[serde(default)]
     pub voter_id: NodeId,
+    /// Set once the replica has ended. It has no peers then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ending: Option<Ending>,
 }
 
 impl GroupRecord {
@@ -47,7 +60,14 @@ impl GroupRecord {
             peers: others.map(|member| member.address.clone()).collect(),
             cluster: to_hex(cluster_id),
             voter_id: 0,
+            ending: None,
         }
+    }
+
+    /// Ends the replica, so that it neither prevents a replacement of the store nor returns after one.
+    pub fn end(&mut self, ending: Ending) {
+        self.peers.clear();
+        self.ending = Some(ending);
     }
 
     /// Returns whether the node has been a member of a cluster with others.
@@ -57,7 +77,7 @@ impl GroupRecord {
 
     /// Returns whether the node is the only member of its cluster, so that its store has the only copy of the data.
     pub fn is_alone(&self) -> bool {
-        self.id != 0 && self.peers.is_empty()
+        self.id != 0 && self.peers.is_empty() && self.ending.is_none()
     }
 
     /// Returns whether this node has replaced the store with this identity.
@@ -82,6 +102,8 @@ impl GroupRecord {
 /// 3. A group with peers that the store lacks has lost its replica. It is never new.
 /// 4. A damaged record counts as none, so it has a checksum: a wrong id would condemn an intact store. It is
 ///    overwritten only by one that was completed from the store.
+/// 5. A replica counts as removed only if its group has retired the recorded id. A member that merely lacks this id may
+///    lag behind its join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
     pub groups: BTreeMap<GroupId, GroupRecord>,
@@ -150,7 +172,9 @@ impl Record {
     /// Lists a group of the store. A record that knows the same node or a later one stays as it is.
     pub fn learn(&mut self, group: GroupId, stored: GroupRecord) {
         let known = self.groups.entry(group).or_default();
-        if stored.id != 0 && (known.cluster != stored.cluster || known.id < stored.id) {
+        let is_other = known.cluster != stored.cluster
+            || (known.ending.is_some() && node_number(known.id) != node_number(stored.id));
+        if stored.id != 0 && (is_other || known.id < stored.id) {
             *known = stored;
         }
     }
@@ -269,6 +293,19 @@ impl RecordFile {
         *known = current;
         state.version += u64::from(has_changed);
         has_changed
+    }
+
+    /// Records that a group has retired this id, unless the host has another one by now.
+    pub fn retire(&self, group: GroupId, id: NodeId) {
+        self.change_group(group, |record| {
+            let known = record.groups.get_mut(&group);
+            if let Some(known) = known.filter(|known| known.id == id && known.ending.is_none()) {
+                log::warn!(
+                    "group {group} has removed node {id}, so a new store does not copy this group"
+                );
+                known.end(Ending::Removed);
+            }
+        });
     }
 
     /// Adds the groups of the store, all at once (invariant 1).

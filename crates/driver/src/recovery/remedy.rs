@@ -81,6 +81,8 @@ pub struct GroupReports {
     pub group: GroupId,
     /// The id of the damaged node; `None` if the id or the other members are unknown, or there are none.
     pub id: Option<NodeId>,
+    /// Whether the group has committed the removal of that id, or the application destroys the replica.
+    pub has_ended: bool,
     /// The configuration of the damaged node while it runs.
     pub conf_state: Option<ConfState>,
     /// The reports that were requested after the damaged host began to report its own damage.
@@ -93,7 +95,7 @@ pub struct GroupReports {
 /// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a majority of each
 ///    known configuration, also after the promotion of a learner. The damaged node is never one of them, under
 ///    any of its ids. These voters also satisfy the commit zones of every report: the join of the replacement
-///    needs a commit.
+///    needs a commit. Groups whose replicas have ended are exempt, but one group must remain.
 /// 2. A store that serves is closed under the same condition, so that its groups stay available. The exception
 ///    is the first repair for a node that has stopped: its group may need that node.
 /// 3. A remedy that keeps the store precedes its replacement.
@@ -138,29 +140,38 @@ pub enum Remedy {
 #[non_exhaustive]
 pub enum Obstacle {
     /// Recovery is switched off.
-    #[error("recovery is switched off, so the store is kept as it is")]
+    #[error(
+        "recovery is switched off, so the store is kept as it is; switch it on, or run `raft-rocks-ctl doctor`"
+    )]
     Disabled,
     /// The daily limit is reached.
-    #[error("the store was replaced too often within a day; check the disk")]
+    #[error(
+        "the store was replaced too often within a day; check the disk, then wait a day or raise replacements_max"
+    )]
     TooManyReplacements,
     /// The record lists no group.
     #[error("no members are known to copy the data from")]
     NoGroups,
     /// A group has no other members, or the record does not know them.
-    #[error("group {group} has no other members to copy the data from")]
+    #[error(
+        "group {group} has no other members to copy the data from; restore a backup, or give the group up with Store::destroy"
+    )]
     NoPeers {
         /// The group.
         group: GroupId,
     },
     /// No member of a group has served a linearizable read.
-    #[error("the other members of group {group} have no leader; start a majority of them")]
+    #[error(
+        "the other members of group {group} have no leader; start a majority of them, or call Store::destroy if the group has ended"
+    )]
     NoLeader {
         /// The group.
         group: GroupId,
     },
     /// Too few voters of a group are intact.
     #[error(
-        "the intact voters {intact:?} are no majority of {voters:?} in group {group}; start or add other members"
+        "the intact voters {intact:?} are no majority of {voters:?} in group {group}; start or add other members, \
+         or restart those that serve with damage"
     )]
     NoMajority {
         /// The group.
@@ -181,10 +192,20 @@ pub enum Obstacle {
         /// The intact voters, ascending.
         intact: Vec<NodeId>,
     },
-    /// A group has removed this node, and would not accept its replacement.
-    #[error("group {group} does not have this node as a member")]
-    NotMember {
+    /// A member neither has this node in its configuration nor reports its removal: it lags, or is of an earlier version.
+    #[error(
+        "a member of group {group} knows neither this node nor its removal; try again when it has caught up"
+    )]
+    UnknownToMember {
         /// The group.
+        group: GroupId,
+    },
+    /// All replicas of the store have ended, so a replacement would copy nothing.
+    #[error(
+        "neither group {group} nor any other has this node as a member; join again with an empty directory"
+    )]
+    NotMember {
+        /// The first group.
         group: GroupId,
     },
 }
@@ -195,6 +216,7 @@ impl Obstacle {
         match self {
             Obstacle::NoLeader { group }
             | Obstacle::NoMajority { group, .. }
+            | Obstacle::UnknownToMember { group }
             | Obstacle::NoSecondZone { group, .. } => Some(*group),
             Obstacle::Disabled
             | Obstacle::TooManyReplacements
@@ -235,13 +257,15 @@ fn check_replaceable(situation: &Situation<'_>) -> Result<(), Obstacle> {
     if !situation.limits.is_enabled {
         return Err(Obstacle::Disabled);
     }
-    if situation.groups.is_empty() {
-        return Err(Obstacle::NoGroups);
+    let group = situation.groups.first().ok_or(Obstacle::NoGroups)?.group;
+    let remaining = || situation.groups.iter().filter(|known| !known.has_ended);
+    if remaining().next().is_none() {
+        return Err(Obstacle::NotMember { group });
     }
     if situation.limits.replacements_left == 0 {
         return Err(Obstacle::TooManyReplacements);
     }
-    situation.groups.iter().try_for_each(check_group)
+    remaining().try_for_each(check_group)
 }
 
 /// Checks that a group continues without the damaged node, and would accept it with a new store.
@@ -289,7 +313,7 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
             .chain(others.into_iter().flatten())
             .any(|id| is_own(*id))
         {
-            return Err(Obstacle::NotMember { group });
+            return Err(Obstacle::UnknownToMember { group });
         }
     }
     Ok(())
@@ -360,6 +384,7 @@ mod tests {
         GroupReports {
             group: 7,
             id: Some(1),
+            has_ended: false,
             conf_state: None,
             reports: intact.iter().map(report).collect(),
         }
@@ -518,6 +543,25 @@ mod tests {
             assert!(!is_replaced(&[spare.clone(), other.clone()]));
             assert!(!is_replaced(&[other, spare.clone()]));
         }
+    }
+
+    #[test]
+    fn ended_replica_is_exempt_but_report_of_lagging_member_is_awaited() {
+        let mut groups = [
+            group(&[1, 2, 3], &[], &[2, 3]),
+            group(&[2, 3], &[], &[2, 3]),
+        ];
+        let decide = |groups: &[_]| remedy(&closed(Damage::Unusable, groups));
+        let lags = Obstacle::UnknownToMember { group: 7 };
+        assert_eq!(lags.awaited_group(), Some(7));
+        assert_eq!(decide(&groups), Remedy::Refuse(lags));
+        groups[1].has_ended = true;
+        assert_eq!(decide(&groups), Remedy::Replace);
+        groups[0].has_ended = true;
+        assert_eq!(
+            decide(&groups),
+            Remedy::Refuse(Obstacle::NotMember { group: 7 })
+        );
     }
 
     #[test]

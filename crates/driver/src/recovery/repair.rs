@@ -348,7 +348,8 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
 pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
     // Without the list of groups, an empty store would look like that of a new host.
     site.record.save().await?;
-    let groups = site.record.get(|record| record.groups.clone());
+    let mut groups = site.record.get(|record| record.groups.clone());
+    groups.retain(|_, known| known.ending.is_none());
     let is_complete = groups.values().all(GroupRecord::was_voter);
     let (store, kept) = (site.store_dir(), site.dir.join(SET_ASIDE));
     let fate = site.blocking(move || {

@@ -22,6 +22,7 @@ pub(super) fn unasked(site: &Site) -> Vec<GroupReports> {
     let describe = |(group, known): (&GroupId, &GroupRecord)| GroupReports {
         group: *group,
         id: known.has_peers().then_some(known.id),
+        has_ended: known.ending.is_some(),
         conf_state: None,
         reports: Vec::new(),
     };
@@ -30,6 +31,7 @@ pub(super) fn unasked(site: &Site) -> Vec<GroupReports> {
 }
 
 /// Returns all groups of the record with new reports. A group that was listed meanwhile has none.
+/// The record learns of the removals that the members report.
 pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
     let known = site.record.get(|record| record.groups.clone());
     let mut round = Round {
@@ -53,6 +55,9 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
                 .get(&member.group)
                 .is_some_and(|own| own.cluster == member.cluster);
             if is_of_cluster && let Ok(conf_state) = ConfState::from_bytes(&member.conf_state) {
+                if let Some(own) = member.removed {
+                    site.record.retire(member.group, own);
+                }
                 let id = member.id;
                 reports.entry(member.group).or_default().push(Report {
                     id,
@@ -113,7 +118,9 @@ impl Round<'_> {
         for (address, groups) in by_address {
             for groups in groups.chunks(GROUPS_MAX).map(<[GroupId]>::to_vec) {
                 let (site, address) = (Arc::clone(self.site), address.clone());
-                let request = Content::ReportsRequest(ReportsRequest { groups });
+                let own = |group: &GroupId| Some((*group, site.record.group(*group)?.id));
+                let ids = groups.iter().filter_map(own).collect();
+                let request = Content::ReportsRequest(ReportsRequest { groups, ids });
                 self.requests.spawn(async move {
                     site.exchange
                         .request(site.any_id()?, &address, request)

@@ -12,13 +12,15 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::error::Result;
-use super::exchange::{Content, Entries, EntriesRequest, MemberReport, RecoveryMessage, Reports};
+use super::exchange::{
+    Content, Entries, EntriesRequest, MemberReport, RecoveryMessage, Reports, ReportsRequest,
+};
 use super::record::GroupRecord;
 use super::remedy::Report;
 use super::replicas::AnyNode;
 use super::site::Site;
 use crate::model::identity::{self, Identity};
-use crate::model::ids::GroupId;
+use crate::model::ids::{GroupId, NodeId};
 use crate::protocol::transport::{Body, Packet};
 
 /// Time for a node to serve a read. It is shorter than that for the response.
@@ -66,9 +68,7 @@ pub(super) fn install(site: &Arc<Site>) {
 
 async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<Content> {
     match request {
-        Content::ReportsRequest(request) => {
-            Some(Content::Reports(reports(site, request.groups).await))
-        }
+        Content::ReportsRequest(request) => Some(Content::Reports(reports(site, request).await)),
         Content::EntriesRequest(request) => {
             // A certificate is valid for all groups, also after a removal. A closed store may not know the membership.
             if let Some(node) = site.replicas.get(request.group) {
@@ -96,11 +96,12 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
     }
 }
 
-async fn reports(site: &Site, groups: Vec<GroupId>) -> Reports {
+async fn reports(site: &Site, request: ReportsRequest) -> Reports {
     let mut reads = JoinSet::new();
-    for group in groups {
+    for group in request.groups {
         if let Some(node) = site.replicas.get(group) {
-            reads.spawn(timeout(READ_TIMEOUT, report(group, node)));
+            let sender = request.ids.get(&group).copied();
+            reads.spawn(timeout(READ_TIMEOUT, report(group, node, sender)));
         }
     }
     let reads = reads.join_all().await.into_iter().flatten().flatten();
@@ -111,7 +112,11 @@ async fn reports(site: &Site, groups: Vec<GroupId>) -> Reports {
 }
 
 /// Returns the report of a node, and for how long its disk has stalled.
-async fn report(group: GroupId, node: Arc<dyn AnyNode>) -> Option<(MemberReport, Duration)> {
+async fn report(
+    group: GroupId,
+    node: Arc<dyn AnyNode>,
+    sender: Option<NodeId>,
+) -> Option<(MemberReport, Duration)> {
     if !node.can_read().await {
         return None;
     }
@@ -129,6 +134,7 @@ async fn report(group: GroupId, node: Arc<dyn AnyNode>) -> Option<(MemberReport,
         peers,
         promoted: own.promoted,
         commit_zones: own.commit_zones,
+        removed: sender.filter(|id| membership.is_retired(*id) && membership.has_left(*id)),
     };
     Some((report, status.disk_stall))
 }

@@ -14,10 +14,11 @@ use tokio::time::{sleep, timeout};
 
 use super::abandoned::OnDrop;
 use super::directory::check_directory;
-use super::error::{RecoveryError, Result, blocking, joined};
-use super::record::{GroupRecord, lost_with_store};
+use super::error::{RecoveryError, Result, blocking, damage_of, joined};
+use super::record::{Ending, GroupRecord, lost_with_store};
 use super::remedy::Damage;
 use super::replicas::AnyNode;
+use super::reports;
 use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::destruction::{adopt_records, destroy_replica};
@@ -25,7 +26,8 @@ use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::log_store::{LogStore, METADATA};
-use crate::model::membership::NodeInfo;
+use crate::model::membership::{MembershipError, NodeInfo};
+use crate::model::request::RequestError;
 use crate::model::state_machine::StateMachine;
 use crate::node::Node;
 use crate::node::lifecycle::{Builder, JoinOptions, StartError};
@@ -83,19 +85,35 @@ struct Run {
 
 impl Store {
     /// Returns the groups in the store or in the record, ascending. Start all of them: a group that is only in the
-    /// record has lost its replica, and its cluster waits for it.
+    /// record has lost its replica, and its cluster waits for it. The members of such a group are asked first, and
+    /// it is left out if they have removed the replica.
     ///
     /// # Errors
     /// As [`RaftStore::open`]; [`RecoveryError::InvalidRecord`]; [`RecoveryError::Closed`].
     pub async fn groups(&self) -> Result<Vec<GroupId>> {
         self.operate(None, async |this| {
-            this.open().await?;
-            let known =
-                |(group, known): (&GroupId, &GroupRecord)| (known.id != 0).then_some(*group);
-            Ok(this
-                .site
-                .record
-                .get(|record| record.groups.iter().filter_map(known).collect()))
+            let (store, record) = (this.open().await?, &this.site.record);
+            let mut lost = record.get(|record| record.groups.clone());
+            let lost = blocking(move || {
+                // A group that cannot be read fails at its start.
+                let stored = BTreeSet::from_iter(store.groups()?);
+                lost.retain(|group, known| {
+                    !stored.contains(group)
+                        || (known.ending.is_some() && matches!(describe(&store, *group), Ok(None)))
+                });
+                Ok(lost)
+            });
+            let lost = lost.await?;
+            if lost.values().any(GroupRecord::has_peers) {
+                // Their groups may have removed them while the host was down.
+                reports::gather(&this.site).await;
+                record.save_or_warn().await;
+            }
+            let listed = |(group, known): (&GroupId, &GroupRecord)| {
+                let is_gone = known.ending == Some(Ending::Removed) && lost.contains_key(group);
+                (known.id != 0 && !is_gone).then_some(*group)
+            };
+            Ok(record.get(|record| record.groups.iter().filter_map(listed).collect()))
         })
         .await
     }
@@ -150,7 +168,7 @@ impl Store {
     ///
     /// # Errors
     /// As [`group`](Self::group); [`RecoveryError::Start`]; [`RecoveryError::Replaced`];
-    /// [`RecoveryError::Running`].
+    /// [`RecoveryError::Removed`]; [`RecoveryError::Running`].
     pub async fn start<M: StateMachine>(
         &self,
         group: GroupId,
@@ -158,18 +176,24 @@ impl Store {
         options: NodeOptions,
         origin: Origin,
     ) -> Result<Node<M>> {
-        let dir = self.site.dir.clone();
+        let (site, dir) = (Arc::clone(&self.site), self.site.dir.clone());
         self.launch(
             group,
             machine,
             options,
             async move |builder, identity, known: GroupRecord| match (identity, origin) {
                 (None, _) if known.is_alone() => Err(RecoveryError::OnlyReplicaLost { dir, group }),
+                // The origin would undo the removal, or create a second cluster.
+                (None, _) if known.ending == Some(Ending::Removed) => {
+                    Err(RecoveryError::Removed { dir, group })
+                }
                 (Some(stored), _) if known.has_replaced(&stored) => {
                     let (stored, by) = (stored.node_id, known.id);
                     Err(RecoveryError::Replaced { stored, by })
                 }
-                (None, origin) if known.has_peers() => rejoin(builder, known, origin).await,
+                (None, origin) if known.has_peers() => {
+                    rejoin(&site, group, builder, known, origin).await
+                }
                 (None, Origin::Join(seeds, options)) => Ok(builder.join(seeds, options).await?),
                 (None, Origin::Bootstrap(id)) => blocking(move || Ok(builder.bootstrap(id)?)).await,
                 (
@@ -211,7 +235,8 @@ impl Store {
     /// new to this host: [`Origin::Bootstrap`] would create a second cluster.
     ///
     /// # Errors
-    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call.
+    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call. If the store is damaged, the group no longer
+    /// prevents its replacement: return the error to the supervisor, and repeat the call with the next store.
     pub async fn destroy(
         &self,
         group: GroupId,
@@ -219,15 +244,29 @@ impl Store {
     ) -> Result<()> {
         self.operate(Some(group), async move |this| {
             let _busy = Busy::claim(&this.run, group)?;
-            let storage = this.list(group).await?;
+            let listed = match this.list(group).await {
+                // This group may be the reason why the store is neither replaced nor created.
+                Err(e) if !needs_other_store(&e) || this.site.record.group(group).is_none() => {
+                    return Err(e);
+                }
+                listed => listed,
+            };
             if let Some(node) = this.site.replicas.remove(group) {
                 node.shutdown().await;
             }
             // After a crash, the group must not return as the replacement of a lost replica.
-            this.site
-                .record
-                .change(|record| record.groups.entry(group).or_default().peers.clear());
+            this.site.record.change(|record| {
+                record
+                    .groups
+                    .entry(group)
+                    .or_default()
+                    .end(Ending::Destroying)
+            });
             this.site.record.save().await?;
+            let storage = match listed {
+                Err(RecoveryError::OnlyReplicaLost { .. }) => this.list(group).await?,
+                listed => listed?,
+            };
             blocking(move || Ok(destroy_replica(storage, delete_data)?)).await?;
             this.site
                 .record
@@ -419,7 +458,7 @@ impl Store {
             let erased: Arc<dyn AnyNode> = Arc::new(node.clone());
             let weak = Arc::downgrade(&erased);
             site.replicas.insert(group, erased);
-            tokio::spawn(keep_record(Arc::clone(site), group, weak));
+            tokio::spawn(keep_record(Arc::clone(site), group, node.id(), weak));
             Ok(node)
         });
         let started = started.await;
@@ -436,13 +475,11 @@ impl Store {
             // The group stays listed.
             return;
         };
+        let is_lost =
+            |known: &GroupRecord| known.id != 0 && known.ending != Some(Ending::Destroying);
         record.change_group(group, |record| match stored {
-            None if record.groups.get(&group).is_some_and(GroupRecord::is_alone) => {}
             Some(stored) => record.learn(group, stored),
-            None if record
-                .groups
-                .get(&group)
-                .is_some_and(GroupRecord::has_peers) => {}
+            None if record.groups.get(&group).is_some_and(is_lost) => {}
             None => drop(record.groups.remove(&group)),
         });
         record.save_or_warn().await;
@@ -483,6 +520,8 @@ fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
 /// Joins as the replacement of the recorded node. Raft allows no other way back: a store that lacks acknowledged
 /// entries or votes must not take part again under its id.
 async fn rejoin<M: StateMachine>(
+    site: &Site,
+    group: GroupId,
     builder: Builder<RaftMachineStorage, M>,
     known: GroupRecord,
     origin: Origin,
@@ -500,11 +539,26 @@ async fn rejoin<M: StateMachine>(
         replaces: Some(known.id),
         ..JoinOptions::default()
     };
-    Ok(builder.join(seeds, options).await?)
+    match builder.join(seeds, options).await {
+        Err(StartError::Join(RequestError::InvalidChange(MembershipError::RetiredId(id))))
+            if id == known.id =>
+        {
+            site.record.retire(group, id);
+            let dir = site.dir.clone();
+            Err(RecoveryError::Removed { dir, group })
+        }
+        joined => Ok(joined?),
+    }
+}
+
+/// Returns whether an error proves that the store is damaged or lost.
+fn needs_other_store(error: &RecoveryError) -> bool {
+    matches!(error, RecoveryError::OnlyReplicaLost { .. })
+        || damage_of(error, Damage::AtStart).is_some()
 }
 
 /// Keeps the record of a group up to date with its membership, until the node stops or is forgotten.
-async fn keep_record(site: Arc<Site>, group: GroupId, node: Weak<dyn AnyNode>) {
+async fn keep_record(site: Arc<Site>, group: GroupId, id: NodeId, node: Weak<dyn AnyNode>) {
     let (mut was_removed, mut is_saved, mut first_commit) = (false, true, None);
     while let Some(running) = node.upgrade().filter(|node| node.stop_cause().is_none()) {
         if let Ok(Some(status)) = timeout(RECORD_INTERVAL, running.status()).await {
@@ -525,6 +579,11 @@ async fn keep_record(site: Arc<Site>, group: GroupId, node: Weak<dyn AnyNode>) {
         is_saved = is_saved || site.record.save_or_warn().await;
         sleep(RECORD_INTERVAL).await;
     }
+    let cause = node.upgrade().and_then(|node| node.stop_cause());
+    if matches!(cause.as_deref(), Some(Error::Removed)) {
+        site.record.retire(group, id);
+        site.record.save_or_warn().await;
+    }
 }
 
 /// Describes a running node, unless it does not know its place in the cluster.
@@ -535,7 +594,7 @@ fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
         member.id > id && node_number(member.id) == node_number(id) && member.address == address
     };
     if status.removed && !membership.nodes.iter().any(is_successor) {
-        record.peers.clear();
+        record.end(Ending::Removed);
         return Some(record);
     }
     if status.raft.conf_state.get_voters().contains(&id) {

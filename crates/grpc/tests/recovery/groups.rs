@@ -11,12 +11,12 @@ use crate::hosts::{
     COMMANDS, Journal, LOGGED, TestHost, damage_database, damage_entry, start_hosts,
 };
 
-const REPLACED: u64 = 1_000_000_000;
-const THREE: &[u64] = &[1, 2, 3];
+pub const REPLACED: u64 = 1_000_000_000;
+pub const THREE: &[u64] = &[1, 2, 3];
 const FIVE: &[u64] = &[1, 2, 3, 4, 5];
 
 /// Starts a damaged host, and returns why it keeps its store.
-async fn obstacle(host: &mut TestHost) -> Obstacle {
+pub async fn obstacle(host: &mut TestHost) -> Obstacle {
     let timeout = std::mem::replace(&mut host.options.members_timeout, Duration::from_secs(2));
     host.start();
     host.options.members_timeout = timeout;

@@ -67,7 +67,7 @@ pub struct TestHost {
     pub groups: BTreeMap<u64, Origin>,
     pub host: Host,
     _port: raft_rocks_grpc::Listening,
-    address: String,
+    pub address: String,
     run: Arc<Mutex<Run>>,
     supervisor: Option<(watch::Sender<()>, Supervisor)>,
 }
@@ -165,6 +165,22 @@ impl TestHost {
                 .then_some(node)
         })
         .await
+    }
+
+    /// Removes a node through this host.
+    pub async fn remove(&self, group: u64, id: u64) {
+        let node = self.voter(group).await;
+        until("the removal", async || {
+            let _ = node.remove(id).await;
+            node.membership().is_retired(id).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits until the record has this text.
+    pub async fn records(&self, text: &str) {
+        let read = || fs::read_to_string(self.dir.path().join("member.toml")).ok();
+        until(text, async || read().filter(|record| record.contains(text))).await;
     }
 
     /// Checks that every started group has all commands here, under this id.

@@ -9,6 +9,9 @@
 mod application;
 mod groups;
 mod hosts;
+mod joins;
 mod own_storage;
 mod processes;
+mod remedies;
+mod removals;
 mod starts;

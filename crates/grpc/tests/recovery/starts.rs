@@ -35,7 +35,7 @@ fn options() -> RecoveryOptions {
 }
 
 /// Calls `run` with the supervised store in `dir`, and closes the store.
-async fn with_store(host: &Host, dir: &Path, run: impl AsyncFn(&Store)) {
+pub async fn with_store(host: &Host, dir: &Path, run: impl AsyncFn(&Store)) {
     let run = &run;
     let ended = supervise(host, dir, options(), |store| async move {
         run(&store).await;
@@ -45,7 +45,11 @@ async fn with_store(host: &Host, dir: &Path, run: impl AsyncFn(&Store)) {
     assert!(matches!(ended, Err(RecoveryError::Closed)), "{ended:?}");
 }
 
-async fn start(store: &Store, group: u64, origin: Origin) -> Result<Node<Journal>, RecoveryError> {
+pub async fn start(
+    store: &Store,
+    group: u64,
+    origin: Origin,
+) -> Result<Node<Journal>, RecoveryError> {
     let mut options = NodeOptions::default();
     options.join_timeout = Duration::MAX;
     // A restart replays one entry per turn.
@@ -55,7 +59,7 @@ async fn start(store: &Store, group: u64, origin: Origin) -> Result<Node<Journal
         .await
 }
 
-fn join(seed: &str) -> Origin {
+pub fn join(seed: &str) -> Origin {
     Origin::Join(vec![seed.to_owned()], JoinOptions::default())
 }
 

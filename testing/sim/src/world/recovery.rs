@@ -200,6 +200,7 @@ impl<S: SimStore> World<S> {
             Some(GroupReports {
                 group: group.id,
                 id: Some(id),
+                has_ended: false,
                 conf_state: running.map(|running| running.replica.peer().conf_state().clone()),
                 reports: recovery.reports.get(&group.id).cloned().unwrap_or_default(),
             })

@@ -1,0 +1,276 @@
+//! Joins of hosts with certificates, and the requests of hosts that are no members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raft_rocks_driver::recovery::{Origin, RecoveryError, Store};
+use raft_rocks_driver::{
+    Consistency, Host, HostOptions, JoinFilter, JoinOptions, MemberChange, MembershipError, Node,
+    NodeInfo, NodeOptions, Packet, RequestError, SendError, StartError, Transport, node_number,
+};
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::{Party, Tls, listen};
+use raft_rocks_testkit::{free_address, scratch, until};
+
+use crate::groups::REPLACED;
+use crate::hosts::Journal;
+use crate::starts::{join, start, with_store};
+
+fn host_options(address: String) -> HostOptions {
+    let mut options = HostOptions::new(address);
+    options.tick = Duration::from_millis(20);
+    options
+}
+
+/// Calls `run` with the address of host 1, and the stores of the hosts with the certificates 1 and 7.
+async fn with_two_hosts(run: impl AsyncFn(&str, &Store, &Store)) {
+    let authority = Authority::new("blue").unwrap();
+    let host = async |number| {
+        let own = authority.issue(&Party::Node(number)).unwrap();
+        let tls = Tls::from_pem(&authority.pem().certificate, &own.certificate, &own.key);
+        let options = host_options(free_address().unwrap().to_string());
+        listen(options, Some(tls.unwrap())).await.unwrap()
+    };
+    let ((first, _first_port), (second, _second_port)) = (host(1).await, host(7).await);
+    let dirs = [scratch().unwrap(), scratch().unwrap()];
+    with_store(&first, dirs[0].path(), async |founder| {
+        let run = async |store: &Store| run(&first.options().address, founder, store).await;
+        with_store(&second, dirs[1].path(), run).await;
+    })
+    .await;
+}
+
+fn join_as(seed: &str, id: Option<u64>, replaces: Option<u64>) -> Origin {
+    let options = JoinOptions {
+        id,
+        replaces,
+        ..JoinOptions::default()
+    };
+    Origin::Join(vec![seed.to_owned()], options)
+}
+
+async fn refusal(store: &Store, group: u64, origin: Origin) -> StartError {
+    match start(store, group, origin).await.map(|node| node.id()) {
+        Err(RecoveryError::Start(error)) => error,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn commands(node: &Node<Journal>) -> Vec<u8> {
+    let read = || node.query(Consistency::Linearizable, |journal| journal.0.clone());
+    until("a read", async || read().await.ok()).await
+}
+
+async fn leave(founder: &Node<Journal>, store: &Store, node: Node<Journal>) {
+    until("the leave", async || node.leave().await.ok()).await;
+    until("its commit", async || {
+        founder.membership().has_left(7).then_some(())
+    })
+    .await;
+    store.destroy(node.group_id(), |_| Ok(())).await.unwrap();
+}
+
+/// The certificate allowed only the id that the group had retired.
+#[tokio::test(flavor = "multi_thread")]
+async fn host_with_a_certificate_joins_again_under_a_new_id() {
+    with_two_hosts(async |seed, first, store| {
+        let founder = start(first, 1, Origin::Bootstrap(1)).await.unwrap();
+        until("a write", async || founder.propose([5]).await.ok()).await;
+        let forms = [
+            (Some(7), None),
+            (Some(7), None),
+            (None, None),
+            (Some(7), Some(7)),
+            (Some(REPLACED + 7), None),
+        ];
+        for (generation, (id, replaces)) in (0..).zip(forms) {
+            let node = start(store, 1, join_as(seed, id, replaces)).await.unwrap();
+            assert_eq!(
+                (node.id(), commands(&node).await),
+                (generation * REPLACED + 7, vec![5])
+            );
+            leave(&founder, store, node).await;
+            // A recovery must not undo the removal.
+            let refused = refusal(store, 1, join_as(seed, None, Some(7))).await;
+            let retired = MembershipError::RetiredId(7).into();
+            assert!(
+                matches!(&refused, StartError::Join(e) if *e == retired),
+                "{refused}"
+            );
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_has_joined_again_replaces_its_lost_replica() {
+    with_two_hosts(async |seed, first, store| {
+        let founder = start(first, 1, Origin::Bootstrap(1)).await.unwrap();
+        let options = JoinOptions {
+            promote: false,
+            ..JoinOptions::default()
+        };
+        let learner = Origin::Join(vec![seed.to_owned()], options);
+        leave(
+            &founder,
+            store,
+            start(store, 1, learner.clone()).await.unwrap(),
+        )
+        .await;
+        start(store, 1, learner).await.unwrap();
+        for (generation, (id, replaces)) in
+            (2..).zip([(None, Some(7)), (None, None), (Some(7), Some(7))])
+        {
+            store.destroy(1, |_| Ok(())).await.unwrap();
+            let node = start(store, 1, join_as(seed, id, replaces)).await.unwrap();
+            assert_eq!(node.id(), generation * REPLACED + 7);
+        }
+    })
+    .await;
+}
+
+/// The founder could never send a packet, and the join blamed its seeds after the timeout.
+#[tokio::test(flavor = "multi_thread")]
+async fn id_without_the_number_of_the_certificate_is_refused() {
+    with_two_hosts(async |seed, _, store| {
+        for origin in [
+            Origin::Bootstrap(1),
+            join_as(seed, Some(2), None),
+            join_as(seed, None, Some(2)),
+        ] {
+            let refused = refusal(store, 1, origin).await;
+            assert!(
+                matches!(refused, StartError::InvalidOption { name: "id", .. }),
+                "{refused}"
+            );
+        }
+        start(store, 1, Origin::Bootstrap(7)).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn application_refuses_the_join_of_a_removed_host() {
+    with_two_hosts(async |seed, first, store| {
+        let allowed = Arc::new(Mutex::new(vec![7]));
+        let (mut options, shared) = (NodeOptions::default(), Arc::clone(&allowed));
+        options.join_filter = Some(JoinFilter::new(move |node, _| {
+            let is_allowed = shared.lock().contains(&node_number(node.id));
+            is_allowed
+                .then_some(())
+                .ok_or_else(|| "retired host".to_owned())
+        }));
+        let found = |group| {
+            first.start(
+                group,
+                Journal(Vec::new()),
+                options.clone(),
+                Origin::Bootstrap(1),
+            )
+        };
+        let founders = [found(1).await.unwrap(), found(2).await.unwrap()];
+        let origin = || join_as(seed, Some(7), None);
+        leave(
+            &founders[0],
+            store,
+            start(store, 1, origin()).await.unwrap(),
+        )
+        .await;
+        allowed.lock().clear();
+        for founder in founders.iter().rev() {
+            let refused = refusal(store, founder.group_id(), origin()).await;
+            let expected = RequestError::Rejected("retired host".to_owned());
+            assert!(
+                matches!(&refused, StartError::Join(e) if *e == expected),
+                "{refused}"
+            );
+            assert_eq!(founder.membership().nodes.len(), 1);
+        }
+        allowed.lock().push(7);
+        assert_eq!(start(store, 2, join(seed)).await.unwrap().id(), 7);
+    })
+    .await;
+}
+
+/// Keeps the packets that a host sends.
+#[derive(Default)]
+struct Sent(Mutex<Vec<Packet>>);
+
+impl Transport for Sent {
+    fn send(&self, _address: &str, packet: Packet) -> Result<(), SendError> {
+        self.0.lock().push(packet);
+        Ok(())
+    }
+}
+
+/// Both would circumvent a join filter.
+#[tokio::test(flavor = "multi_thread")]
+async fn stranger_neither_gets_entries_nor_adds_itself() {
+    let (sent, dir) = (Arc::new(Sent::default()), scratch().unwrap());
+    let host = Host::new(sent.clone(), host_options("one".to_owned())).unwrap();
+    with_store(&host, dir.path(), async |store| {
+        let node = start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        let index = until("a write", async || node.propose("secret").await.ok())
+            .await
+            .index as u8;
+        // `body` is as on the wire, with the number of its variant first.
+        let ask = async |from: u64, body: Vec<u8>| {
+            let header = (
+                33_u8,
+                1_u64,
+                node.cluster_id(),
+                from,
+                "",
+                "seven",
+                0,
+                1_u64,
+                "",
+            );
+            let bytes = [postcard::to_allocvec(&header).unwrap(), body].concat();
+            host.transport_handle()
+                .receive(Packet::decode(&bytes).unwrap())
+                .unwrap();
+            until("a response", async || sent.0.lock().pop())
+                .await
+                .encode()
+                .unwrap()
+        };
+        let gets_entries = async |from: u8| {
+            let range = [0x18, index, 0x20, index + 1, 0x28, index];
+            let request = [
+                &[0x08, from, 0x22, 26, 0x08, 1, 0x12, 16][..],
+                &node.cluster_id(),
+                &range,
+            ]
+            .concat();
+            let response = ask(
+                from.into(),
+                postcard::to_allocvec(&(8_u8, request)).unwrap(),
+            )
+            .await;
+            response.windows(6).any(|part| part == b"secret")
+        };
+        let supplied = [gets_entries(1).await, gets_entries(7).await];
+        let own = NodeInfo {
+            id: 7,
+            address: "seven".to_owned(),
+            ..NodeInfo::default()
+        };
+        let (request, key, change) = (1_u8, (1_u64, 1_u64), 1_u8);
+        let body = (
+            request,
+            key,
+            change,
+            vec![MemberChange::Learner(own)],
+            None::<()>,
+        );
+        ask(7, postcard::to_allocvec(&body).unwrap()).await;
+        commands(&node).await;
+        assert_eq!(
+            (supplied, node.membership().nodes.len()),
+            ([true, false], 1)
+        );
+    })
+    .await;
+}

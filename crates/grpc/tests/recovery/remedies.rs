@@ -1,0 +1,137 @@
+//! The remedies in the texts of the recovery, followed literally. `docs/testing.md` lists the other tests that do so.
+
+use std::fs;
+
+use raft_rocks_driver::Error;
+use raft_rocks_driver::recovery::{Obstacle, Origin, RecoveryError};
+use raft_rocks_testkit::until;
+
+use crate::groups::{REPLACED, THREE, obstacle};
+use crate::hosts::{LOGGED, damage_database, start_hosts};
+use crate::starts::{join, start, with_store};
+
+async fn logged(text: &str) {
+    until(text, async || {
+        LOGGED
+            .lock()
+            .iter()
+            .any(|line| line.contains(text))
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn store_is_replaced_once_each_obstacle_is_removed() {
+    let [_first, mut second, mut third] = start_hosts(&[(1, THREE)]).await;
+    third.stop().await;
+    second.stop().await;
+    damage_database(third.dir.path());
+    (third.options.is_enabled, third.options.replacements_max) = (false, 0);
+    assert_eq!(obstacle(&mut third).await, Obstacle::Disabled);
+    third.options.is_enabled = true;
+    assert_eq!(obstacle(&mut third).await, Obstacle::TooManyReplacements);
+    third.options.replacements_max = 1;
+    assert_eq!(obstacle(&mut third).await, Obstacle::NoLeader { group: 1 });
+    second.start();
+    third.start();
+    third.assert_complete(REPLACED + 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_with_a_damaged_record_and_no_store_joins_after_its_deletion() {
+    let [first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
+    third.stop().await;
+    fs::remove_dir_all(third.dir.path().join("store")).unwrap();
+    fs::write(third.dir.path().join("member.toml"), "damaged").unwrap();
+    third.groups.insert(1, join(&first.address));
+    third.start();
+    match third.failure().await {
+        RecoveryError::InvalidRecord { path, .. } => fs::remove_file(path).unwrap(),
+        other => panic!("{other}"),
+    }
+    third.start();
+    third.assert_complete(REPLACED + 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_store_is_deleted_to_copy_the_data() {
+    let [_first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
+    let [store, old] = ["store", "old"].map(|name| third.dir.path().join(name));
+    third.options.is_enabled = false;
+    third.stop().await;
+    fs::rename(&store, &old).unwrap();
+    third.start();
+    third.assert_complete(REPLACED + 3).await;
+    third.stop().await;
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(&old, &store).unwrap();
+    third.start();
+    let failure = third.failure().await.to_string();
+    assert!(failure.contains("delete the store"), "{failure}");
+    fs::remove_dir_all(&store).unwrap();
+    third.start();
+    third.assert_complete(2 * REPLACED + 3).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn group_starts_after_a_shutdown_and_in_the_store_of_the_next_call() {
+    let [mut host] = start_hosts(&[(1, &[1])]).await;
+    let store = host.store();
+    let refused = start(&store, 1, Origin::Existing).await.err();
+    assert!(
+        matches!(refused, Some(RecoveryError::Running(1))),
+        "{refused:?}"
+    );
+    host.voter(1).await.shutdown().await;
+    start(&store, 1, Origin::Existing).await.unwrap();
+    host.stop().await;
+    assert!(matches!(store.groups().await, Err(RecoveryError::Closed)));
+    host.start();
+    host.assert_complete(1).await;
+}
+
+/// The destruction failed with the error that had advised it.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_groups_are_destroyed_although_none_has_other_members() {
+    let [mut host] = start_hosts(&[(1, &[1]), (2, &[1])]).await;
+    host.stop().await;
+    fs::remove_dir_all(host.dir.path().join("store")).unwrap();
+    with_store(&host.host, host.dir.path(), async |store| {
+        let next = store.destroy(1, |_| Ok(())).await;
+        assert!(
+            matches!(next, Err(RecoveryError::OnlyReplicaLost { group: 2, .. })),
+            "{next:?}"
+        );
+        store.destroy(2, |_| Ok(())).await.unwrap();
+        start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn store_is_replaced_after_members_are_added() {
+    let [first, second, mut third] = start_hosts(&[(61, &[1, 2]), (1, &[3])]).await;
+    second.store().report(&Error::StateDiverged { index: 1 });
+    logged("in group 61; start or add other members").await;
+    third.stop().await;
+    third.groups.insert(61, join(&first.address));
+    third.start();
+    until("a remedy", async || second.was_replaced().then_some(())).await;
+    second.assert_complete(REPLACED + 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn store_is_replaced_after_the_start_of_a_voter_of_another_zone() {
+    let [first, _second, _third, mut fourth, fifth] = start_hosts(&[(62, &[1, 2, 3, 4, 5])]).await;
+    first
+        .voter(62)
+        .await
+        .set_commit_zones([(1, 7), (2, 7), (3, 7), (4, 8), (5, 8)].into());
+    fourth.stop().await;
+    fifth.store().report(&Error::StateDiverged { index: 1 });
+    logged("of group 62 do not span two commit zones").await;
+    fourth.start();
+    until("a remedy", async || fifth.was_replaced().then_some(())).await;
+    fifth.assert_complete(REPLACED + 5).await;
+}
