@@ -82,10 +82,13 @@ pub enum AddError {
 }
 
 fn hint(error: &ClientError) -> &'static str {
-    if error.is_outcome_unknown() {
-        return "";
+    match error {
+        // The flags have no effect on a directory that belongs to a node.
+        ClientError::Unreachable { .. } | ClientError::Refused { .. } => {
+            "; start the node with an empty directory and --await-invitation, or --join and the address of a member"
+        }
+        _ => "",
     }
-    "; start the node with --await-invitation, or with --join and the address of a member"
 }
 
 impl AddError {

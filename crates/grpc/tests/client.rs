@@ -10,9 +10,9 @@ mod common;
 use std::time::Duration;
 
 use common::{Cluster, until};
-use raft_rocks_driver::{Consistency, MemberChange, Session};
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{ClientError, ClusterClient, Party, Tls};
+use raft_rocks_driver::{Consistency, HostOptions, MemberChange, Session};
+use raft_rocks_grpc::certs::{Authority, CertsError, Pem};
+use raft_rocks_grpc::{ClientError, ClusterClient, ListenError, Party, Tls, TlsError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -157,6 +157,7 @@ async fn connect_reports_receiver_that_is_no_node() {
     let refused = connect(&address, None).await.unwrap_err();
     assert!(matches!(refused, ClientError::NotANode { .. }), "{refused}");
     answering.abort();
+    connect(&plain.address(1), None).await.unwrap();
 }
 
 /// The receiver accepts the connection and stays silent.
@@ -176,4 +177,73 @@ async fn connect_to_silent_receiver_times_out() {
         ),
         "{ended}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_connects_once_its_node_runs_and_its_certificate_names_the_cluster() {
+    let mut cluster = Cluster::new(true);
+    cluster.bootstrap().await;
+    let (address, own) = (cluster.address(1), cluster.tls_of(&Party::Client));
+    let connect = async |tls| ClusterClient::connect(&address, tls).await.map(drop);
+    let authority = cluster.authority.as_ref().unwrap().pem().clone();
+    let red = Authority::from_pem("red", authority.clone()).unwrap();
+    let red = red.issue(&Party::Client).unwrap();
+    let red = Tls::from_pem(&authority.certificate, &red.certificate, &red.key);
+    let refused = connect(Some(red.unwrap())).await;
+    assert!(
+        matches!(refused, Err(ClientError::Certificate { .. })),
+        "{refused:?}"
+    );
+    cluster.stop(1).await;
+    let refused = connect(own.clone()).await;
+    assert!(
+        matches!(refused, Err(ClientError::Unreachable { .. })),
+        "{refused:?}"
+    );
+    cluster.reopen(1).await;
+    connect(own).await.unwrap();
+}
+
+#[tokio::test]
+async fn host_listens_once_its_certificates_and_address_are_corrected() {
+    assert!(matches!(
+        Authority::new("Blue"),
+        Err(CertsError::Cluster(_))
+    ));
+    let authority = Authority::new("blue").unwrap();
+    let issue = |party| authority.issue(&party).unwrap();
+    let load = |own: Pem| Tls::from_pem(&authority.pem().certificate, &own.certificate, &own.key);
+    let unnamed = authority.issue_to_host(vec!["localhost".to_owned()]);
+    assert!(matches!(load(unnamed.unwrap()), Err(TlsError::Name(_))));
+    let mixed = Pem {
+        key: issue(Party::Node(1)).key,
+        ..issue(Party::Node(1))
+    };
+    assert!(matches!(load(mixed), Err(TlsError::Mismatch(_))));
+
+    let tls = |party| load(issue(party)).unwrap();
+    let own = tls(Party::Node(1));
+    assert!(matches!(
+        own.renew(&tls(Party::Node(2))),
+        Err(TlsError::OtherParty)
+    ));
+    let foreign = Authority::new("blue").unwrap().issue(&Party::Node(1));
+    let foreign = load(foreign.unwrap()).unwrap();
+    assert!(matches!(own.renew(&foreign), Err(TlsError::Untrusted(_))));
+    assert!(own.renew(&tls(Party::Node(1))).unwrap());
+
+    let listen = |address: &str, tls| raft_rocks_grpc::listen(HostOptions::new(address), Some(tls));
+    let address = common::free_address();
+    let refused = listen(&address, tls(Party::Client)).await.err();
+    assert!(
+        matches!(refused, Some(ListenError::Tls(TlsError::NotOfNode))),
+        "{refused:?}"
+    );
+    let _first = listen(&address, own.clone()).await.unwrap();
+    let refused = listen(&address, own.clone()).await.err();
+    assert!(
+        matches!(refused, Some(ListenError::Bind { .. })),
+        "{refused:?}"
+    );
+    let _second = listen(&common::free_address(), own).await.unwrap();
 }

@@ -16,7 +16,7 @@ fn error_types() {
         address: address(),
         problem: problem(),
     };
-    let errors: [&dyn std::error::Error; 21] = [
+    let errors: [&dyn std::error::Error; 22] = [
         &ClientError::Address("nonsense".to_owned()),
         &unreachable(),
         &ClientError::Certificate {
@@ -66,6 +66,7 @@ fn error_types() {
         },
         &TlsError::Name(problem()),
         &TlsError::Mismatch(problem()),
+        &TlsError::NotOfNode,
         &TlsError::OtherParty,
         &TlsError::Untrusted(problem()),
         &CertsError::Cluster("Blue".to_owned()),

@@ -254,3 +254,50 @@ async fn absent_member_is_not_added_again() {
     assert!(matches!(added, Err(AddError::MemberAbsent(2))), "{added:?}");
     assert_eq!(voters(&cluster).await, [1]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_is_added_once_each_refusal_is_corrected() {
+    let mut cluster = Cluster::new(false);
+    cluster.bootstrap().await;
+    let (leader, address) = (cluster.nodes[&1].clone(), common::free_address());
+    let add = |id, timeout| {
+        let learner = Newcomer {
+            id,
+            as_voter: false,
+            ..newcomer(&address)
+        };
+        add_member(&leader, None, learner, timeout)
+    };
+    cluster.move_to(2, &address);
+    assert!(matches!(
+        add(None, DEADLINE).await,
+        Err(AddError::Invite(_))
+    ));
+    let waiting = cluster.wait_for_invitation(2).await;
+    assert_eq!(add(None, DEADLINE).await.unwrap(), 2);
+    cluster.invited(waiting).await;
+    assert!(matches!(
+        add(Some(3), DEADLINE).await,
+        Err(AddError::OtherId { found: 2, .. })
+    ));
+
+    cluster.crash(2).await;
+    assert!(matches!(
+        add(None, Duration::ZERO).await,
+        Err(AddError::MemberAbsent(2))
+    ));
+    cluster.reopen(2).await;
+    for id in [None, Some(2)] {
+        assert_eq!(
+            until("a response", async || add(id, DEADLINE).await.ok()).await,
+            2
+        );
+    }
+
+    cluster.crash(2).await;
+    until("the removal", async || leader.remove(2).await.ok()).await;
+    cluster.move_to(3, &address);
+    let waiting = cluster.wait_for_invitation(3).await;
+    assert_eq!(add(None, DEADLINE).await.unwrap(), 3);
+    cluster.invited(waiting).await;
+}

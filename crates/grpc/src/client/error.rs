@@ -33,7 +33,7 @@ pub enum ClientError {
     /// One side does not accept the other's certificate.
     #[error(
         "certificate error with {address}: {problem}; both sides need certificates from the \
-         same authority"
+         same authority and for the same cluster"
     )]
     Certificate {
         /// Address of the node.
