@@ -3,6 +3,9 @@
 //!
 //! `cargo run --example sharded_counter -- one --clients 127.0.0.1:7001 --peers 127.0.0.1:8001`
 //!
+//! With `--tls CA CERT KEY` the hosts authenticate each other; `raft-rocks-server certs` creates these files. At
+//! SIGTERM, a host hands over its leaderships and exits.
+//!
 //! Clients send lines, for instance with `nc`. The response is a number, `retry: ...` if the
 //! request had no effect, or `error: ...`. To move a replica, `join` one host, await `voters`, `leave` another.
 //!
@@ -17,18 +20,20 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use clap::Parser;
 use parking_lot::Mutex;
 use raft_rocks::StoreOptions;
-use raft_rocks_driver::recovery::{Origin, RecoveryError, RecoveryOptions, Store, supervise};
+use raft_rocks_driver::recovery::{Origin, RecoveryError, RecoveryOptions, Store, supervise_until};
 use raft_rocks_driver::{
     Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, RequestError,
     StartError,
 };
+use raft_rocks_grpc::{Party, Tls};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -48,6 +53,9 @@ pub struct Flags {
     /// Address at which other hosts reach this one [default: that of --peers]
     #[arg(long)]
     advertise: Option<String>,
+    /// PEM files of the authority, of this host's certificate and of its key
+    #[arg(long, num_args = 3, value_names = ["CA", "CERT", "KEY"], action = clap::ArgAction::Set)]
+    tls: Vec<PathBuf>,
 }
 
 #[derive(Default)]
@@ -76,6 +84,8 @@ fn decode(bytes: &[u8]) -> io::Result<u64> {
 /// The replicas of this host.
 struct Shards {
     store: Store,
+    /// The id of this host in the shards that it creates.
+    founder: u64,
     options: NodeOptions,
     nodes: Mutex<BTreeMap<u64, Node<Counter>>>,
 }
@@ -89,9 +99,12 @@ impl Shards {
     async fn start(&self, shard: u64, origin: Origin) -> Result<u64> {
         if self.node(shard).is_err() {
             let (counter, options) = (Counter::default(), self.options.clone());
+            let is_stored = matches!(origin, Origin::Existing);
             let node = match self.store.start(shard, counter, options, origin).await {
-                // A crash has interrupted the destruction.
-                Err(RecoveryError::Start(StartError::NoIdentity)) => {
+                // A crash has interrupted the destruction, or the shard has removed a lost replica.
+                Err(
+                    RecoveryError::Start(StartError::NoIdentity) | RecoveryError::Removed { .. },
+                ) if is_stored => {
                     return self.leave(shard).await;
                 }
                 node => node?,
@@ -110,6 +123,12 @@ impl Shards {
         Ok(0)
     }
 
+    async fn shut_down(&self) {
+        let nodes = self.nodes.lock().clone().into_values();
+        let shutdowns = nodes.map(|node| async move { node.shutdown().await });
+        shutdowns.collect::<JoinSet<()>>().join_all().await;
+    }
+
     async fn execute(&self, request: &str) -> Result<u64> {
         let words: Vec<_> = request.split_whitespace().collect();
         let [verb, shard, arguments @ ..] = words.as_slice() else {
@@ -118,7 +137,7 @@ impl Shards {
         let shard = shard.parse()?;
         let node = self.node(shard);
         match (*verb, arguments) {
-            ("create", []) => self.start(shard, Origin::Bootstrap(1)).await,
+            ("create", []) => self.start(shard, Origin::Bootstrap(self.founder)).await,
             ("join", peers) => {
                 let peers = peers.iter().map(ToString::to_string).collect();
                 let origin = Origin::Join(peers, JoinOptions::default());
@@ -160,12 +179,7 @@ impl Shards {
 
 /// Starts the stored replicas and serves clients. Recovery drops this future, and with it the
 /// tasks, to repair the store.
-async fn serve(store: Store, options: NodeOptions, clients: &TcpListener) -> Result<()> {
-    let shards = Arc::new(Shards {
-        store,
-        options,
-        nodes: Mutex::default(),
-    });
+async fn serve(shards: Arc<Shards>, clients: &TcpListener) -> Result<()> {
     let (mut starts, mut connections) = (JoinSet::new(), JoinSet::new());
     for shard in shards.store.groups().await? {
         let shards = Arc::clone(&shards);
@@ -181,17 +195,44 @@ async fn serve(store: Store, options: NodeOptions, clients: &TcpListener) -> Res
     }
 }
 
-/// Runs the host until it fails.
+/// Runs the host until it fails or is terminated.
 pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let clients = TcpListener::bind(&flags.clients).await?;
     let peers = TcpListener::bind(&flags.peers).await?;
     let address = flags.advertise.unwrap_or(flags.peers);
-    let (host, _server) = raft_rocks_grpc::listen_on(peers, HostOptions::new(address), None)?;
+    let tls = match flags.tls.as_slice() {
+        [authority, certificate, key] => Some(Tls::read(authority, certificate, key)?),
+        _ => None,
+    };
+    let founder = match tls.as_ref().map(Tls::party) {
+        Some(Party::Node(number)) => *number,
+        _ => 1,
+    };
+    let (host, _server) = raft_rocks_grpc::listen_on(peers, HostOptions::new(address), tls)?;
     let mut recovery = RecoveryOptions::default();
     recovery.store = store;
-    let service = |store| serve(store, options.clone(), &clients);
-    supervise(&host, flags.dir, recovery, service).await
+    let current = Mutex::new(Weak::new());
+    let service = |store| {
+        let shards = Arc::new(Shards {
+            store,
+            founder,
+            options: options.clone(),
+            nodes: Mutex::default(),
+        });
+        *current.lock() = Arc::downgrade(&shards);
+        serve(shards, &clients)
+    };
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = async {
+        terminate.recv().await;
+        let shards = current.lock().upgrade();
+        if let Some(shards) = shards {
+            shards.shut_down().await;
+        }
+        Ok(())
+    };
+    supervise_until(&host, flags.dir, recovery, service, stop).await
 }
 
 #[tokio::main]

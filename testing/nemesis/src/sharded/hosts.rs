@@ -1,18 +1,23 @@
-//! The processes of the example on this machine, each behind a proxy.
+//! The processes of the example on this machine, each behind a proxy and with its own certificate.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use fastrand::Rng;
+use nix::sys::signal::Signal;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{RaftStore, keys};
 use raft_rocks_driver::store_options;
+use raft_rocks_grpc::Party;
+use raft_rocks_grpc::certs::Authority;
 use raft_rocks_testkit::{Process, command, free_address, small_files};
 
 use super::client::Client;
 use crate::dialer::Dialers;
 use crate::proxy::Network;
+use crate::until;
 
 /// The remedies by their messages, the most drastic one first.
 const REMEDIES: [(&str, &str); 2] = [
@@ -33,6 +38,11 @@ pub struct Host {
 impl Host {
     pub fn client(&self) -> Client {
         Client::new(self.clients)
+    }
+
+    /// Returns the files of the authority, the certificate and the key.
+    fn tls_files(&self) -> [PathBuf; 3] {
+        ["ca", "pem", "key"].map(|extension| self.dir.with_extension(extension))
     }
 
     /// Returns what the running process has done about damage.
@@ -81,6 +91,7 @@ impl Hosts {
         let dialers = Dialers::default();
         let mut network = Network::new(dialers.clone());
         let mut all = Vec::new();
+        let authority = Authority::new("sharded")?;
         for at in 0..count {
             let host = Host {
                 dir: dir.join(format!("host-{at}")),
@@ -89,6 +100,11 @@ impl Hosts {
                 clients: free_address()?,
                 process: None,
             };
+            let own = authority.issue(&Party::Node(at as u64 + 1))?;
+            let texts = [&authority.pem().certificate, &own.certificate, &own.key];
+            for (path, text) in host.tls_files().iter().zip(texts) {
+                fs::write(path, text)?;
+            }
             network.proxy(at, host.advertised, host.peers).await?;
             all.push(host);
         }
@@ -113,6 +129,7 @@ impl Hosts {
             format!("--peers={}", host.peers),
             format!("--advertise={}", host.advertised),
         ]);
+        command.arg("--tls").args(host.tls_files());
         let process = Process::start(&mut command, &host.dir.with_extension("log"))?;
         self.dialers.set(at, process.pid().as_raw());
         host.process = Some(process);
@@ -124,6 +141,22 @@ impl Hosts {
         self.ensure_none_exited()?;
         self.dialers.remove(at);
         self.all.get_mut(at).context("no such host")?.process = None;
+        Ok(())
+    }
+
+    /// Terminates a host (SIGTERM), which must exit without an error.
+    pub async fn terminate(&mut self, at: usize) -> Result<()> {
+        self.ensure_none_exited()?;
+        let host = self.all.get_mut(at).context("no such host")?;
+        let mut process = host.process.take().context("the host is down")?;
+        process.signal(Signal::SIGTERM)?;
+        let status = until("the host exits", async || process.exit_status()).await?;
+        self.dialers.remove(at);
+        ensure!(
+            status.success(),
+            "host {at} ended ({status}): {:?}",
+            process.log().lines().last()
+        );
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! One history: three hosts under faults, then moves to a fourth host under further faults.
+//! One history: three hosts under faults, then moves to a fourth host under further faults. One host is then
+//! drained and refilled, and all are restarted in turn.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,6 +82,9 @@ impl Scenario {
         }
         self.inject(last).await?;
         self.settle().await?;
+        let during_refill = self.rng.choice(faults).context("no fault")?;
+        self.drain_and_refill(during_refill).await?;
+        self.restart_in_turn().await?;
         self.read_all_replicas().await
     }
 
@@ -133,6 +137,52 @@ impl Scenario {
         self.note("new host", format!("{moves} moves to host {to}"));
         self.counts.insert("move", moves);
         Ok(tasks)
+    }
+
+    /// Moves all replicas away from one host, and back to it during a fault. Each of these moves needs a new id
+    /// if the certificate of its target has been a member of the shard.
+    async fn drain_and_refill(&mut self, fault: Fault) -> Result<()> {
+        let at = self.rng.usize(..HOSTS);
+        let (mut drain, mut substitutes) = (Tasks::default(), BTreeMap::new());
+        for shard in self
+            .shards
+            .iter_mut()
+            .filter(|shard| shard.hosts.contains(&at))
+        {
+            let to = (0..HOSTS).find(|host| !shard.hosts.contains(host));
+            let to = to.context("no free host")?;
+            drain.spawn(shard.move_replica(&self.hosts, at, to)?);
+            substitutes.insert(shard.number, to);
+        }
+        self.note(
+            "drain",
+            format!("{} moves from host {at}", substitutes.len()),
+        );
+        drain.finish().await?;
+        self.settle().await?;
+        self.note("refill", format!("host {at}"));
+        let mut refill = Tasks::default();
+        for shard in &mut self.shards {
+            if let Some(from) = substitutes.get(&shard.number) {
+                refill.spawn(shard.move_replica(&self.hosts, *from, at)?);
+            }
+        }
+        *self.counts.entry("move").or_default() += 2 * substitutes.len() as u64;
+        self.inject(fault).await?;
+        refill.finish().await?;
+        self.settle().await
+    }
+
+    /// Terminates and starts one host after the other. Each shard takes writes meanwhile.
+    async fn restart_in_turn(&mut self) -> Result<()> {
+        for at in 0..self.started {
+            self.note("graceful restart", format!("host {at}"));
+            self.hosts.terminate(at).await?;
+            self.wait_for_progress().await?;
+            self.hosts.start(at)?;
+            self.settle().await?;
+        }
+        Ok(())
     }
 
     async fn inject(&mut self, fault: Fault) -> Result<()> {
