@@ -123,7 +123,7 @@ impl Hosts {
     pub fn start(&mut self, at: usize) -> Result<()> {
         let host = self.all.get_mut(at).context("no such host")?;
         let mut command = command(&self.program, None);
-        command.env("RUST_LOG", "warn,raft_rocks_driver::recovery=info");
+        command.env("RUST_LOG", "warn,raft_rocks_driver::recovery=info,raft_rocks_driver::host::streams=info,raft_rocks_grpc=info");
         command.arg("counter").arg(&host.dir).args([
             format!("--clients={}", host.clients),
             format!("--peers={}", host.peers),
