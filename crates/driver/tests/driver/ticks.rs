@@ -127,7 +127,7 @@ async fn slow_sync_does_not_delay_tick() {
     watched.assert_ticks_while_commands_wait().await;
 }
 
-/// Of equal followers a leader hands over to node 3. The others refused it for its priority, which
+/// Of equal followers a leader may hand over to node 3. The others refused it for its priority, which
 /// cost another term.
 async fn with_low_priority_of_node_3() -> Watched {
     let watched =
