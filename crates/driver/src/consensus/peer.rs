@@ -3,7 +3,8 @@
 //! Invariants:
 //! 1. A node takes no part in elections for an election timeout after its start: it may have
 //!    confirmed a lease that it no longer remembers. Without leases it may campaign on request,
-//!    because no read depends on its confirmation.
+//!    because no read depends on its confirmation. It votes in a transfer, before which the leader
+//!    has ended its lease.
 //! 2. A node does not campaign in a state in which raft-rs would panic or read its whole log.
 
 mod changes;
@@ -340,6 +341,7 @@ impl<S: LogStore> Peer<S> {
 
     fn is_unwelcome(&self, message: &Message) -> bool {
         let refused = match message.get_msg_type() {
+            MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => false,
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.has_just_started(),
             MessageType::MsgTimeoutNow => self.must_not_campaign(),
             // The driver forwards these itself, to return their results.

@@ -116,3 +116,16 @@ fn rolling_restart_spreads_the_leaders() {
     );
     assert!(seen.iter().flatten().all(|count| *count <= 100));
 }
+
+#[test]
+fn restarted_nodes_vote_for_the_successor_of_their_leader() {
+    let mut groups = groups([1]);
+    for n in [2, 3] {
+        groups[0].crash(n);
+        groups[0].start(n);
+    }
+    tick(&mut groups, 2);
+    groups[0].turn(1, [Input::Shutdown]);
+    groups[0].settle();
+    assert!(matches!(leaders(&groups), [0, 1, 0] | [0, 0, 1]));
+}
