@@ -84,8 +84,9 @@ fuzz: setup ## Runs each fuzz target for FUZZ_SECONDS (60); stops at the first f
 sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--seeds 100"), 50 on a RAM disk, CLUSTER_SEEDS of plain nodes
 	@$(STAGE) "simulation" cargo run --release $(LOCKED) --package raft-rocks-sim -- $(or $(SIM),--seeds 10000)
 	@$(STAGE) "simulation on the durable store" cargo run --release $(LOCKED) --package raft-rocks-sim -- --seeds 50 --durable /dev/shm
+	@$(STAGE) "every kind of event occurs" env RAFT_ROCKS_SIM_SEEDS=1000 $(CAMPAIGN) --test seeds rules_of_raft
 	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) --test engine recipes_survive -- --nocapture
-	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=1000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
+	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
 		$(CAMPAIGN) --test conformance --test group_commit_model
 
 nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")

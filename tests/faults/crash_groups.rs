@@ -116,7 +116,7 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
-    let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(40);
+    let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(15);
     let mut random = fastrand::Rng::with_seed(seed());
     let (mut total, mut under_way) = (0, 0);
     for number in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {

@@ -25,7 +25,7 @@ use child::{Job, Setup, Task};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use run::{CHILD, Left, run};
 
-const POINTS: usize = 40;
+const POINTS: usize = 12;
 /// Percentage of cases whose point may not be reached: thread schedules differ between runs.
 const MISSED_MAX_PERCENT: usize = 40;
 

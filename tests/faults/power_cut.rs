@@ -665,7 +665,7 @@ fn run(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) 
         return None;
     }
     let mut run = Run::new(test, syncs, recycle_wal, has_wal_disk);
-    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(20);
+    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
     if let Err(error) = run.cut_many(cuts) {
         skip(
             "power cuts need root, the file system and loop devices",

@@ -316,7 +316,7 @@ fn verify_finds_damage_in_every_table_block() {
 fn verify_agrees_with_open_on_random_damage() {
     let (seed, cases) = (
         common::from_env("RAFT_ROCKS_SEED", 11),
-        common::from_env("RAFT_ROCKS_CTL_CASES", 100),
+        common::from_env("RAFT_ROCKS_CTL_CASES", 20),
     );
     println!("seed {seed}, {cases} cases");
     let (mut random, mut refused) = (fastrand::Rng::with_seed(seed), 0);

@@ -2,39 +2,49 @@
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use raft_rocks_sim::{COUNTED, Options, Report};
+use raft_rocks_testkit::environment::{seed, var};
 
-fn seeds(otherwise: u64) -> (u64, u64) {
-    let number = |name: &str| std::env::var(name).ok().map(|value| value.parse().unwrap());
-    let count = number("RAFT_ROCKS_SIM_SEEDS").unwrap_or(otherwise);
-    (
-        number("RAFT_ROCKS_SEED").unwrap_or_else(|| fastrand::u64(..1 << 48)),
-        count,
-    )
+/// Each seed that has found a fault (docs/bugs.md). A change of the simulator gives a seed other events, so each
+/// fault also needs a test of its own.
+const KNOWN_SEEDS: &[u64] = &[
+    126,
+    152,
+    154,
+    2081,
+    3797,
+    5404,
+    6316,
+    101613,
+    102712,
+    109847,
+    113789,
+    1005149,
+    7006101,
+    7006565,
+    9003291,
+    17002554,
+    21001526,
+    203301565744132,
+    218953183487960,
+    258962009056455,
+];
+
+fn seeds(count: u64) -> Vec<u64> {
+    let first = seed();
+    (first..first + count).collect()
 }
 
 /// Runs seeds on all processors, and returns their counts.
-fn run(
-    from: u64,
-    count: u64,
-    options: impl Fn(u64) -> Options + Sync,
-) -> BTreeMap<&'static str, u64> {
-    println!(
-        "seeds {from} to {}; RAFT_ROCKS_SEED={from} repeats them",
-        from + count - 1
-    );
-    let next = AtomicU64::new(from);
+fn run(seeds: &[u64], options: impl Fn(u64) -> Options + Sync) -> BTreeMap<&'static str, u64> {
+    let next = AtomicUsize::new(0);
     let counts = Mutex::new(BTreeMap::new());
     let processors = std::thread::available_parallelism().map_or(1, Into::into);
     let work = || {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= from + count {
-                return;
-            }
+        while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
             let Report { counts: own, .. } = raft_rocks_sim::run(&options(seed))
                 .unwrap_or_else(|violation| panic!("{violation}"));
             let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,8 +63,8 @@ fn run(
 
 #[test]
 fn simulated_clusters_keep_the_rules_of_raft() {
-    let (from, count) = seeds(1_000);
-    let counts = run(from, count, Options::new);
+    let count = var("RAFT_ROCKS_SIM_SEEDS").unwrap_or(100);
+    let counts = run(&[KNOWN_SEEDS, &seeds(count)].concat(), Options::new);
     for &what in COUNTED {
         let times = counts.get(what).copied().unwrap_or(0);
         println!("{what:32} {times:>10}");
@@ -64,14 +74,13 @@ fn simulated_clusters_keep_the_rules_of_raft() {
 
 #[test]
 fn simulated_clusters_keep_the_rules_on_durable_store() {
-    let (from, _) = seeds(0);
     let ram = std::path::Path::new("/dev/shm");
     let scratch = match ram.is_dir() {
         true => tempfile::tempdir_in(ram),
         false => tempfile::tempdir(),
     };
     let scratch = scratch.unwrap();
-    run(from, 50, |seed| {
+    run(&seeds(10), |seed| {
         let mut options = Options::new(seed);
         options.events = 800;
         options.durable_dir = Some(scratch.path().join(seed.to_string()));
@@ -81,9 +90,7 @@ fn simulated_clusters_keep_the_rules_on_durable_store() {
 
 #[test]
 fn seed_determines_the_run() {
-    let (from, _) = seeds(0);
-    println!("seed {from}");
-    let mut options = Options::new(from);
+    let mut options = Options::new(seed());
     options.trace = true;
     let first = raft_rocks_sim::run(&options).unwrap();
     let second = raft_rocks_sim::run(&options).unwrap();

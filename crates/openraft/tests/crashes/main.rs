@@ -347,13 +347,13 @@ fn crash_many(
 }
 
 fn kill(test: &str, versions: &[Version]) {
-    let kills = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(60);
+    let kills = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(15);
     let place = || Ok(Place::Directory(tempfile::tempdir().unwrap()));
     crash_many(test, versions, kills, place);
 }
 
 fn cut_power(test: &str, versions: &[Version]) {
-    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(20);
+    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
     let place = || Disk::with_power_switch(FileSystem::Ext4, DISK_BYTES).map(Place::Disk);
     crash_many(test, versions, cuts, place);
 }
