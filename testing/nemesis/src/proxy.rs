@@ -93,15 +93,16 @@ impl Network {
         address: SocketAddr,
         upstream: SocketAddr,
     ) -> io::Result<()> {
+        let listener = TcpListener::bind(address).await?;
         let proxy = Proxy {
-            listener: TcpListener::bind(address).await?,
             rules: Arc::clone(&self.rules),
             dialers: self.dialers.clone(),
             effects: Arc::clone(&self.effects),
             to,
             upstream,
         };
-        self.proxies.push(tokio::spawn(proxy.run()).abort_handle());
+        self.proxies
+            .push(tokio::spawn(Arc::new(proxy).run(listener)).abort_handle());
         Ok(())
     }
 
@@ -135,7 +136,6 @@ impl Network {
 }
 
 struct Proxy {
-    listener: TcpListener,
     rules: Arc<watch::Sender<Rules>>,
     dialers: Dialers,
     effects: Arc<Effects>,
@@ -144,28 +144,34 @@ struct Proxy {
 }
 
 impl Proxy {
-    async fn run(self) {
+    async fn run(self: Arc<Self>, listener: TcpListener) {
         loop {
-            let Ok((stream, from)) = self.listener.accept().await else {
+            let Ok((stream, from)) = listener.accept().await else {
                 // Without file descriptors, for instance, the next call fails at once too.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            // On a busy machine it takes so long that connections would time out meanwhile.
-            let (dialers, to) = (self.dialers.clone(), stream.local_addr());
-            let found = tokio::task::spawn_blocking(move || dialers.find(from, to.ok()?));
-            let Ok(Some(from)) = found.await else {
-                continue;
-            };
-            let link = Link {
-                direction: (from, self.to),
-                rules: self.rules.subscribe(),
-                effects: Arc::clone(&self.effects),
-                redirect: None,
-            };
             // Errors are expected: nodes are killed and connections cut.
-            tokio::spawn(link.connect(stream, self.upstream));
+            tokio::spawn(Arc::clone(&self).serve(stream, from));
         }
+    }
+
+    /// Identifies the sender of a connection, and forwards its data.
+    ///
+    /// The search is slow on a busy machine. If connections waited for each other's, their handshakes would time
+    /// out, and their repetitions would keep the queue full.
+    async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
+        let (dialers, to) = (self.dialers.clone(), stream.local_addr()?);
+        let Some(from) = tokio::task::spawn_blocking(move || dialers.find(from, to)).await? else {
+            return Ok(());
+        };
+        let link = Link {
+            direction: (from, self.to),
+            rules: self.rules.subscribe(),
+            effects: Arc::clone(&self.effects),
+            redirect: None,
+        };
+        link.connect(stream, self.upstream).await
     }
 }
 
