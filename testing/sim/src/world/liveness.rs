@@ -1,5 +1,6 @@
 //! The progress that a cluster must make within a bounded time, once the faults have ended.
 
+use super::event::Event;
 use super::{SECOND, Step, World};
 use crate::checks::Broken;
 use crate::network::Time;
@@ -44,10 +45,16 @@ impl<S: SimStore> World<S> {
         self.bring_back(&away)
     }
 
+    /// Stops nodes, and loses the group's packets in transit. No leader can tell a late response from that of a running
+    /// node, and a packet may hold a change that is in no log, so that the choice of these nodes has not considered it.
     pub(super) fn take_down(&mut self, away: &[u64]) -> Step {
         self.note(|| format!("nodes {away:?} stay down"));
         self.set_away(away);
-        away.iter().try_for_each(|id| self.crash(*id, true))
+        away.iter().try_for_each(|id| self.crash(*id, true))?;
+        self.queue.retain(|_, (group, event)| {
+            *group != self.group.id || !matches!(event, Event::Deliver { .. })
+        });
+        Ok(())
     }
 
     pub(super) fn commit_a_write(&mut self, rule: &'static str) -> Step {

@@ -3,7 +3,6 @@
 use raft_rocks_driver::core::Input;
 use raft_rocks_driver::{MemberChange, node_number};
 
-use super::event::Event;
 use super::liveness::WRITE_ELECTIONS;
 use super::{Step, World};
 use crate::faults::Fault;
@@ -79,13 +78,6 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         self.take_down(&away)?;
-        // No leader can tell a late response from that of a running node.
-        self.queue.retain(|_, (group, event)| match event {
-            Event::Deliver { envelope, .. } => {
-                *group != self.group.id || !away.contains(&envelope.packet.from)
-            }
-            _ => true,
-        });
         self.commit_a_write("a quorum commits a write")?;
         if self.rng.bool() && self.change_members(Fault::AddNode)? {
             // The operator may not wait for the promotion.
