@@ -93,7 +93,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Returns the membership, as far as this node knows it to be committed.
     pub fn membership(&self) -> Membership {
-        self.0.mailbox.membership.lock().clone()
+        self.0.mailbox.membership.borrow().clone()
     }
 
     /// Replicates a command and returns once the leader has applied it. Waits while too many

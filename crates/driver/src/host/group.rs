@@ -97,7 +97,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 Action::Membership(new) => {
                     // A stream to a removed member would keep its place until its timeout.
                     self.outgoing.lock().retain(|id, _| !new.is_retired(*id));
-                    *mailbox.membership.lock() = new;
+                    mailbox.membership.send_replace(new);
                 }
                 Action::Respond((sender, permit), result) => {
                     // First the place: the caller may need it at once. It may also have given up.

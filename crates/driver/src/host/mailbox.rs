@@ -57,7 +57,7 @@ pub(crate) struct Mailbox {
     pub permits: Arc<Semaphore>,
     /// Unset until the node has joined.
     pub cluster_id: OnceLock<Vec<u8>>,
-    pub membership: Mutex<Membership>,
+    pub membership: watch::Sender<Membership>,
     pub leadership: watch::Sender<Leadership>,
     /// The reason why the node has stopped.
     pub stopped: watch::Sender<Option<Arc<Error>>>,
@@ -75,7 +75,7 @@ impl Mailbox {
             messages_dropped: AtomicU64::new(0),
             permits: Arc::new(Semaphore::new(requests_max.min(Semaphore::MAX_PERMITS))),
             cluster_id: OnceLock::new(),
-            membership: Mutex::default(),
+            membership: watch::Sender::default(),
             leadership: watch::Sender::default(),
             stopped: watch::Sender::default(),
             finished: watch::Sender::default(),

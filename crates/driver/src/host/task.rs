@@ -36,7 +36,9 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
     mailbox
         .cluster_id
         .get_or_init(|| identity.cluster_id.clone());
-    *mailbox.membership.lock() = applier.membership().clone();
+    mailbox
+        .membership
+        .send_replace(applier.membership().clone());
     // The store may outlive the node.
     let (store, fetched) = (applier.store().clone(), Arc::downgrade(&mailbox));
     store.set_async_fetch(Arc::new(move |context| {

@@ -239,6 +239,11 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         Arc::clone(&self.place.mailbox)
     }
 
+    #[cfg(feature = "recovery")]
+    pub(crate) fn store(&self) -> &S {
+        &self.store
+    }
+
     /// Returns this node's description for the others, under this id. An empty group is stored first,
     /// with nothing but its creation id, so that the description stays true over a restart.
     ///

@@ -26,7 +26,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Removes a node, by [`change_membership`](Node::change_membership). Its id is never assigned
-    /// again.
+    /// again. The leader of two voters hands over before its removal.
     pub async fn remove(&self, id: NodeId) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Remove(id)]).await
     }
@@ -71,6 +71,9 @@ impl<M: StateMachine> Node<M> {
         seen: Option<Roles>,
         changes: Vec<MemberChange>,
     ) -> Result<(), RequestError> {
+        if let [MemberChange::Remove(id)] = changes[..] {
+            self.hand_over_to_last_voter(id).await?;
+        }
         let request = match changes.len() {
             0 => return Ok(()),
             1..=CHANGES_MAX => Request::ChangeMembership(changes, seen),
@@ -78,6 +81,21 @@ impl<M: StateMachine> Node<M> {
             _ => return Err(MembershipError::TooLarge.into()),
         };
         self.request(request).await.map(drop)
+    }
+
+    /// Lets the other one of two voters lead before the leader is removed. If it missed the commit of the removal, it
+    /// would need the vote of a node that knows of its own removal, and may have been destroyed.
+    async fn hand_over_to_last_voter(&self, removed: NodeId) -> Result<(), RequestError> {
+        if self.leader().leader != Some(removed) {
+            return Ok(());
+        }
+        let mut voters = self.status().await?.raft.conf_state.voters;
+        voters.retain(|id| *id != removed);
+        if let [last] = voters[..] {
+            // The leader refuses the removal if that voter is silent.
+            let _ = self.transfer_leader(last).await;
+        }
+        Ok(())
     }
 
     /// Lets this node, when it leads, commit entries only if voters of two zones have stored them

@@ -154,7 +154,9 @@ impl AddressBook {
         let (identity, membership) = (&self.identity, &self.membership);
         let is_retired = membership.is_retired(packet.from);
         let is_join = matches!(packet.body, Body::Request(_, Request::Join(_)));
-        if is_join && packet.cluster_id.is_empty() && packet.to == 0 && !is_retired {
+        // A replacement names its cluster, because another one may have a member with the same id.
+        let may_join = packet.cluster_id.is_empty() || packet.cluster_id == identity.cluster_id;
+        if is_join && may_join && packet.to == 0 && !is_retired {
             return Ok(());
         }
         // First the reason for most packets of another cluster.

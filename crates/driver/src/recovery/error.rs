@@ -34,8 +34,8 @@ pub enum RecoveryError {
     },
     /// The store is an earlier one of its node.
     #[error(
-        "node {by} has replaced this store of node {stored}, which may lack votes; delete the store to \
-         copy the data from the other members"
+        "node {by} has replaced this store of node {stored}, which may lack votes; move the store away to \
+         copy the data from the other members, and keep it if a group has no others"
     )]
     Replaced {
         /// The node of the store.

@@ -44,6 +44,9 @@ pub(super) struct GroupRecord {
     /// The latest id under which the node was a voter, or 0 since its store was set aside.
     #[serde(default)]
     pub voter_id: NodeId,
+    /// An index that the node had applied when it first recorded other voters; `None` while there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_at: Option<u64>,
     /// Set once the replica has ended. It has no peers then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ending: Option<Ending>,
@@ -59,8 +62,7 @@ impl GroupRecord {
             id,
             peers: others.map(|member| member.address.clone()).collect(),
             cluster: to_hex(cluster_id),
-            voter_id: 0,
-            ending: None,
+            ..GroupRecord::default()
         }
     }
 
@@ -78,6 +80,17 @@ impl GroupRecord {
     /// Returns whether the node is the only member of its cluster, so that its store has the only copy of the data.
     pub fn is_alone(&self) -> bool {
         self.id != 0 && self.peers.is_empty() && self.ending.is_none()
+    }
+
+    /// Returns the id of the cluster, which is empty if it is unknown.
+    pub fn cluster_id(&self) -> Vec<u8> {
+        let byte = |digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok();
+        self.cluster.as_bytes().chunks(2).filter_map(byte).collect()
+    }
+
+    /// Returns whether this is the node with this identity.
+    pub fn describes(&self, stored: &Identity) -> bool {
+        self.id == stored.node_id && self.cluster_id() == stored.cluster_id
     }
 
     /// Returns whether this node has replaced the store with this identity.
@@ -180,12 +193,11 @@ impl Record {
     }
 }
 
-/// Returns a group that has lost its only member if the store is missing, unless other groups can copy their data into
-/// a new store.
+/// Returns a group that has lost its only member if the store is missing. No other group may then copy its data
+/// into a new store, because the old one could not return afterwards.
 pub(super) fn lost_with_store(record: &Record) -> Option<GroupId> {
     let mut groups = record.groups.iter();
-    let (group, _) = groups.find(|(_, known)| known.is_alone())?;
-    (!record.groups.values().any(GroupRecord::has_peers)).then_some(*group)
+    groups.find_map(|(group, known)| known.is_alone().then_some(*group))
 }
 
 /// Returns how many of these times lie within the last day.
@@ -286,8 +298,11 @@ impl RecordFile {
         let Some(known) = state.record.groups.get_mut(&group) else {
             return false;
         };
-        if (known.id, &known.cluster) == (current.id, &current.cluster) && known.was_voter() {
-            current.voter_id = current.id;
+        if (known.id, &known.cluster) == (current.id, &current.cluster) {
+            if known.was_voter() {
+                current.voter_id = current.id;
+            }
+            current.shared_at = current.shared_at.map(|now| known.shared_at.unwrap_or(now));
         }
         let has_changed = *known != current;
         *known = current;

@@ -162,7 +162,8 @@ pub enum Obstacle {
     },
     /// No member of a group has served a linearizable read.
     #[error(
-        "the other members of group {group} have no leader; start a majority of them, or call Store::destroy if the group has ended"
+        "the other members of group {group} have no leader; start a majority of them, or call Store::destroy if the group has \
+         ended; if all of them have moved, move the store away and start with a new address in NodeOptions::seeds"
     )]
     NoLeader {
         /// The group.

@@ -26,7 +26,7 @@ use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId, node_number};
 use crate::model::log_store::{LogStore, METADATA};
-use crate::model::membership::{MembershipError, NodeInfo};
+use crate::model::membership::{Membership, MembershipError, NodeInfo};
 use crate::model::request::RequestError;
 use crate::model::state_machine::StateMachine;
 use crate::node::Node;
@@ -34,7 +34,7 @@ use crate::node::lifecycle::{Builder, JoinOptions, StartError};
 use crate::options::{NodeOptions, store_options};
 use crate::replica::NodeStatus;
 
-/// How often the record is compared with the membership of a group.
+/// How often the record is compared with the status of a group, besides after each change of its members.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The way into a group that neither the store nor the record knows.
@@ -89,7 +89,8 @@ impl Store {
     /// it is left out if they have removed the replica.
     ///
     /// # Errors
-    /// As [`RaftStore::open`]; [`RecoveryError::InvalidRecord`]; [`RecoveryError::Closed`].
+    /// As [`RaftStore::open`]; [`RecoveryError::InvalidRecord`]; [`RecoveryError::OnlyReplicaLost`];
+    /// [`RecoveryError::Closed`].
     pub async fn groups(&self) -> Result<Vec<GroupId>> {
         self.operate(None, async |this| {
             let (store, record) = (this.open().await?, &this.site.record);
@@ -177,6 +178,7 @@ impl Store {
         origin: Origin,
     ) -> Result<Node<M>> {
         let (site, dir) = (Arc::clone(&self.site), self.site.dir.clone());
+        let mut seeds = options.seeds.clone();
         self.launch(
             group,
             machine,
@@ -192,7 +194,10 @@ impl Store {
                     Err(RecoveryError::Replaced { stored, by })
                 }
                 (None, origin) if known.has_peers() => {
-                    rejoin(&site, group, builder, known, origin).await
+                    if let Origin::Join(others, _) = origin {
+                        seeds.extend(others);
+                    }
+                    rejoin(&site, group, builder, known, seeds).await
                 }
                 (None, Origin::Join(seeds, options)) => Ok(builder.join(seeds, options).await?),
                 (None, Origin::Bootstrap(id)) => blocking(move || Ok(builder.bootstrap(id)?)).await,
@@ -204,9 +209,14 @@ impl Store {
                         members,
                     },
                 ) => blocking(move || Ok(builder.bootstrap_with(id, cluster_id, members)?)).await,
-                (Some(_), _) | (None, Origin::Existing) => {
-                    blocking(move || Ok(builder.open()?)).await
+                (Some(stored), _) => {
+                    blocking(move || {
+                        check_age(builder.store(), &stored, &known)?;
+                        Ok(builder.open()?)
+                    })
+                    .await
                 }
+                (None, Origin::Existing) => Err(StartError::NoIdentity.into()),
             },
         )
         .await
@@ -392,6 +402,13 @@ impl Store {
                 });
                 stored.extend(known.map(|known| (group, known)));
             }
+            // A kill during a join leaves a group that holds nothing, and would prevent a replacement.
+            let is_stored = |group: &GroupId| stored.iter().any(|(id, _)| id == group);
+            site.record.change(|record| {
+                record
+                    .groups
+                    .retain(|group, known| known.id != 0 || is_stored(group))
+            });
             site.record.complete(stored);
             // A repair may make the store readable, which then completes the record.
             site.record.check().map_err(|e| failure.unwrap_or(e))?;
@@ -442,6 +459,7 @@ impl Store {
             let (identity, builder) = prepared.await?;
             // This runs once the caller has dropped the receiver, whether before or after the start.
             let (mailbox, shared) = (builder.mailbox(), Arc::clone(site));
+            let members = mailbox.membership.subscribe();
             drop(sender.send(OnDrop::new(move || {
                 mailbox.close(Error::ShutDown);
                 let end = mailbox.finished.subscribe();
@@ -458,7 +476,13 @@ impl Store {
             let erased: Arc<dyn AnyNode> = Arc::new(node.clone());
             let weak = Arc::downgrade(&erased);
             site.replicas.insert(group, erased);
-            tokio::spawn(keep_record(Arc::clone(site), group, node.id(), weak));
+            tokio::spawn(keep_record(
+                Arc::clone(site),
+                group,
+                node.id(),
+                weak,
+                members,
+            ));
             Ok(node)
         });
         let started = started.await;
@@ -517,6 +541,21 @@ fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
     )))
 }
 
+/// Refuses an older copy of the store from the time when its node was the only voter. A leader recognises other copies,
+/// but this one would elect itself.
+fn check_age(storage: &RaftMachineStorage, stored: &Identity, known: &GroupRecord) -> Result<()> {
+    let last = storage.log_range().end - 1;
+    let Some(acknowledged) = known.shared_at.filter(|index| *index > last) else {
+        return Ok(());
+    };
+    // A restored backup has its own error.
+    let is_same = known.describes(stored) && stored.store_id == LogStore::store_id(storage)?;
+    if is_same && storage.conf_state().get_voters() == [stored.node_id] {
+        return Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into());
+    }
+    Ok(())
+}
+
 /// Joins as the replacement of the recorded node. Raft allows no other way back: a store that lacks acknowledged
 /// entries or votes must not take part again under its id.
 async fn rejoin<M: StateMachine>(
@@ -524,12 +563,9 @@ async fn rejoin<M: StateMachine>(
     group: GroupId,
     builder: Builder<RaftMachineStorage, M>,
     known: GroupRecord,
-    origin: Origin,
+    other_seeds: Vec<String>,
 ) -> Result<Node<M>> {
-    let mut seeds = known.peers;
-    if let Origin::Join(others, _) = origin {
-        seeds.extend(others);
-    }
+    let (cluster_id, seeds) = (known.cluster_id(), [known.peers, other_seeds].concat());
     log::info!(
         "joining the cluster of {} as a replacement of node {}",
         seeds.join(", "),
@@ -539,7 +575,7 @@ async fn rejoin<M: StateMachine>(
         replaces: Some(known.id),
         ..JoinOptions::default()
     };
-    match builder.join(seeds, options).await {
+    match builder.join_cluster(cluster_id, seeds, options).await {
         Err(StartError::Join(RequestError::InvalidChange(MembershipError::RetiredId(id))))
             if id == known.id =>
         {
@@ -558,7 +594,13 @@ fn needs_other_store(error: &RecoveryError) -> bool {
 }
 
 /// Keeps the record of a group up to date with its membership, until the node stops or is forgotten.
-async fn keep_record(site: Arc<Site>, group: GroupId, id: NodeId, node: Weak<dyn AnyNode>) {
+async fn keep_record(
+    site: Arc<Site>,
+    group: GroupId,
+    id: NodeId,
+    node: Weak<dyn AnyNode>,
+    mut members: watch::Receiver<Membership>,
+) {
     let (mut was_removed, mut is_saved, mut first_commit) = (false, true, None);
     while let Some(running) = node.upgrade().filter(|node| node.stop_cause().is_none()) {
         if let Ok(Some(status)) = timeout(RECORD_INTERVAL, running.status()).await {
@@ -577,7 +619,10 @@ async fn keep_record(site: Arc<Site>, group: GroupId, id: NodeId, node: Weak<dyn
         }
         drop(running);
         is_saved = is_saved || site.record.save_or_warn().await;
-        sleep(RECORD_INTERVAL).await;
+        tokio::select! {
+            Ok(()) = members.changed(), if !was_removed => {}
+            () = sleep(RECORD_INTERVAL) => {}
+        }
     }
     let cause = node.upgrade().and_then(|node| node.stop_cause());
     if matches!(cause.as_deref(), Some(Error::Removed)) {
@@ -600,6 +645,13 @@ fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
     if status.raft.conf_state.get_voters().contains(&id) {
         record.voter_id = id;
     }
+    let is_shared = status
+        .raft
+        .conf_state
+        .get_voters()
+        .iter()
+        .any(|voter| *voter != id);
+    record.shared_at = is_shared.then_some(status.raft.applied);
     membership
         .nodes
         .iter()

@@ -7,9 +7,8 @@ use std::time::Duration;
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
 use raft_rocks_testkit::{DEADLINE, until};
 
-use crate::hosts::{
-    COMMANDS, Journal, LOGGED, TestHost, damage_database, damage_entry, start_hosts,
-};
+use crate::hosts::{COMMANDS, LOGGED, TestHost, damage_database, damage_entry, start_hosts};
+use crate::starts::{start, with_store};
 
 pub const REPLACED: u64 = 1_000_000_000;
 pub const THREE: &[u64] = &[1, 2, 3];
@@ -307,17 +306,22 @@ async fn group_without_other_members_can_be_given_up_after_the_loss_of_its_store
     host.stop().await;
     fs::remove_dir_all(host.dir.path().join("store")).unwrap();
     let origin = host.groups.remove(&1).unwrap();
+    with_store(&host.host, host.dir.path(), async |store| {
+        let refused = start(store, 1, origin.clone()).await.map(drop).unwrap_err();
+        assert!(
+            matches!(refused, RecoveryError::OnlyReplicaLost { group: 1, .. }),
+            "{refused}"
+        );
+        store.destroy(1, |_| Ok(())).await.unwrap();
+    })
+    .await;
     host.start();
     host.assert_complete(REPLACED + 1).await;
-    let store = host.store();
-    let start = || store.start(1, Journal(Vec::new()), Default::default(), origin.clone());
-    let refused = start().await.map(drop).unwrap_err();
-    assert!(
-        matches!(refused, RecoveryError::OnlyReplicaLost { group: 1, .. }),
-        "{refused}"
-    );
-    store.destroy(1, |_| Ok(())).await.unwrap();
-    start().await.unwrap().shutdown().await;
+    start(&host.store(), 1, origin)
+        .await
+        .unwrap()
+        .shutdown()
+        .await;
 }
 
 /// The option was accepted, although the remedies know only the default directory.

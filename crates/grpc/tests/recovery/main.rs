@@ -14,4 +14,5 @@ mod own_storage;
 mod processes;
 mod remedies;
 mod removals;
+mod returns;
 mod starts;

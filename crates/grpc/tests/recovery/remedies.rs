@@ -55,7 +55,7 @@ async fn host_with_a_damaged_record_and_no_store_joins_after_its_deletion() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replaced_store_is_deleted_to_copy_the_data() {
+async fn replaced_store_is_moved_away_to_copy_the_data() {
     let [_first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
     let [store, old] = ["store", "old"].map(|name| third.dir.path().join(name));
     third.options.is_enabled = false;
@@ -68,8 +68,8 @@ async fn replaced_store_is_deleted_to_copy_the_data() {
     fs::rename(&old, &store).unwrap();
     third.start();
     let failure = third.failure().await.to_string();
-    assert!(failure.contains("delete the store"), "{failure}");
-    fs::remove_dir_all(&store).unwrap();
+    assert!(failure.contains("move the store away"), "{failure}");
+    fs::rename(&store, &old).unwrap();
     third.start();
     third.assert_complete(2 * REPLACED + 3).await;
 }

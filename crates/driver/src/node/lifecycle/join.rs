@@ -29,6 +29,16 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// [`Durability::Own`](crate::Durability::Own). The leader's snapshot replaces data in the store, and reads are
     /// [dropped](RequestError::Dropped) until then.
     pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
+        self.join_cluster(Vec::new(), seeds, join).await
+    }
+
+    /// Joins only the cluster with this id, or any if the id is empty.
+    pub(crate) async fn join_cluster(
+        self,
+        cluster_id: Vec<u8>,
+        seeds: Vec<String>,
+        join: JoinOptions,
+    ) -> Result<Node<M>, StartError> {
         let host = self.host().clone();
         let pool = &host.0.snapshot_pool;
         let (builder, node) = pool
@@ -37,7 +47,10 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         let Some(node) = node else {
             return pool.run(move || builder.open()).await?;
         };
-        let identity = builder.place.request_to_join(&seeds, node, &join).await;
+        let identity = builder
+            .place
+            .request_to_join(&cluster_id, &seeds, node, &join)
+            .await;
         // A failure may close the store, which blocks too.
         pool.run(move || builder.start_as(identity?)).await?
     }
@@ -55,6 +68,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 impl Registration {
     async fn request_to_join(
         &self,
+        cluster_id: &[u8],
         seeds: &[String],
         mut node: NodeInfo,
         join: &JoinOptions,
@@ -80,7 +94,7 @@ impl Registration {
         let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
         for seed in seeds.iter().cycle().take_while(has_time) {
             let address = leader.take().unwrap_or_else(|| seed.clone());
-            match self.ask(address, &node).await? {
+            match self.ask(cluster_id, address, &node).await? {
                 Ok(Response::Joined { id, membership }) => {
                     return Ok(Identity {
                         node_id: id,
@@ -129,12 +143,18 @@ impl Registration {
     /// Sends one request, and returns a success or the latest error. A slow response may belong to an earlier
     /// request: it counts, or a cluster farther away than the timeout could never be joined.
     /// Fails if the start was halted.
-    async fn ask(&self, address: String, node: &NodeInfo) -> Result<RequestResult, Error> {
+    async fn ask(
+        &self,
+        cluster_id: &[u8],
+        address: String,
+        node: &NodeInfo,
+    ) -> Result<RequestResult, Error> {
         let (host, mailbox) = (&self.host, &self.mailbox);
         if mailbox.is_closed() {
             return Err(Error::ShutDown);
         }
         let identity = Identity {
+            cluster_id: cluster_id.to_vec(),
             store_id: node.store_id.clone(),
             ..Identity::default()
         };
