@@ -170,8 +170,8 @@ impl RaftMachineStorage {
             // raft-rs asks again with each heartbeat.
             if self.group.warned.lock().insert(to, stored) != Some(stored) {
                 log::warn!(
-                    "group {}: node {to} needs a snapshot at index {index} or later whose configuration \
-                     names it, the stored one is at {stored}, and no producer is registered; create a snapshot",
+                    "group {}: node {to} waits for a snapshot at index {index} or later whose configuration \
+                     names it; the stored one is at {stored}; create a snapshot, unless a driver is making one",
                     self.group_id(),
                 );
             }
