@@ -84,7 +84,7 @@ fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usiz
     let mut lost = Vec::new();
     for begin in records(&manifest) {
         for cut in [begin, begin + 9] {
-            let copied = tempfile::tempdir().unwrap();
+            let copied = raft_rocks_testkit::scratch().unwrap();
             copy_store(dir, copied.path());
             std::fs::write(manifest_of(copied.path()), &manifest[..cut]).unwrap();
             let found = RaftMachineStorage::open(copied.path(), options.clone());

@@ -96,7 +96,7 @@ impl Crashed {
     /// Opens a copy and returns its term.
     fn term_with(&self, log: &[u8]) -> Result<u64> {
         fs::write(&self.log, log).unwrap();
-        let copied = tempfile::tempdir().unwrap();
+        let copied = raft_rocks_testkit::scratch().unwrap();
         copy_store(self.dir.path(), copied.path());
         let open = || RaftMachineStorage::open(copied.path(), options(self.recycle_wal));
         let storage = open()?;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{Node, store_options};
-use raft_rocks_testkit::{Member, Nodes, free_address, until};
+use raft_rocks_testkit::{Member, Nodes, free_address, small_files, until};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::instance::Instance;
@@ -93,6 +93,9 @@ impl Cluster {
         config.tick_ms = 30;
         let mut settings = Settings::load(config).expect("valid options");
         settings.limits.request_timeout = std::time::Duration::from_secs(20);
+        // The directories are in memory, where preallocation is slow. Servers in processes have the default sizes.
+        settings.store.reserve_bytes = 1 << 20;
+        settings.store.memtable_bytes = small_files().memtable_bytes;
         (self.configure)(&mut settings);
         settings
     }

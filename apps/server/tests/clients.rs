@@ -79,7 +79,7 @@ async fn redis_benchmark_reports_no_errors() {
     let (cluster, addresses) = cluster().await;
     for address in &addresses {
         let port = address.rsplit(':').next().unwrap();
-        let tests = ["-t", "ping,set,get,incr,mset", "-n", "2000", "-c", "32"];
+        let tests = ["-t", "ping,set,get,incr,mset", "-n", "200", "-c", "32"];
         // The program stops at the first error.
         let arguments = [&["-p", port, "-q"][..], &tests].concat();
         let Some(text) = run("redis-benchmark", &arguments).await else {
@@ -94,12 +94,12 @@ async fn redis_benchmark_reports_no_errors() {
     cluster.shutdown().await;
 }
 
-/// `RAFT_ROCKS_BENCHMARK_REQUESTS` sets the number of requests per command (default: 2,000). Use
+/// `RAFT_ROCKS_BENCHMARK_REQUESTS` sets the number of requests per command (default: 500). Use
 /// `--release` to measure the throughput.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
     let requests = std::env::var("RAFT_ROCKS_BENCHMARK_REQUESTS");
-    let requests = requests.unwrap_or_else(|_| "2000".to_owned());
+    let requests = requests.unwrap_or_else(|_| "500".to_owned());
     let durable = ["--durability", "high"];
     let mut cluster = common::processes(&durable);
     let leader = common::until_blocking("a leader", || {

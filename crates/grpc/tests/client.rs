@@ -76,7 +76,14 @@ async fn client_follows_redirect_and_retries_without_leader() {
     })
     .await;
     let mut client = client.with_timeout(Duration::from_millis(300));
-    let refused = client.propose("x", None).await.unwrap_err();
+    let deadline = std::time::Instant::now() + common::DEADLINE;
+    let refused = loop {
+        match client.propose("x", None).await.unwrap_err() {
+            // On a busy machine, the timeout can fall into the last attempt.
+            ClientError::Timeout { .. } if std::time::Instant::now() < deadline => {}
+            refused => break refused,
+        }
+    };
     assert!(refused.is_retryable(), "{refused}");
     // The leader returns while the client retries.
     let mut client = client.with_timeout(common::DEADLINE);

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use raft_rocks::{FsyncPolicy, RaftStore, StoreOptions};
 
 use crate::common::{copy_live, copy_store, wal_files};
+use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::scratch;
 
-/// Longer logs are sampled evenly.
-const STATES_MAX: usize = 200;
+/// Longer logs are sampled evenly. `RAFT_ROCKS_CRASH_STATES` replaces this number.
+const STATES_MAX: usize = 40;
 
 /// Runs `before`, syncs it, and runs `writes` without syncs. Calls `check` with a copy of the store
 /// for each state that a crash can leave. Half of them include the new snapshot files, which may
@@ -34,7 +35,7 @@ pub fn each(
     let (from, log) = written(old.path(), new.path());
     let bytes = std::fs::read(new.path().join(&log)).unwrap();
     assert!(from < bytes.len(), "nothing was written");
-    let step = (bytes.len() - from).div_ceil(STATES_MAX);
+    let step = (bytes.len() - from).div_ceil(var("RAFT_ROCKS_CRASH_STATES").unwrap_or(STATES_MAX));
     let mut ends: Vec<usize> = (from..bytes.len()).step_by(step).collect();
     ends.push(bytes.len());
     for end in ends {

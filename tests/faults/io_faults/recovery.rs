@@ -12,8 +12,10 @@ use crate::io_shim::{Case, Fault, Point, Shim, cases};
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::scratch;
 
-/// The number of crashes to recover from.
-const STATES: usize = 20;
+/// Returns the number of crashes to recover from.
+fn crashes_wanted() -> usize {
+    (points_wanted(usize::MAX) / 2).clamp(1, 20)
+}
 
 /// A crash, and the form in which it leaves the store.
 struct Crash {
@@ -43,8 +45,8 @@ impl Crash {
 
 /// Returns crashes at as many kinds of points as possible, in all forms.
 fn crashes(points: Vec<Point>, random: &mut fastrand::Rng) -> Vec<Crash> {
-    let chosen = sample(points, 2 * STATES, random).into_iter();
-    let chosen = chosen.take(STATES).enumerate();
+    let chosen = sample(points, 2 * crashes_wanted(), random).into_iter();
+    let chosen = chosen.take(crashes_wanted()).enumerate();
     let crash = |(n, point): (usize, Point)| Crash {
         case: Case {
             fault: if point.writes() {
@@ -144,7 +146,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     let bases: Vec<Base> = bases.collect();
     let (mut points, mut tries) = (0, Vec::new());
     for base in &bases {
-        let wanted = points_wanted(usize::MAX).div_ceil(STATES);
+        let wanted = points_wanted(usize::MAX).div_ceil(crashes_wanted());
         let chosen = match var::<Case>("RAFT_ROCKS_IO_CASE") {
             Some(case) => vec![case],
             None => {

@@ -74,9 +74,8 @@ pub fn prepare<S: LogStore, M: StateMachine>(
 
 /// Returns the options of a store for tests that do not depend on syncs.
 pub fn unsynced() -> StoreOptions {
-    let mut options = StoreOptions::default();
+    let mut options = raft_rocks_testkit::small_files();
     options.fsync = FsyncPolicy::Never;
-    options.reserve_bytes = 0;
     options.column_families = vec![FAMILY.to_owned()];
     store_options(options)
 }

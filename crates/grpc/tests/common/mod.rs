@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage};
 use raft_rocks_driver::{
     Builder, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, store_options,
 };
@@ -106,9 +106,8 @@ impl Cluster {
         let address = address.unwrap_or_else(|| free_address().parse().unwrap());
         let listener = TcpListener::bind(address).await.unwrap();
         self.addresses.insert(id, listener.local_addr().unwrap());
-        let mut options = StoreOptions::default();
+        let mut options = raft_rocks_testkit::small_files();
         options.fsync = FsyncPolicy::Never;
-        options.reserve_bytes = 0;
         let dir = self.nodes.dir(id);
         let store = RaftMachineStorage::open(dir, store_options(options)).unwrap();
         let transport = GrpcTransport::new(TransportOptions::default(), self.tls(id)).unwrap();
