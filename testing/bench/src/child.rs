@@ -150,6 +150,7 @@ pub fn run(task: &Task) -> Result<()> {
         // Preallocated files are neither part of the log nor written for it.
         prefill: false,
         file_bytes: task.file_bytes,
+        live_bytes: 0,
     };
     let open = || contenders::open(store, &task.dir, setup);
     let measurement = match task.kind {

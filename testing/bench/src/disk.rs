@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -178,6 +178,25 @@ pub fn touch_memory(ram_dir: &Path, bytes: u64) -> Result<()> {
 /// become dirty.
 pub fn bytes_written() -> Result<u64> {
     io_counter("write_bytes:")
+}
+
+/// Returns the bytes that this process has written, also to a file system in RAM.
+pub fn bytes_passed_to_write() -> Result<u64> {
+    io_counter("wchar:")
+}
+
+/// Returns the allocated size of all files in a directory, without those that are deleted meanwhile.
+pub fn bytes_used(dir: &Path) -> u64 {
+    let size = |file: fs::DirEntry| match file.metadata() {
+        Ok(found) if found.is_dir() => bytes_used(&file.path()),
+        found => found.map_or(0, |found| found.blocks() * 512),
+    };
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(size)
+        .sum()
 }
 
 /// Returns the bytes that this process has read, also from the page cache.

@@ -24,6 +24,7 @@ mod report;
 mod scenarios;
 mod settings;
 mod soak;
+mod steady;
 mod targets;
 
 use std::process::ExitCode;
@@ -59,6 +60,11 @@ enum Command {
     Hosts(HostsArgs),
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
     Soak(SoakArgs),
+    /// Compares storage engines, or builds of this one, under a steady load and at their start
+    Steady(steady::SteadyArgs),
+    /// Runs one contender of `steady` once
+    #[command(hide = true)]
+    SteadyRun(steady::RunArgs),
     /// Runs one measurement that needs its own process, and prints the result as JSON
     #[command(hide = true)]
     Child(child::Task),
@@ -75,6 +81,8 @@ fn main() -> ExitCode {
         Command::Hosts(args) => hosts::run(&args),
         Command::Host(args) => hosts::serve(&args),
         Command::Soak(args) => soak::run(&args),
+        Command::Steady(args) => steady::compare(&args),
+        Command::SteadyRun(args) => steady::run(&args),
         Command::Child(task) => child::run(&task),
     };
     match result {

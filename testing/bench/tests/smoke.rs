@@ -230,3 +230,46 @@ fn soak_and_groups_run_on_a_minimal_load() {
     }
     assert!(dir.path().join("target/bench/soak.svg").exists());
 }
+
+#[test]
+fn steady_reports_each_load_for_each_build() {
+    let (dir, program) = (new_dir(), env!("CARGO_BIN_EXE_raft-rocks-bench"));
+    for (load, row, columns) in [
+        ("paced --live-mib 1", "p99.9", 3),
+        (
+            "paced --live-mib 1 --snapshot-mib 1 --system raft-rocks",
+            "snapshot",
+            2,
+        ),
+        (
+            "sliding --live-mib 1 --groups 20 --uneven",
+            "written per byte",
+            3,
+        ),
+        ("first-writes --appends 3", "maximum", 3),
+        ("killed --written-mib 1", "first durable append", 3),
+    ] {
+        let mut command = Command::new(program);
+        command.args([
+            "steady",
+            "--runs=1",
+            "--pause-ms=0",
+            "--other-build",
+            program,
+        ]);
+        let output = command
+            .args(load.split(' '))
+            .current_dir(&dir)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let table = String::from_utf8(output.stdout).unwrap();
+        let cells = table
+            .lines()
+            .find(|line| line.contains(row))
+            .unwrap()
+            .split('|');
+        let figures = cells.filter(|cell| cell.trim().parse::<f64>().is_ok());
+        assert_eq!(figures.count(), columns, "{table}");
+    }
+}

@@ -17,6 +17,21 @@ pub struct Setup {
     pub prefill: bool,
     /// Size of reused and preallocated files.
     pub file_bytes: u64,
+    /// Size of the entries that sliding logs keep, or 0.
+    pub live_bytes: u64,
+}
+
+impl Default for Setup {
+    /// One group with synced appends.
+    fn default() -> Self {
+        Setup {
+            groups: 1,
+            synced: true,
+            prefill: false,
+            file_bytes: 64 << 20,
+            live_bytes: 0,
+        }
+    }
 }
 
 /// Called when a submitted append is durable or has failed.
@@ -69,6 +84,11 @@ pub trait Contender: Send + Sync {
     /// Frees the space of deleted entries, if the store does not do that by itself.
     fn purge(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Writes a durable snapshot file of group 0, and discards it.
+    fn write_snapshot(&self, _chunks: &mut dyn Iterator<Item = &[u8]>) -> Result<()> {
+        bail!("this contender stores no snapshots; choose another with --system")
     }
 
     /// Reads the entries `[low, high)`.

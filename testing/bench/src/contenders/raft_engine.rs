@@ -42,8 +42,8 @@ pub fn open(dir: &Path, setup: Setup) -> Result<Engine> {
         // Half the default: a run should write only into reused files, which must exist before.
         target_file_size: file,
         // With the default of 10 GB a run would never reuse a file. This leaves room for the
-        // longest log.
-        purge_threshold: ReadableSize(4 * setup.file_bytes),
+        // longest log, and for a quarter more than sliding logs keep.
+        purge_threshold: ReadableSize((4 * setup.file_bytes).max(setup.live_bytes / 4 * 5)),
         enable_log_recycle: true,
         // Syncs of preallocated files write no metadata. Disabled where the open is measured, which
         // would include the allocation.

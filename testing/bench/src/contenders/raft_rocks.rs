@@ -1,5 +1,6 @@
 //! This project with its default options.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -106,6 +107,17 @@ impl Contender for RaftRocks {
 
     fn compact(&self, group: u64, first: u64) -> Result<()> {
         Ok(self.group(group)?.compact(first)?)
+    }
+
+    fn write_snapshot(&self, chunks: &mut dyn Iterator<Item = &[u8]>) -> Result<()> {
+        let mut file = self
+            .group(0)?
+            .stage_snapshot(1, 1, &(vec![1], vec![]).into())?;
+        for chunk in chunks {
+            file.write_all(chunk)?;
+        }
+        file.finish()?;
+        Ok(())
     }
 
     fn fetch(&self, group: u64, low: u64, high: u64) -> Result<Vec<Entry>> {

@@ -31,6 +31,7 @@ pub fn kept(run: &mut Run, scenario: &Scenario, groups: u64, bytes: usize) -> Re
         synced: false,
         prefill: false,
         file_bytes: run.settings.file_bytes,
+        live_bytes: 0,
     };
     for system in scenario.participants(&run.systems) {
         let (store, dir) = (

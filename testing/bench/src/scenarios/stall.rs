@@ -35,6 +35,7 @@ pub fn stall(run: &mut Run, scenario: &Scenario) -> Result<()> {
             synced: true,
             prefill: true,
             file_bytes: run.settings.file_bytes,
+            live_bytes: 0,
         };
         let contender = contenders::open(store, dir.path(), setup)?;
         let samples = append_and_compact(&*contender, &run.noise, run.settings.stall)?;

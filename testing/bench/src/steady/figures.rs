@@ -1,0 +1,97 @@
+//! The results of runs, and their table.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::harness::percentile;
+
+/// The named results of one run, in the order of the table.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Figures(Vec<(String, f64)>);
+
+impl Figures {
+    pub fn add(&mut self, name: &str, value: f64) {
+        self.0.push((name.to_owned(), value));
+    }
+
+    /// Adds percentiles by nearest rank, and the maximum.
+    pub fn add_latencies(&mut self, mut latencies: Vec<Duration>) {
+        latencies.sort_unstable();
+        for (name, per_mille) in [
+            ("p50", 500),
+            ("p99", 990),
+            ("p99.9", 999),
+            ("maximum", 1000),
+        ] {
+            let rank = (latencies.len() * per_mille)
+                .div_ceil(1000)
+                .saturating_sub(1);
+            if let Some(latency) = latencies.get(rank) {
+                self.add(&format!("{name}, ms"), latency.as_secs_f64() * 1e3);
+            }
+        }
+    }
+}
+
+/// Returns a Markdown table with a row for each figure, and a column for each contender.
+pub fn table(columns: &[(String, Vec<Figures>)]) -> String {
+    let names: Vec<_> = columns.iter().map(|(name, _)| name.as_str()).collect();
+    let mut text = format!(
+        "| | {} |\n|---|{}\n",
+        names.join(" | "),
+        "---|".repeat(names.len())
+    );
+    let first = columns.first().and_then(|(_, runs)| runs.first());
+    for (name, _) in first.iter().flat_map(|run| &run.0) {
+        let cells: Vec<_> = columns.iter().map(|(_, runs)| cell(name, runs)).collect();
+        text += &format!("| {name} | {} |\n", cells.join(" | "));
+    }
+    text
+}
+
+fn cell(name: &str, runs: &[Figures]) -> String {
+    let figures = runs
+        .iter()
+        .flat_map(|run| &run.0)
+        .filter(|(other, _)| other == name);
+    let mut values: Vec<f64> = figures.map(|(_, value)| *value).collect();
+    values.sort_unstable_by(f64::total_cmp);
+    let [low, median, high] = [0, 50, 100].map(|percent| percentile(&values, percent));
+    let digits = [100.0, 10.0, 1.0]
+        .iter()
+        .filter(|limit| median < **limit)
+        .count();
+    match values.len() {
+        0 => String::new(),
+        1 => format!("{median:.digits$}"),
+        _ => format!("{median:.digits$} ({low:.digits$} to {high:.digits$})"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_has_median_and_range_of_each_percentile() {
+        let run = |factor: u64| {
+            let mut figures = Figures::default();
+            figures.add_latencies(
+                (1..=1000)
+                    .rev()
+                    .map(|ms| Duration::from_millis(ms * factor))
+                    .collect(),
+            );
+            figures
+        };
+        let text = table(&[
+            ("a".to_owned(), [9, 1, 2].map(run).into()),
+            ("b".to_owned(), vec![run(1)]),
+        ]);
+        assert!(
+            text.contains("| p99.9, ms | 1998 (999 to 8991) | 999 |\n"),
+            "{text}"
+        );
+    }
+}
