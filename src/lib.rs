@@ -162,10 +162,10 @@ pub use crate::format::messages::RaftMessage;
 pub use crate::format::{keys, record};
 pub use crate::log::group_commit::queue::{Backlog, CommitStats};
 pub use crate::log::scrub::ScrubStatus;
-pub use crate::rocks::db::Counters;
-pub use crate::rocks::db::damage::TableDamage;
+pub use crate::rocks::db::health::TableDamage;
+pub use crate::rocks::db::health::scrub::ScrubPosition;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
-pub use crate::rocks::db::scrub::ScrubPosition;
+pub use crate::rocks::db::wal::Counters;
 pub use config::{
     DamageCallback, DamageReport, FsyncPolicy, STATE_COLUMN_FAMILY, SnapshotPayload, StoreOptions,
     SyncMarkerPolicy, VerifyOnOpen,

@@ -38,8 +38,9 @@ use crate::log::recovery;
 use crate::log::scrub::Scrubber;
 use crate::log::watchdog::Watchdog;
 use crate::rocks::build_warnings;
+use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::db::{Counters, Db};
+use crate::rocks::db::wal::Counters;
 
 pub use self::builder::Batch;
 
@@ -79,8 +80,8 @@ struct Group {
 
 impl RaftStore {
     fn start(db: Db, snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
-        build_warnings::log_once(db.path());
-        let known = db.groups()?;
+        build_warnings::log_once(db.families.path());
+        let known = db.tables.groups()?;
         let is_absent = |group| recovery::check_absent(&db, group).is_ok();
         snapshots.load(|group, _| known.binary_search(&group).is_err() && is_absent(group))?;
         let db = Arc::new(db);
@@ -140,7 +141,7 @@ impl RaftStore {
     /// # Errors
     /// [`Error::Rocks`]: reading failed.
     pub fn groups(&self) -> Result<Vec<u64>> {
-        self.inner.db.groups()
+        self.inner.db.tables.groups()
     }
 
     /// Makes all earlier writes durable, under every fsync policy.
@@ -157,7 +158,7 @@ impl RaftStore {
     /// A failed write or sync poisons the store. So does the deletion, move or replacement of its directory, which a
     /// thread notices within a second, also without writes.
     pub fn failure(&self) -> Option<Error> {
-        self.inner.db.check_poison().err()
+        self.inner.db.wal.check_poison().err()
     }
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
@@ -173,7 +174,7 @@ impl RaftStore {
         // The sync counts as a write.
         let synced_writes = self.commit_stats().writes + 1;
         self.sync()?;
-        self.inner.db.check_presence()?;
+        self.inner.db.wal.check_presence()?;
         let inner = self.inner;
         let lock = inner.snapshots.lock_handle();
         let handles = Arc::strong_count(&inner) - 1;
@@ -214,7 +215,7 @@ impl RaftStore {
     /// Returns the database itself, for tests that damage or flush it.
     #[cfg(feature = "tools")]
     pub fn raw_database(&self) -> &crate::rocks::db::Database {
-        self.inner.db.rocks()
+        self.inner.db.families.rocks()
     }
 
     /// Returns the submitted writes of all groups that are not acknowledged yet. A driver that
@@ -235,7 +236,7 @@ impl RaftStore {
 
     /// Returns RocksDB's own counters; `None` unless [`StoreOptions::statistics`] is on.
     pub fn counters(&self) -> Option<Counters> {
-        self.inner.db.counters()
+        self.inner.db.wal.counters()
     }
 }
 
@@ -447,7 +448,7 @@ impl RaftMachineStorage {
     /// snapshot and no producer is registered. Nothing was written.
     pub fn compact(&self, to: u64) -> Result<()> {
         self.batch().compact(to).write_beside()?;
-        self.store.inner.db.refill_reserves();
+        self.store.inner.db.space.refill_reserves();
         Ok(())
     }
 
@@ -753,8 +754,8 @@ mod tests {
         group.create_snapshot(1, &voters, &data).unwrap();
         drop((group, store));
         let mut db = Db::open(dir, &options).unwrap();
-        db.load_states().unwrap();
-        db.break_sync_marker(dir);
+        db.tables.load_states().unwrap();
+        db.wal.break_sync_marker(dir);
         let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
         RaftStore::start(db, snapshots, options).unwrap()
     }

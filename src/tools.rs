@@ -90,7 +90,7 @@ impl View {
         let mut view = view::View::open(dir, scratch)?;
         if let (None, Some(db)) = (&view.refusal, &view.db) {
             // The last check of an open.
-            view.refusal = db.groups().err();
+            view.refusal = db.tables.groups().err();
         }
         Ok(View {
             view,
@@ -118,7 +118,14 @@ impl View {
 
     /// Returns the last sequence number of the data that is read.
     pub fn sequence(&self) -> Option<u64> {
-        Some(self.view.db.as_ref()?.rocks().latest_sequence_number())
+        Some(
+            self.view
+                .db
+                .as_ref()?
+                .families
+                .rocks()
+                .latest_sequence_number(),
+        )
     }
 
     /// Returns the names of the column families.
@@ -162,7 +169,7 @@ impl View {
     pub fn groups(&self) -> Result<Vec<u64>> {
         // The states may be readable in a store whose other tables are not, and which no repair of a group helps.
         self.get(crate::format::keys::FORMAT)?;
-        self.db()?.groups_with_any_record()
+        self.db()?.tables.groups_with_any_record()
     }
 
     /// Returns the bytes of a record.
@@ -170,7 +177,7 @@ impl View {
     /// # Errors
     /// As [`View::groups`].
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.db()?.get(key)
+        self.db()?.tables.get(key)
     }
 
     /// Visits the records in `[low, high)` in order until `visit` breaks.
@@ -183,7 +190,7 @@ impl View {
         high: &[u8],
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        self.db()?.scan_with_states(low, high, visit)
+        self.db()?.tables.scan_with_states(low, high, visit)
     }
 
     /// Checks a group and its snapshot file.
@@ -232,7 +239,7 @@ impl View {
     /// # Errors
     /// As [`View::groups`].
     pub fn check_tables(&self, family: &str) -> Result<()> {
-        self.db()?.scrub_family(family)
+        self.db()?.health.scrub_family(family)
     }
 
     /// Checks the complete file of a snapshot, if the snapshot has one.
@@ -407,7 +414,7 @@ impl Editor {
     /// # Errors
     /// As [`View::groups`].
     pub fn groups(&self) -> Result<Vec<u64>> {
-        self.db.groups_with_any_record()
+        self.db.tables.groups_with_any_record()
     }
 
     /// Returns whether a group has ever had an entry or a snapshot.
@@ -485,13 +492,15 @@ impl Editor {
         let mut staged = BatchEncoder::default();
         for change in changes {
             match change {
-                Change::Put(key, value) => self.db.put(&mut staged, key, value)?,
-                Change::Delete(key) => self.db.delete(&mut staged, key)?,
-                Change::DeleteRange(low, high) => self.db.delete_range(&mut staged, low, high)?,
+                Change::Put(key, value) => self.db.tables.put(&mut staged, key, value)?,
+                Change::Delete(key) => self.db.tables.delete(&mut staged, key)?,
+                Change::DeleteRange(low, high) => {
+                    self.db.tables.delete_range(&mut staged, low, high)?
+                }
             }
         }
         self.db.write(&[staged.finish()])?;
-        self.db.sync()
+        self.db.wal.sync()
     }
 }
 
@@ -591,7 +600,7 @@ pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
         // Checks the backup with its own sync marker, which the new identity replaces.
         let db = salvage::open(partial, lock)?;
         let snapshots = snapshots_of(partial, None);
-        for group in db.groups_with_any_record()? {
+        for group in db.tables.groups_with_any_record()? {
             recovery::load(&db, &snapshots, group, Depth::Full)?;
         }
         drop(db);

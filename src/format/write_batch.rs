@@ -92,6 +92,7 @@ pub(crate) struct BatchEncoder {
     bytes: Vec<u8>,
     count: u32,
     has_deletions: bool,
+    range_deletions: u32,
     states: StateChanges,
 }
 
@@ -111,6 +112,7 @@ impl BatchEncoder {
             bytes,
             count: 0,
             has_deletions: false,
+            range_deletions: 0,
             states: SmallVec::new(),
         }
     }
@@ -150,6 +152,12 @@ impl BatchEncoder {
         }
     }
 
+    /// Adds an encoded batch that deletes one range of raft records.
+    pub(crate) fn append_range_deletion(&mut self, batch: &[u8]) {
+        self.range_deletions += 1;
+        self.append_deletion(batch);
+    }
+
     /// Adds an encoded batch that deletes raft records.
     pub(crate) fn append_deletion(&mut self, batch: &[u8]) {
         self.has_deletions = true;
@@ -172,6 +180,7 @@ impl BatchEncoder {
             bytes,
             capacity,
             has_deletions: self.has_deletions,
+            range_deletions: self.range_deletions,
             states: self.states,
         }
     }
@@ -184,6 +193,8 @@ pub(crate) struct EncodedBatch {
     capacity: usize,
     /// Whether the batch deletes raft records.
     pub has_deletions: bool,
+    /// The number of its deletions that cover a range.
+    pub range_deletions: u32,
     states: StateChanges,
 }
 
@@ -224,6 +235,7 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
         joined.states.extend(batch.states.iter().map(shifted));
         joined.append(&batch.bytes);
         joined.has_deletions |= batch.has_deletions;
+        joined.range_deletions += batch.range_deletions;
     }
     joined.finish()
 }

@@ -29,8 +29,9 @@ use crate::format::write_batch::{BatchEncoder, EncodedBatch};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
-use crate::rocks::db::application::ApplicationPut;
-use crate::rocks::db::{Db, check_len};
+use crate::rocks::db::Db;
+use crate::rocks::db::tables::application::ApplicationPut;
+use crate::rocks::db::tables::check_len;
 use crate::rocks::format_record::random_id;
 
 /// The longest tail, in entries, that is deleted entry by entry: a range tombstone slows down every
@@ -468,6 +469,7 @@ impl Draft<'_> {
             metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
         }
         self.db
+            .tables
             .put_application(&mut self.changes, &rest.application)
     }
 
@@ -502,7 +504,9 @@ impl Draft<'_> {
             keys::entry_buf(self.group, 0),
             keys::entries_end(self.group),
         );
-        self.db.delete_range(&mut self.changes, &low, &high)?;
+        self.db
+            .tables
+            .delete_range(&mut self.changes, &low, &high)?;
         let next = &mut self.next;
         next.terms = crate::log::term_index::TermIndex::new(record.index, record.term);
         if record.term > next.hard_state.term {
@@ -546,7 +550,10 @@ impl Draft<'_> {
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
-        let mut key = self.db.put_key(&keys::entry_buf(self.group, first.index));
+        let mut key = self
+            .db
+            .tables
+            .put_key(&keys::entry_buf(self.group, first.index));
         let mut places = Places::with_capacity(entries.len());
         let (mut last, mut last_term) = (first.index - 1, self.next.terms.last_term());
         for entry in entries {
@@ -567,7 +574,7 @@ impl Draft<'_> {
                 self.next.unapplied_changes.push(entry.index);
             }
             key.set_index(entry.index);
-            let compressed = self.db.compress(entry);
+            let compressed = self.db.tables.compress(entry);
             self.has_compressed |= compressed.is_some();
             let compressed = compressed.as_deref();
             let encode =
@@ -741,11 +748,11 @@ impl Draft<'_> {
             keys::entry_buf(self.group, indexes.end),
         );
         if indexes.end - indexes.start > one_by_one_max {
-            return self.db.delete_range(&mut self.changes, &low, &high);
+            return self.db.tables.delete_range(&mut self.changes, &low, &high);
         }
         for index in indexes {
             keys::set_index(&mut low, index);
-            self.db.delete(&mut self.changes, &low)?;
+            self.db.tables.delete(&mut self.changes, &low)?;
         }
         Ok(())
     }
@@ -831,6 +838,7 @@ impl MetaWriter<'_> {
         };
         let len = record::meta_len(record);
         self.db
+            .tables
             .put_meta(self.changes, self.group, R::META, len, encode)
     }
 }
@@ -839,6 +847,6 @@ impl MetaWriter<'_> {
 pub(crate) fn stage_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
     let mut changes = BatchEncoder::default();
     let all = keys::group_range(group);
-    db.delete_range(&mut changes, &all.start, &all.end)?;
+    db.tables.delete_range(&mut changes, &all.start, &all.end)?;
     Ok(Arc::new(changes.finish()))
 }

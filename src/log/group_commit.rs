@@ -79,7 +79,7 @@ impl DatabaseJournal {
     /// Turns a panic into an error. The application's logger runs inside the database and may
     /// panic; the thread then holds the writing or syncing role, and all others would hang.
     fn guarded(&self, run: impl FnOnce() -> Result<()>) -> Result<()> {
-        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(self.db.panicked()))
+        catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(self.db.wal.panicked()))
     }
 }
 
@@ -113,7 +113,7 @@ impl Journal for DatabaseJournal {
     fn sync(&self) -> Result<()> {
         self.guarded(|| {
             let start = Instant::now();
-            let synced = self.db.sync();
+            let synced = self.db.wal.sync();
             average(&self.sync_nanos, nanos_since(start));
             metrics::synced(start.elapsed());
             synced
@@ -121,7 +121,7 @@ impl Journal for DatabaseJournal {
     }
 
     fn refusal(&self) -> Error {
-        self.db.poisoned()
+        self.db.wal.poisoned()
     }
 
     fn outlasts_sync(&self, requests: usize) -> bool {

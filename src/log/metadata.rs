@@ -8,7 +8,8 @@ use crate::error::{CorruptionKind, Result};
 use crate::format::keys;
 use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
-use crate::rocks::db::{Db, check_len};
+use crate::rocks::db::Db;
+use crate::rocks::db::tables::check_len;
 
 /// Adds the change of a record to `changes`; `None` deletes it.
 pub(crate) fn stage(
@@ -21,14 +22,16 @@ pub(crate) fn stage(
     let key = keys::metadata(group, name);
     check_len("name", key.len())?;
     match value {
-        Some(value) => db.put(changes, &key, &record::encode_metadata(group, name, value)),
-        None => db.delete(changes, &key),
+        Some(value) => db
+            .tables
+            .put(changes, &key, &record::encode_metadata(group, name, value)),
+        None => db.tables.delete(changes, &key),
     }
 }
 
 /// Returns the verified value of a record.
 pub(crate) fn get(db: &Db, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let bytes = db.get(&keys::metadata(group, name))?;
+    let bytes = db.tables.get(&keys::metadata(group, name))?;
     let value = bytes.map(|bytes| decode(group, name, &bytes).map(<[u8]>::to_vec));
     value.transpose()
 }
@@ -42,7 +45,7 @@ pub(crate) fn scan(
 ) -> Result<()> {
     let range = keys::metadata_range(group, prefix);
     let name_start = range.start.len() - prefix.len();
-    db.scan_metadata(&range, |key, bytes| {
+    db.tables.scan_metadata(&range, |key, bytes| {
         let name = key.get(name_start..).unwrap_or_default();
         visit(name, decode(group, name, bytes)?);
         Ok(ControlFlow::Continue(()))

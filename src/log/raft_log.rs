@@ -242,11 +242,11 @@ impl RaftLog {
         options: &StoreOptions,
     ) -> Result<Self> {
         let was_damaged = snapshots.is_marked_damaged(group);
-        let is_quick = options.opens_quickly() && !was_damaged && !db.are_logs_suspended();
+        let is_quick = options.opens_quickly() && !was_damaged && !db.health.are_logs_suspended();
         let depth = if is_quick { Depth::Quick } else { Depth::Full };
         let state = recovery::load(&db, &snapshots, group, depth)?;
         // After a failed write, RocksDB may show a state that is not on the disk, such as that of a destroyed group.
-        if db.check_poison().is_ok() {
+        if db.wal.check_poison().is_ok() {
             snapshots.remove_of_group(group, file_of(&state));
             if was_damaged {
                 snapshots.unmark_damaged(group);
@@ -318,7 +318,7 @@ impl RaftLog {
             self.sync()?;
         }
         self.check_alive()?;
-        self.db.check_poison()
+        self.db.wal.check_poison()
     }
 
     /// Commits one write atomically, then publishes the new state in memory.
@@ -404,7 +404,11 @@ impl RaftLog {
         // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
         let (sender, receiver) = mpsc::sync_channel(1);
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
-        let outcome = move || receiver.recv().unwrap_or_else(|_| Err(self.db.poisoned()));
+        let outcome = move || {
+            receiver
+                .recv()
+                .unwrap_or_else(|_| Err(self.db.wal.poisoned()))
+        };
         Ok((ticket, outcome))
     }
 
@@ -500,7 +504,7 @@ impl RaftLog {
     #[inline]
     fn stage(&self, keys: &mut Keys, write: &Write<'_>) -> Result<Staged> {
         self.check_alive()?;
-        self.db.check_poison()?;
+        self.db.wal.check_poison()?;
         self.stage_first(keys, write)
     }
 

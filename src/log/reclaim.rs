@@ -14,7 +14,7 @@ use crate::format::keys;
 use crate::log::recovery;
 use crate::rocks::compactions::TableEvents;
 use crate::rocks::db::Db;
-use crate::rocks::db::compaction::TableStats;
+use crate::rocks::db::families::TableStats;
 use crate::thread::spawn;
 
 /// The interval in which the load is measured.
@@ -56,8 +56,10 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
         // An earlier run may have ended before its compactions.
-        db.update_events(|events| (events.deleted, events.flushed) = (true, true));
-        let (stats, is_reclaiming) = (db.table_stats(), Arc::default());
+        db.space
+            .compactions
+            .update_events(|events| (events.deleted, events.flushed) = (true, true));
+        let (stats, is_reclaiming) = (db.families.table_stats(), Arc::default());
         let worker = Worker {
             db: Arc::clone(&db),
             is_reclaiming: Arc::clone(&is_reclaiming),
@@ -82,11 +84,14 @@ impl Reclaimer {
 
 impl Drop for Reclaimer {
     fn drop(&mut self) {
-        self.db.update_events(|events| events.closed = true);
+        self.db
+            .space
+            .compactions
+            .update_events(|events| events.closed = true);
         // Other handles than this one and the thread's may still write.
         let may_cancel = Arc::strong_count(&self.db) <= 2 && !must_finish(&self.db);
         if may_cancel && self.is_reclaiming.load(Ordering::SeqCst) {
-            self.db.cancel_compactions();
+            self.db.space.cancel_compactions();
         }
         if self
             .thread
@@ -100,7 +105,7 @@ impl Drop for Reclaimer {
 
 /// Returns whether the space has to return before a close, because the store recovers from a full disk.
 fn must_finish(db: &Db) -> bool {
-    db.lacks_reserve() || db.defers_compactions()
+    db.space.lacks_reserve() || db.health.defers_compactions()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,25 +127,28 @@ impl Usage {
     /// Counts the keys outside all groups and outside the bounds of their logs as dead.
     fn measure(db: &Db) -> Result<Usage> {
         let all_groups = keys::group_floor(1)..keys::group_range(0).end;
-        let Some(mut dead) = db.table_bytes_in(all_groups) else {
+        let Some(mut dead) = db.families.table_bytes_in(all_groups) else {
             return Usage::scan(db);
         };
-        let bytes_in = |keys| db.table_bytes_in(keys).unwrap_or(0);
-        for group in db.groups()? {
+        let bytes_in = |keys| db.families.table_bytes_in(keys).unwrap_or(0);
+        for group in db.tables.groups()? {
             if let Some(log) = recovery::stored_range(db, group) {
                 dead += bytes_in(keys::entry(group, 0)..keys::entry(group, log.start));
                 dead += bytes_in(keys::entry(group, log.end)..keys::entries_end(group));
             }
             dead = dead.saturating_sub(bytes_in(keys::group_range(group)));
         }
-        let live = db.table_stats().bytes.saturating_sub(dead);
+        let live = db.families.table_stats().bytes.saturating_sub(dead);
         Ok(Usage { live, dead })
     }
 
     /// Reads the live records instead. Those in the memtable count too, so dead bytes up to its size can
     /// stay unnoticed until the next flush.
     fn scan(db: &Db) -> Result<Usage> {
-        let (live, all) = (db.scan_live_bytes(b"", None)?, db.table_stats().bytes);
+        let (live, all) = (
+            db.scan_live_bytes(b"", None)?,
+            db.families.table_stats().bytes,
+        );
         Ok(Usage {
             live: live.min(all),
             dead: all.saturating_sub(live),
@@ -198,30 +206,40 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         let (mut events, mut timeout) = (TableEvents::default(), TICK);
-        while !events.closed && self.db.check_poison().is_ok() {
-            events = self.db.wait_for_events(events, timeout);
+        while !events.closed && self.db.wal.check_poison().is_ok() {
+            events = self.db.space.compactions.wait_for_events(events, timeout);
             if events.flushed && self.merges.is_over() {
                 events.flushed = false;
-                self.db.update_events(|events| events.flushed = false);
+                self.db
+                    .space
+                    .compactions
+                    .update_events(|events| events.flushed = false);
                 self.merges.record(self.merge_small_tables());
             }
             // Set before the events are read: a close either sees this, or is seen.
             self.is_reclaiming.store(true, Ordering::SeqCst);
-            events.closed = self.db.wait_for_events(events, Duration::ZERO).closed;
-            let is_urgent =
-                events.deleted && !self.db.are_logs_suspended() && self.db.is_nearly_full();
+            events.closed = self
+                .db
+                .space
+                .compactions
+                .wait_for_events(events, Duration::ZERO)
+                .closed;
+            let is_urgent = events.deleted
+                && !self.db.health.are_logs_suspended()
+                && self.db.space.is_nearly_full();
             if let Some(load) = self.load(is_urgent, events.closed) {
                 self.reclaim(load, &mut events);
             }
             self.is_reclaiming.store(false, Ordering::SeqCst);
             // The space of a deleted table is free only after its last close, and others free space too.
             if self.refills.is_over() && !events.closed {
-                self.refills.record(Ok(self.db.restore_reserves()));
+                self.refills.record(Ok(self.db.space.restore_reserves()));
             }
-            if self.db.defers_compactions() && !events.closed {
-                let tables = self.db.table_stats().new_tables;
+            if self.db.health.defers_compactions() && !events.closed {
+                let tables = self.db.families.table_stats().new_tables;
                 self.new_tables_min = self.new_tables_min.min(tables);
                 self.db
+                    .space
                     .resume_compactions(tables >= self.new_tables_min + DEFERRED_FLUSHES_MAX);
             }
             timeout = if is_urgent { URGENT_TICK } else { TICK };
@@ -230,13 +248,17 @@ impl Worker {
 
     /// Returns whether there were no small tables, or are fewer now.
     fn merge_small_tables(&self) -> Result<bool> {
-        let runs = self.db.small_table_runs()?;
+        let runs = self.db.space.small_table_runs()?;
         if runs.is_empty() {
             return Ok(true);
         }
-        self.db.update_events(|events| events.flushed = true);
-        runs.iter().try_for_each(|run| self.db.rewrite(run))?;
-        Ok(self.db.small_table_runs()?.len() < runs.len())
+        self.db
+            .space
+            .compactions
+            .update_events(|events| events.flushed = true);
+        runs.iter()
+            .try_for_each(|run| self.db.space.rewrite(&self.db.wal, run))?;
+        Ok(self.db.space.small_table_runs()?.len() < runs.len())
     }
 
     /// Returns the load if it is time to consider a compaction.
@@ -253,12 +275,12 @@ impl Worker {
         if now < since + TICK {
             return is_urgent.then_some(Load::Urgent);
         }
-        let stats = self.db.table_stats();
+        let stats = self.db.families.table_stats();
         self.last_tick = (now, stats);
         let written = stats.memtable_bytes.abs_diff(before.memtable_bytes);
         if stats.version == before.version && written <= QUIET_BYTES_MAX {
             Some(Load::Quiet)
-        } else if self.db.is_nearly_full() {
+        } else if self.db.space.is_nearly_full() {
             Some(Load::Urgent)
         } else {
             (!stats.is_compacting && stats.bytes >= BUSY_DEAD_BYTES_MIN).then_some(Load::Busy)
@@ -273,7 +295,10 @@ impl Worker {
             return;
         }
         events.deleted = false;
-        self.db.update_events(|events| events.deleted = false);
+        self.db
+            .space
+            .compactions
+            .update_events(|events| events.deleted = false);
         self.measure();
         // The last attempt may have lacked the space for entries that are deleted now. A close cannot wait.
         if events.closed || self.usage.live < self.live_at_attempt / 4 * 3 {
@@ -282,9 +307,12 @@ impl Worker {
         if is_due(self) {
             let (start, before) = (Instant::now(), self.usage);
             self.live_at_attempt = before.live;
-            let rewritten = self.db.rewrite(&self.db.rewrite_of_logs(before.live));
+            let rewritten = self
+                .db
+                .space
+                .rewrite(&self.db.wal, &self.db.space.rewrite_of_logs(before.live));
             self.next_costly_rewrite = start + start.elapsed() * PAUSE_PER_REWRITE;
-            let has_shrunk = self.db.table_stats().bytes < before.live + before.dead / 2;
+            let has_shrunk = self.db.families.table_stats().bytes < before.live + before.dead / 2;
             if has_shrunk {
                 self.refills = Backoff::default();
             }
@@ -293,20 +321,23 @@ impl Worker {
     }
 
     fn measure(&mut self) {
-        let (start, before) = (Instant::now(), self.db.table_stats());
+        let (start, before) = (Instant::now(), self.db.families.table_stats());
         self.usage = Usage::default();
-        if before.bytes >= DEAD_BYTES_MIN && !self.db.are_logs_suspended() {
+        if before.bytes >= DEAD_BYTES_MIN && !self.db.health.are_logs_suspended() {
             match Usage::measure(&self.db) {
                 Ok(usage) => self.usage = usage,
                 Err(e) => log::warn!("cannot measure the deleted entries: {e}"),
             }
         }
-        let is_consistent = self.db.table_stats().version == before.version;
+        let is_consistent = self.db.families.table_stats().version == before.version;
         if !is_consistent {
             self.usage = Usage::default();
         }
-        if !is_consistent || before.is_flushing || self.db.are_logs_suspended() {
-            self.db.update_events(|events| events.deleted = true);
+        if !is_consistent || before.is_flushing || self.db.health.are_logs_suspended() {
+            self.db
+                .space
+                .compactions
+                .update_events(|events| events.deleted = true);
         }
         self.last_measurement = (Instant::now(), start.elapsed());
     }

@@ -44,7 +44,7 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
         let known = match depth {
             Depth::Full => {
                 // Unlike the scan, this caches the first block, which short logs of many groups share.
-                db.get(&keys::entry(group, before.last() + 1))?;
+                db.tables.get(&keys::entry(group, before.last() + 1))?;
                 before
             }
             Depth::Quick => bisect_terms(db, group, before, applied.min(last.last_index))?,
@@ -149,7 +149,7 @@ fn corrupt(group: u64, meta: Meta, expected: impl Into<String>, found: impl Into
 
 fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
     let key = keys::meta(group, R::META);
-    let Some(bytes) = db.get(&key)? else {
+    let Some(bytes) = db.tables.get(&key)? else {
         return Ok(None);
     };
     let decoded = record::decode_meta(group, &bytes);
@@ -190,12 +190,13 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
         corrupt(group, Meta::FirstIndex, "a record", found)
     };
     for key in Meta::STATES.map(|meta| keys::meta(group, meta)) {
-        if db.get(&key)?.is_some() {
+        if db.tables.get(&key)?.is_some() {
             return Err(missing(&key));
         }
     }
     let all = keys::group_range(group);
-    db.scan(&all.start, Some(&all.end), |key, _| Err(missing(key)))
+    db.tables
+        .scan(&all.start, Some(&all.end), |key, _| Err(missing(key)))
 }
 
 fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> {
@@ -250,7 +251,10 @@ fn scan_log(
     loop {
         let next = keys::entry(group, log.terms.last() + 1);
         let count = last.last_index.saturating_sub(log.terms.last());
-        match db.scan_counted(&next, Some(&end), count, |key, value| log.visit(key, value)) {
+        match db
+            .tables
+            .scan_counted(&next, Some(&end), count, |key, value| log.visit(key, value))
+        {
             Err(e) if is_unreadable(&e) && log.terms.last() < last.last_index => {
                 log.push(Err(e))?;
             }
@@ -326,7 +330,7 @@ fn is_unreadable(error: &Error) -> bool {
 
 /// Reads the term of one entry.
 fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
-    match db.get(&keys::entry(group, index))? {
+    match db.tables.get(&keys::entry(group, index))? {
         Some(bytes) => Ok(verify_entry(group, index, &bytes)?.term),
         None => Err(missing_entry(group, index, "none")),
     }

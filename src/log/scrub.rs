@@ -27,7 +27,7 @@ use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::damage::LogCheck;
 use crate::log::recovery;
 use crate::rocks::db::Db;
-use crate::rocks::db::scrub::ScrubPosition;
+use crate::rocks::db::health::scrub::ScrubPosition;
 use crate::thread::{join, spawn};
 
 /// The file with the position, next to the snapshot files.
@@ -92,10 +92,10 @@ impl Scrubber {
         let status = Arc::new(Mutex::new(ScrubStatus {
             passes: 0,
             failure: None,
-            damage: db.damage().pop().map(|damage| damage.cause),
+            damage: db.health.damage().pop().map(|damage| damage.cause),
         }));
         let worker = Worker {
-            findings: db.findings(),
+            findings: db.health.findings(),
             db,
             snapshots: snapshots.to_owned(),
             next_log,
@@ -206,7 +206,7 @@ struct Worker {
     usual_pause: Duration,
     /// Whether this pass makes no pauses.
     is_urgent: bool,
-    /// [`Db::findings`] at the start of the last such pass.
+    /// [`Health::findings`] at the start of the last such pass.
     findings: u64,
 }
 
@@ -220,14 +220,14 @@ impl Worker {
                 Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             };
             pause = pause.saturating_sub(POLL_INTERVAL);
-            let is_unconfirmed = !self.is_confirmed() && self.db.findings() != self.findings;
+            let is_unconfirmed = !self.is_confirmed() && self.db.health.findings() != self.findings;
             if is_requested || (is_unconfirmed && !self.is_urgent) {
                 (self.position, self.check) = (Position::default(), None);
-                (self.is_urgent, self.findings) = (true, self.db.findings());
+                (self.is_urgent, self.findings) = (true, self.db.health.findings());
             } else if !pause.is_zero() {
                 continue;
             }
-            if self.db.check_poison().is_err() {
+            if self.db.wal.check_poison().is_err() {
                 // The records may differ from the state in memory now.
                 break;
             }
@@ -257,7 +257,7 @@ impl Worker {
             Err(e) if e.is_damage() => {
                 let suspect = self.suspect.replace(self.position.clone());
                 if !self.is_confirmed() && suspect != self.suspect {
-                    forget_cached_pages(self.db.path());
+                    forget_cached_pages(self.db.families.path());
                     forget_cached_pages(&self.snapshots);
                     return Ok(());
                 }
@@ -309,7 +309,10 @@ impl Worker {
             }
         }
         let Position { family, key, .. } = self.position.clone();
-        let next = self.db.scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
+        let next = self
+            .db
+            .health
+            .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
         self.awaits_group_until = None;
         // A pass without pauses overtakes the writes, and clears damage only if it leaves out nothing.
         self.position = Position::in_tables(match next {
@@ -322,7 +325,9 @@ impl Worker {
     /// Moves a position past the keys that were appended since the pass has reached their log or family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
         let group = match keys::parse(&next.key) {
-            Some(Key::Entry(group, _)) if next.family == self.db.raft_family() => Some(group),
+            Some(Key::Entry(group, _)) if next.family == self.db.families.raft_family() => {
+                Some(group)
+            }
             _ => None,
         };
         let known = self.horizon.take();
@@ -334,7 +339,7 @@ impl Worker {
             Horizon {
                 family: next.family.clone(),
                 group,
-                last_key: group.map_or_else(|| self.db.last_table_key(&next.family), end),
+                last_key: group.map_or_else(|| self.db.families.last_table_key(&next.family), end),
             }
         });
         if horizon
@@ -359,7 +364,12 @@ impl Worker {
             self.position = Position::at_group(group.saturating_add(1));
             return group < u64::MAX;
         }
-        let damaged = self.db.damage().into_iter().map(|damage| damage.family);
+        let damaged = self
+            .db
+            .health
+            .damage()
+            .into_iter()
+            .map(|damage| damage.family);
         let family = damaged.filter(|of| *of >= self.position.family).min();
         self.position = Position::in_tables(family.map(after_family));
         true
@@ -371,7 +381,7 @@ impl Worker {
         let after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
         let mut logs = std::iter::successors((self.next_log)(0), after);
         let is_repaired = self.is_confirmed()
-            && self.db.damage().is_empty()
+            && self.db.health.damage().is_empty()
             && logs.all(|log| log.damage().is_none());
         if is_repaired {
             log::warn!("the store has no damage any more");

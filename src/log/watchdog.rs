@@ -24,7 +24,7 @@ impl Watchdog {
         let (stop, stopped) = mpsc::channel();
         let thread = spawn("raft-rocks-watch", move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout)
-                && db.check_presence().is_ok()
+                && db.wal.check_presence().is_ok()
             {}
         })?;
         let running = Some((stop, thread));

@@ -1,24 +1,23 @@
-//! The coordination of manual compactions with writes; `db/compaction.rs` states its rules.
+//! The coordination of manual compactions with writes; `db/space.rs` states its rules.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
 /// The state that writers share with the thread that compacts.
 #[derive(Default)]
-pub(super) struct Compactions {
-    pub events: Mutex<TableEvents>,
-    pub has_events: Condvar,
+pub(crate) struct Compactions {
+    events: Mutex<TableEvents>,
+    has_events: Condvar,
     /// Whether `restraint` applies, which is all that a write reads otherwise.
     pub is_running: AtomicBool,
-    pub restraint: Mutex<Restraint>,
+    pub(super) restraint: Mutex<Restraint>,
     pub ended: Condvar,
     /// Held by a manual compaction or by a checkpoint.
     pub checkpoint: Mutex<()>,
     pub is_cancelled: AtomicBool,
-    /// Whether RocksDB's own compactions are off since an open on a nearly full disk.
-    pub is_deferred: AtomicBool,
-    /// Such an open also switches preallocation off.
+    /// Whether the disk was nearly full at the open, which has then switched preallocation off.
     pub was_nearly_full: bool,
 }
 
@@ -54,10 +53,28 @@ impl Drop for Running<'_> {
 impl Compactions {
     pub(super) fn new(is_nearly_full: bool) -> Self {
         Compactions {
-            is_deferred: AtomicBool::new(is_nearly_full),
             was_nearly_full: is_nearly_full,
             ..Compactions::default()
         }
+    }
+
+    /// Records an event for [`Compactions::wait_for_events`].
+    pub(crate) fn update_events(&self, update: impl FnOnce(&mut TableEvents)) {
+        let mut events = self.events.lock();
+        let before = *events;
+        update(&mut events);
+        if *events != before {
+            self.has_events.notify_one();
+        }
+    }
+
+    /// Waits until the events differ from `known`, or for the timeout, and returns them.
+    pub(crate) fn wait_for_events(&self, known: TableEvents, timeout: Duration) -> TableEvents {
+        let mut events = self.events.lock();
+        let is_known = |events: &mut TableEvents| *events == known;
+        self.has_events
+            .wait_while_for(&mut events, is_known, timeout);
+        *events
     }
 
     pub(super) fn is_running(&self) -> bool {

@@ -24,7 +24,7 @@ impl RaftStore {
     /// # Errors
     /// [`Error::Corruption`]: the format record is damaged. [`Error::Rocks`]: reading failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
-        self.inner.db.store_id()
+        self.inner.db.tables.store_id()
     }
 
     /// Copies the open store to `dir`, which must be missing or empty: the database with the application's
@@ -42,7 +42,7 @@ impl RaftStore {
     /// [`Error::Rocks`], [`Error::Io`]: no backup was made; its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
-        self.inner.db.synced()?;
+        self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
         create_whole(dir, "backup", |partial| {
             let mut attempts = 1..ATTEMPTS;
@@ -60,7 +60,7 @@ impl RaftStore {
         remove_dir(dir)?;
         make_dir(dir)?;
         self.inner.commits.barrier(Sync::Force)?;
-        let synced = self.inner.db.synced()?;
+        let synced = self.inner.db.wal.synced()?;
         // Keeps the files that the copied records refer to.
         let _hold = self.inner.snapshots.hold();
         self.inner.db.checkpoint(dir, &synced)?;
@@ -98,7 +98,7 @@ fn link_or_copy(from: &Path, to: &Path) -> Result<()> {
 fn keep_named(dir: &Path, snapshots: &Path) -> Result<()> {
     let db = Db::open_checkpoint(dir)?;
     let mut named = BTreeSet::new();
-    for group in db.groups_with_any_record()? {
+    for group in db.tables.groups_with_any_record()? {
         let Some(file) = recovery::snapshot_file(&db, group)? else {
             continue;
         };

@@ -3,8 +3,8 @@
 use super::{RaftMachineStorage, RaftStore};
 use crate::error::Result;
 use crate::log::scrub::{ScrubStatus, Scrubber};
-use crate::rocks::db::damage::TableDamage;
-use crate::rocks::db::scrub::ScrubPosition;
+use crate::rocks::db::health::TableDamage;
+use crate::rocks::db::health::scrub::ScrubPosition;
 
 impl RaftStore {
     /// Reads about `bytes_max` bytes of the tables of all column families from a position on, and
@@ -17,7 +17,7 @@ impl RaftStore {
     /// [`Error::Corruption`](crate::Error::Corruption): a table is damaged.
     /// [`Error::Rocks`](crate::Error::Rocks): a table could not be read.
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
-        self.inner.db.scrub(from, bytes_max)
+        self.inner.db.health.scrub(from, bytes_max)
     }
 
     /// Returns the column families in which a read or the [scrub](Self::scrub) has found a damaged
@@ -27,7 +27,7 @@ impl RaftStore {
     /// This lasts until the scrub or an open has read the whole family without damage; after
     /// [`with_db`](Self::with_db), until the caller opens the database again.
     pub fn damage(&self) -> Vec<TableDamage> {
-        self.inner.db.damage()
+        self.inner.db.health.damage()
     }
 
     /// Returns the results of the [background scrub](crate::StoreOptions::scrub_bytes_per_second), `None` if the
@@ -39,7 +39,7 @@ impl RaftStore {
     /// Reports damage that the store may not have seen, such as that of a read through RocksDB's own handle.
     /// The background scrub then confirms it. Unlike a request, a report does not restart a pass without pauses.
     pub fn suspect_damage(&self) {
-        self.inner.db.found_damage(None, None);
+        self.inner.db.health.found_damage(None, None);
     }
 
     /// Makes the background scrub read the whole store now, without pauses. Returns false if the store has none.

@@ -82,8 +82,8 @@ impl RaftStore {
         options.validate()?;
         check_snapshot_dir(&options, Some(dir))?;
         let mut db = Db::open_or(dir, &options, if_missing)?;
-        db.load_states()?;
-        let default = default_snapshot_dir(db.path().parent().unwrap_or(dir));
+        db.tables.load_states()?;
+        let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
         let snapshots = open_snapshot_dir(&db, &options, default)?;
         RaftStore::start(db, snapshots, options)
     }
@@ -101,7 +101,8 @@ impl RaftStore {
             check_snapshot_dir(&options, rocks.path().parent())?;
         }
         let db = Db::with_db(rocks, family, &options, if_missing)?;
-        let snapshots = open_snapshot_dir(&db, &options, default_of_family(db.path(), family))?;
+        let snapshots =
+            open_snapshot_dir(&db, &options, default_of_family(db.families.path(), family))?;
         RaftStore::start(db, snapshots, options)
     }
 }
@@ -178,13 +179,13 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
     let Some(dir) = &options.snapshot_dir else {
         return SnapshotDir::open(&default);
     };
-    let id = format!("{:032x}\n", u128::from_be_bytes(db.store_id()?));
+    let id = format!("{:032x}\n", u128::from_be_bytes(db.tables.store_id()?));
     let owner = dir.join(OWNER_FILE);
     if std::fs::read(&owner).is_ok_and(|found| found == id.as_bytes()) {
         return SnapshotDir::open(dir);
     }
     // A repair or a restore changes the id, so the records decide.
-    let (files, groups) = (snapshot_files(dir)?, db.groups()?);
+    let (files, groups) = (snapshot_files(dir)?, db.tables.groups()?);
     let is_named = |group: &u64| match recovery::snapshot_file(db, *group) {
         Ok(file) => file.is_some_and(|file| files.contains(&file.name)),
         // The open of the group reports the damage.

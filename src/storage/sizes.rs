@@ -54,13 +54,16 @@ impl RaftStore {
     /// [`Error::Io`](crate::Error::Io): a directory cannot be listed.
     pub fn disk_usage(&self) -> Result<DiskUsage> {
         let (db, snapshots) = (&self.inner.db, self.inner.snapshots.path());
-        let (log_bytes, application_bytes) = db.table_file_bytes();
+        let (log_bytes, application_bytes) = db.families.table_file_bytes();
         Ok(DiskUsage {
             log_bytes,
             application_bytes,
-            wal_bytes: db.logs_dir().map_or(Ok(0), |dir| files_len(dir, "log"))?,
+            wal_bytes: db
+                .wal
+                .logs_dir()
+                .map_or(Ok(0), |dir| files_len(dir, "log"))?,
             snapshot_bytes: files_len(snapshots, "snap")? + files_len(snapshots, "tmp")?,
-            reserve_bytes: db.reserve_bytes(),
+            reserve_bytes: db.space.reserve_bytes(),
         })
     }
 
@@ -73,12 +76,12 @@ impl RaftStore {
     /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption): reading failed.
     pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
         let (db, mut sizes) = (&self.inner.db, Vec::new());
-        for group in db.groups()? {
+        for group in db.tables.groups()? {
             let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
                 continue;
             };
             let keys = keys::entry(group, log.start)..keys::entry(group, log.end);
-            let table_bytes = match db.table_bytes_in(keys.clone()) {
+            let table_bytes = match db.families.table_bytes_in(keys.clone()) {
                 Some(bytes) => bytes,
                 None => db.scan_live_bytes(&keys.start, Some(&keys.end))?,
             };

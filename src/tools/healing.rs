@@ -272,7 +272,7 @@ pub(super) fn supply(
         if !(first.first_index..=last.last_index).contains(&index) {
             return None;
         }
-        let bytes = db.get(&keys::entry(group, index)).ok()??;
+        let bytes = db.tables.get(&keys::entry(group, index)).ok()??;
         Some((term_of(group, index, &bytes).ok()?, bytes))
     };
     let (mut records, mut bytes) = (Vec::new(), 0);
@@ -319,7 +319,8 @@ pub(super) fn heal(
             .accept(entries)?;
         for (index, bytes) in (index..).zip(&entries.records) {
             terms.insert(index, term_of(group, index, bytes)?);
-            db.put(&mut changes, &keys::entry(group, index), bytes)?;
+            db.tables
+                .put(&mut changes, &keys::entry(group, index), bytes)?;
         }
     }
     if let Some(rest) = damaged.iter().find(|rest| !rest.indexes.is_empty()) {
@@ -331,7 +332,7 @@ pub(super) fn heal(
         supplied.map_or(found, |term| Ok(*term)).map(Some)
     })?;
     db.write(&[changes.finish()])?;
-    Ok(db.sync()?)
+    Ok(db.wal.sync()?)
 }
 
 /// Deletes damaged data that the state machine does not need. Returns whether there was any.
@@ -350,7 +351,8 @@ pub(super) fn discard_unneeded(
     };
     let mut changes = BatchEncoder::default();
     if is_snapshot_damaged {
-        db.delete(&mut changes, &keys::meta(group, Meta::Snapshot))?;
+        db.tables
+            .delete(&mut changes, &keys::meta(group, Meta::Snapshot))?;
     }
     if let Some(last) = damaged.last() {
         let unneeded = if is_machine_in_store {
@@ -367,18 +369,19 @@ pub(super) fn discard_unneeded(
             return Err(Error::corruption(kind, key, expected, "damaged ones"));
         }
         let (low, high) = (keys::entry(group, 0), keys::entry(group, index + 1));
-        db.delete_range(&mut changes, &low, &high)?;
+        db.tables.delete_range(&mut changes, &low, &high)?;
         let first = FirstIndex {
             first_index: index + 1,
             truncated_index: index,
             truncated_term: term,
         };
         let value = record::encode_meta(group, &first);
-        db.put(&mut changes, &keys::meta(group, Meta::FirstIndex), &value)?;
+        db.tables
+            .put(&mut changes, &keys::meta(group, Meta::FirstIndex), &value)?;
     }
     if is_snapshot_damaged || !damaged.is_empty() {
         db.write(&[changes.finish()])?;
-        db.sync()?;
+        db.wal.sync()?;
         return Ok(true);
     }
     Ok(false)
@@ -386,21 +389,22 @@ pub(super) fn discard_unneeded(
 
 /// Writes the records of all groups to new tables if a table is damaged. Returns whether one was.
 pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
-    match db.scrub_family(RAFT_COLUMN_FAMILY) {
+    match db.health.scrub_family(RAFT_COLUMN_FAMILY) {
         Err(e) if e.is_damage() => {}
         sound => return sound.map(|()| false),
     }
     let old = rewrite::tables(&db)?;
     let mut copies = Copies::new(&db);
     copies.add(keys::FORMAT)?;
-    for group in db.groups_with_any_record()? {
+    for group in db.tables.groups_with_any_record()? {
         for meta in Meta::ALL {
             copies.add(&keys::meta(group, meta))?;
         }
         let metadata = keys::metadata_range(group, b"");
-        db.scan(&metadata.start, Some(&metadata.end), |key, _| {
-            copies.add(key).map(ControlFlow::Continue)
-        })?;
+        db.tables
+            .scan(&metadata.start, Some(&metadata.end), |key, _| {
+                copies.add(key).map(ControlFlow::Continue)
+            })?;
         // Fails unless every entry can be read.
         let state = recovery::load_despite_damage(&db, group, |_, found| found.map(Some))?;
         for index in state.first_index()..=state.last_index() {
@@ -408,7 +412,7 @@ pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
         }
     }
     copies.write()?;
-    db.sync()?;
+    db.wal.sync()?;
     rewrite::delete_tables(dir, db, &old)?;
     Ok(true)
 }
@@ -433,8 +437,8 @@ impl<'a> Copies<'a> {
     }
 
     fn add(&mut self, key: &[u8]) -> Result<()> {
-        if let Some(value) = self.db.get(key)? {
-            self.db.put(&mut self.changes, key, &value)?;
+        if let Some(value) = self.db.tables.get(key)? {
+            self.db.tables.put(&mut self.changes, key, &value)?;
             self.bytes += value.len();
         }
         if self.bytes >= Self::BYTES {

@@ -15,7 +15,8 @@ use crate::format::record::{self, EncodedLastIndex, LastIndex};
 use crate::format::write_batch::{BatchEncoder, PutKey};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
-use crate::rocks::db::{Db, check_len};
+use crate::rocks::db::Db;
+use crate::rocks::db::tables::check_len;
 
 /// The keys of a group's extensions.
 pub(crate) struct Keys {
@@ -28,8 +29,8 @@ impl Keys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
         Keys {
             group,
-            entry: db.put_key(&keys::entry_buf(group, 0)),
-            last_index: db.meta_key(group, Meta::LastIndex),
+            entry: db.tables.put_key(&keys::entry_buf(group, 0)),
+            last_index: db.tables.meta_key(group, Meta::LastIndex),
         }
     }
 }
@@ -74,7 +75,7 @@ pub(crate) fn stage(
         index = index.checked_add(1)?;
         if (entry.index, entry.term) != (index, end.last_term)
             || is_conf_change(entry)
-            || db.compresses(entry)
+            || db.tables.compresses(entry)
         {
             return None;
         }
@@ -95,7 +96,8 @@ pub(crate) fn stage(
         Ok(())
     };
     let place = changes.put(&keys.last_index, last_index.len(), copy).ok()?;
-    db.list_meta(&mut changes, group, Meta::LastIndex, place);
+    db.tables
+        .list_meta(&mut changes, group, Meta::LastIndex, place);
     Some(Staged {
         changes: Arc::new(changes.finish()),
         sync: Sync::ByPolicy,

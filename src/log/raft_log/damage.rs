@@ -35,6 +35,7 @@ impl RaftLog {
         }
         drop(damage);
         self.db
+            .health
             .found_damage(Some(self.group), is_new.then_some(error));
     }
 }

@@ -91,7 +91,7 @@ impl<'a> MultiGroupWrite<'a> {
             changes: Vec::with_capacity(parts.len()),
             sync: Sync::No,
         };
-        db.check_poison()?;
+        db.wal.check_poison()?;
         let mut may_have_files = Vec::new();
         for part in parts {
             let (group, added) = match part {

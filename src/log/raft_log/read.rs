@@ -35,7 +35,7 @@ impl RaftLog {
             Some(fetched) => Ok(fetched),
             None => {
                 // A write that has failed may have deleted them.
-                self.db.check_poison()?;
+                self.db.wal.check_poison()?;
                 let key = keys::display(&keys::entry(self.group, low));
                 let expected = format!("the entries {low}..{high} with the terms they had");
                 Err(Error::corruption(
@@ -139,16 +139,18 @@ impl RaftLog {
 
     /// Reads the entries of `range` from RocksDB until the size limit is reached.
     fn read_cold(&self, range: Range<u64>, fetched: &mut Fetched) -> Result<()> {
-        self.db.scan_entries(self.group, range, |index, value| {
-            let key = || keys::display(&keys::entry(self.group, index));
-            let entry = record::decode_entry(self.group, index, value)
-                .map_err(|damage| damage.at(CorruptionKind::Entry, key()))?;
-            Ok(if fetched.push(entry) {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
+        self.db
+            .tables
+            .scan_entries(self.group, range, |index, value| {
+                let key = || keys::display(&keys::entry(self.group, index));
+                let entry = record::decode_entry(self.group, index, value)
+                    .map_err(|damage| damage.at(CorruptionKind::Entry, key()))?;
+                Ok(if fetched.push(entry) {
+                    ControlFlow::Continue(())
+                } else {
+                    ControlFlow::Break(())
+                })
             })
-        })
     }
 }
 

@@ -1,61 +1,49 @@
-//! Checkpoints of a database in use, and the store's id.
+//! Checkpoints of a database in use.
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use super::Db;
 use super::suspensions::Suspensions;
-use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
+use crate::config::StoreOptions;
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, sync_dir};
 use crate::files::sync_marker::{self, slot};
 use crate::rocks::check::Check;
-use crate::rocks::{compatibility, format_record, live_logs};
+use crate::rocks::{compatibility, live_logs};
 
 impl Db {
-    /// Returns the store's id.
-    ///
-    /// # Errors
-    /// [`Error::Corruption`]: the format record is missing or damaged.
-    pub(crate) fn store_id(&self) -> Result<[u8; 16]> {
-        let none = || format_record::corrupt("a format record", "none");
-        format_record::store_id(&self.format()?.ok_or_else(none)?)
-    }
-
-    /// Returns the last record of the sync marker.
-    ///
-    /// # Errors
-    /// [`Error::InvalidOptions`]: the caller opened the database, so there is no sync marker.
-    pub(crate) fn synced(&self) -> Result<slot::Record> {
-        let marker = self.marker.as_ref().ok_or_else(|| Error::InvalidOptions {
-            field: "backup",
-            reason: "the database is not the store's own; back it up with the tools of its owner, \
-                     together with the snapshot directory"
-                .to_owned(),
-        })?;
-        Ok(marker.last())
-    }
-
     /// Copies the database to the existing directory `dir`, with a sync marker for `synced`. The
     /// caller has read `synced` before, so that the marker is not ahead of the copy.
     pub(crate) fn checkpoint(&self, dir: &Path, synced: &slot::Record) -> Result<()> {
-        let _no_rewrite = self.compactions.checkpoint.lock();
-        self.poison.check()?;
+        let _no_rewrite = self.space.compactions.checkpoint.lock();
+        self.wal.check_poison()?;
         let path = dir.join(DATABASE_DIR);
-        let copy = || compatibility::checkpoint(&self.rocks, &path);
+        let copy = || compatibility::checkpoint(&self.families.rocks, &path);
         if compatibility::CHECKPOINT_FLUSHES {
             self.with_flushes(copy)?;
         } else {
             copy()?;
         }
         unlink_logs(&path)?;
-        if !self.damage().is_empty() {
+        if !self.health.damage().is_empty() {
             Suspensions::new(Some(dir)).create_file();
         }
         // RocksDB copies the logs into the same directory as the tables.
         let marker = slot::Record::new(synced.store_id, synced.sequence);
         sync_marker::write_new(dir, &marker)
+    }
+
+    /// Runs a call of RocksDB that flushes.
+    ///
+    /// # Errors
+    /// [`Error::Io`]: the disk is nearly full, so a flush could poison the store or wait forever.
+    pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
+        if self.space.is_nearly_full() {
+            let full = std::io::ErrorKind::StorageFull.into();
+            return Err(Error::io("flush", self.families.path(), full));
+        }
+        self.wal.with_flushes(call)
     }
 
     /// Checks a copy as an open would, and opens it for reading.
@@ -75,7 +63,7 @@ impl Db {
         let check = Check::new(dir, path, &options, marker)?;
         check.run()?;
         let rocks = check.open_read_only(&check.rocks_options())?;
-        Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, None)
+        Db::read_only(rocks)
     }
 }
 

@@ -3,10 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::compaction::ample_bytes;
+use super::claim::FamilyClaim;
+use super::families::{Families, Ownership};
+use super::health::Health;
+use super::space::ample_bytes;
 use super::suspensions::Suspensions;
+use super::tables::Tables;
+use super::wal::{OwnWal, Wal};
 use super::wal_switch::WalSwitch;
-use super::{Database, Db, FamilyClaim};
+use super::{Database, Db, Locks};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Result};
 use crate::files::fs::{
@@ -19,7 +24,6 @@ use crate::files::wal_dir;
 use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::{Check, check_absent, check_recovered};
-use crate::rocks::compactions::Compactions;
 use crate::rocks::contents::IfMissing;
 use crate::rocks::options::{LevelZero, database_options, open, without_preallocation};
 use crate::rocks::{contents, foreign, format_record, manifest, rocksdb_version};
@@ -63,9 +67,7 @@ impl Db {
         options: &StoreOptions,
         lock: Lock,
     ) -> Result<Db> {
-        let mut db = Db::open_with_reserves(dir, options)?;
-        db._lock = Some(lock);
-        Ok(db)
+        Db::open_with_reserves(dir, options, Some(lock))
     }
 
     /// Moves the logs of a store to another directory. Only an open without writes leaves logs without
@@ -77,7 +79,7 @@ impl Db {
         strict.sync_marker = SyncMarkerPolicy::Strict;
         let options = &strict;
         loop {
-            drop(Db::open_with_reserves(dir, options)?);
+            drop(Db::open_with_reserves(dir, options, None)?);
             let marker = sync_marker::read(dir)?;
             let marker = marker.as_ref().map(|(record, _)| record);
             let last_logged = Check::new(dir, &path, options, marker)?.run()?;
@@ -92,9 +94,12 @@ impl Db {
         }
     }
 
-    fn open_with_reserves(dir: &Path, options: &StoreOptions) -> Result<Db> {
+    fn open_with_reserves(dir: &Path, options: &StoreOptions, lock: Option<Lock>) -> Result<Db> {
         let (path, logs) = (dir.join(DATABASE_DIR), wal_dir::find(dir)?);
-        let logs_lock = wal_dir::lock(dir)?;
+        let locks = Locks {
+            _logs: wal_dir::lock(dir)?,
+            _store: lock,
+        };
         // First of all: everything below may need the space.
         let bytes = options.reserve_bytes;
         let logs_len = files_len(&logs, "log")?;
@@ -114,16 +119,9 @@ impl Db {
             let opened = Db::open_database(dir, &path, &logs, options, is_nearly_full);
             opened.map_err(|e| rocksdb_version::explain(&path, &logs, e))
         };
-        let mut db = open_with_room(&reserves, &open)?;
+        let (wal, tables) = open_with_room(&reserves, &open)?;
         reserves.iter().for_each(Reserve::refill);
-        db.reserves = reserves;
-        let (marker, lock) = (sync_marker::path(dir), path.join(ROCKSDB_LOCK_FILE));
-        db.presence = Presence::of([lock, marker, dir.join(LOCK_FILE), logs.clone()]);
-        db.logs_dir = Some(logs);
-        // The first call only notes the file of the WAL.
-        db.lost_logs();
-        db._logs_lock = logs_lock;
-        Ok(db)
+        Ok(Db::new(wal, tables, reserves, locks))
     }
 
     fn open_database(
@@ -132,7 +130,7 @@ impl Db {
         logs: &Path,
         options: &StoreOptions,
         is_nearly_full: bool,
-    ) -> Result<Db> {
+    ) -> Result<(Wal, Tables)> {
         let mut marker = sync_marker::read(dir)?;
         let recorded = marker.as_ref().map(|(record, _)| record);
         let (existing, last_logged) = if manifest::has_current(path)? {
@@ -182,23 +180,72 @@ impl Db {
             drop(rocks);
             rocks = open(path, &rocks_options, options, families.iter().copied())?;
         }
-        let statistics = options.statistics.then_some(rocks_options);
-        let mut db = Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, statistics)?;
-        db.compress_bytes_min = options.compress_bytes_min;
-        db.on_damage.clone_from(&options.on_damage);
-        let switched = others()
+        let names = others()
             .map(|name| name.as_str())
             .chain([RAFT_COLUMN_FAMILY]);
-        db.compactions = Compactions::new(is_nearly_full);
-        db.level_zero = LevelZero::of_log(options);
-        db.has_filters = !options.is_for_group_zero;
-        db.suspensions = suspensions;
+        let ownership = Ownership::Owned {
+            names: names.map(str::to_owned).collect(),
+            memtable_bytes: options.memtable_bytes as u64,
+        };
+        let families = Families::new(Arc::new(rocks), RAFT_COLUMN_FAMILY, ownership);
+        let health = Health::new(
+            &families,
+            suspensions,
+            is_nearly_full,
+            options.on_damage.clone(),
+        );
+        let mut tables = Tables::new(
+            &families,
+            &health,
+            !options.is_for_group_zero,
+            options.compress_bytes_min,
+        )?;
         if was_damaged {
-            db.resume_intact(switched.clone())?;
+            health.resume_intact()?;
         }
-        db.wal_switch = Some(WalSwitch::new(switched.map(str::to_owned), options));
-        db.start_marker(dir, marker, options.sync_marker)?;
-        Ok(db)
+        let recorded = marker.as_ref().map(|(record, _)| record);
+        let stored = tables.format_of_synced(recorded)?;
+        // On a nearly full disk, the space is needed for the deletion of entries.
+        let may_move_states = stored.is_none() || !is_nearly_full;
+        let format = stored.map_or_else(|| new_format(recorded), Ok)?;
+        let own = OwnWal {
+            dir: logs.to_owned(),
+            switch: WalSwitch::new(options),
+            marker: open_marker(dir, marker, &format, options.sync_marker)?,
+            statistics: options.statistics.then_some(rocks_options),
+        };
+        // The open has put all recovered writes into synced tables, and callers may act on them.
+        own.marker.record(families.rocks.latest_sequence_number())?;
+        let watched = [
+            path.join(ROCKSDB_LOCK_FILE),
+            sync_marker::path(dir),
+            dir.join(LOCK_FILE),
+            logs.to_owned(),
+        ];
+        let wal = Wal::new(
+            families,
+            health,
+            LevelZero::of_log(options),
+            Presence::of(watched),
+            Some(own),
+        );
+        upgrade(&wal, &mut tables, format, may_move_states)?;
+        Ok((wal, tables))
+    }
+
+    /// Wraps a database that is open for reading.
+    pub(in crate::rocks) fn read_only(rocks: Database) -> Result<Db> {
+        let families = Families::new(Arc::new(rocks), RAFT_COLUMN_FAMILY, Ownership::ReadOnly);
+        let health = Health::new(&families, None, false, None);
+        let tables = Tables::new(&families, &health, false, None)?;
+        let wal = Wal::new(
+            families,
+            health,
+            LevelZero::default(),
+            Presence::default(),
+            None,
+        );
+        Ok(Db::new(wal, tables, Vec::new(), Locks::default()))
     }
 
     /// Uses a column family of a database that the caller opened.
@@ -218,104 +265,93 @@ impl Db {
             });
         }
         foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
-        let claim = FamilyClaim::new(&rocks, column_family)?;
-        let mut db = Db::start(rocks, column_family, None)?;
-        if db.states.is_some() {
+        let ownership = Ownership::Borrowed {
+            _claim: FamilyClaim::new(&rocks, column_family)?,
+        };
+        let path = canonical(rocks.path()).unwrap_or_else(|_| rocks.path().to_owned());
+        let families = Families::new(rocks, column_family, ownership);
+        let health = Health::new(
+            &families,
+            Some(Suspensions::new(None)),
+            false,
+            options.on_damage.clone(),
+        );
+        let tables = Tables::new(&families, &health, false, options.compress_bytes_min)?;
+        let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
+        let wal = Wal::new(families, health, LevelZero::default(), presence, None);
+        let db = Db::new(wal, tables, Vec::new(), Locks::default());
+        if db.tables.states.is_some() {
             // After a read-only open, the file of options still has the store's own memtable.
             let mut accepted = options.accepted_db_options.clone();
             accepted.push("memtable_factory".to_owned());
-            foreign::check(db.path(), STATE_COLUMN_FAMILY, &accepted)?;
+            foreign::check(db.families.path(), STATE_COLUMN_FAMILY, &accepted)?;
         }
-        db.claim = Some(claim);
-        db.suspensions = Some(Suspensions::new(None));
-        db.compress_bytes_min = options.compress_bytes_min;
-        db.on_damage.clone_from(&options.on_damage);
-        let path = canonical(db.path()).unwrap_or_else(|_| db.path().to_owned());
-        db.presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
-        let found = db.format()?;
+        let found = db.tables.format()?;
         if found.is_none() && if_missing == IfMissing::Refuse {
-            let path = db.path().join(column_family);
+            let path = db.families.path().join(column_family);
             return Err(Error::StoreMissing { path });
         }
         // Only now is the family known to have no keys of the application.
-        let is_writable = foreign::check_range_deletion(&db.rocks, column_family)?;
+        let is_writable = foreign::check_range_deletion(&db.families.rocks, column_family)?;
         let is_new = found.is_none();
         let mut format = found.map_or_else(format_record::generate, Ok)?;
         if is_new || (is_writable && format.version != STORE_VERSION) {
             format.version = STORE_VERSION;
-            db.write_format(BatchEncoder::default(), &format)?;
+            db.tables
+                .write_format(&db.wal, BatchEncoder::default(), &format)?;
         } else if is_writable {
             // An earlier store in this database may have left unsynced writes, and callers act on them.
-            db.sync()?;
+            db.wal.sync()?;
         }
         Ok(db)
     }
+}
 
-    /// Opens the checked sync marker, or creates it for a store that predates sync markers. A new store takes its id
-    /// from the marker. The format record mentions the marker only after its creation.
-    fn start_marker(
-        &mut self,
-        dir: &Path,
-        found: Option<(slot::Record, slot::Slot)>,
-        policy: SyncMarkerPolicy,
-    ) -> Result<()> {
-        let stored = self.format_of_synced(found.as_ref().map(|(record, _)| record))?;
-        let is_new = stored.is_none();
-        let mut format = stored.map_or_else(format_record::generate, Ok)?;
-        if let Some((record, _)) = found.as_ref().filter(|_| is_new) {
-            format.store_id = record.store_id.to_vec();
-        }
-        let has_wal_dir = wal_dir::outside(dir)?.is_some();
-        let marker = match found {
-            // After an interrupted move, or in a copy.
-            Some((found, _)) if found.has_wal_dir != has_wal_dir => {
-                let record = slot::Record {
-                    has_wal_dir,
-                    ..slot::Record::new(found.store_id, found.sequence)
-                };
-                sync_marker::write_new(dir, &record)?;
-                SyncMarker::open(dir, (record, slot::Slot::First), policy)?
-            }
-            Some(found) => SyncMarker::open(dir, found, policy)?,
-            None => SyncMarker::create(dir, format_record::store_id(&format)?, policy)?,
-        };
-        // The open has put all recovered writes into synced tables, and callers may act on them.
-        marker.record(self.rocks.latest_sequence_number())?;
-        self.marker = Some(marker);
-        self.upgrade(format, is_new)
+/// Returns the format record of a new store, which takes its id from its sync marker.
+fn new_format(marker: Option<&slot::Record>) -> Result<StoreFormat> {
+    let mut format = format_record::generate()?;
+    if let Some(marker) = marker {
+        format.store_id = marker.store_id.to_vec();
     }
+    Ok(format)
+}
 
-    /// Brings a store to the latest format, in one write.
-    fn upgrade(&mut self, old: StoreFormat, is_new: bool) -> Result<()> {
-        let mut changes = BatchEncoder::default();
-        // On a nearly full disk, the space is needed for the deletion of entries.
-        let may_move = is_new || !self.compactions.was_nearly_full;
-        let format = StoreFormat {
-            version: STORE_VERSION,
-            witness: true,
-            has_state_family: self.states.is_some()
-                || (may_move && self.move_states(&mut changes)?),
-            store_id: old.store_id.clone(),
-        };
-        if format == old {
-            return Ok(());
+/// Opens the checked sync marker, or creates it for a store that predates sync markers. The format record mentions the
+/// marker only after its creation.
+fn open_marker(
+    dir: &Path,
+    found: Option<(slot::Record, slot::Slot)>,
+    format: &StoreFormat,
+    policy: SyncMarkerPolicy,
+) -> Result<SyncMarker> {
+    let has_wal_dir = wal_dir::outside(dir)?.is_some();
+    match found {
+        // After an interrupted move, or in a copy.
+        Some((found, _)) if found.has_wal_dir != has_wal_dir => {
+            let record = slot::Record {
+                has_wal_dir,
+                ..slot::Record::new(found.store_id, found.sequence)
+            };
+            sync_marker::write_new(dir, &record)?;
+            SyncMarker::open(dir, (record, slot::Slot::First), policy)
         }
-        self.write_format(changes, &format)
+        Some(found) => SyncMarker::open(dir, found, policy),
+        None => SyncMarker::create(dir, format_record::store_id(format)?, policy),
     }
+}
 
-    /// Returns the format record, `None` in a new store.
-    ///
-    /// # Errors
-    /// [`Error::Corruption`]: `marker` shows that the store was synced, but it has no record.
-    pub(in crate::rocks) fn format_of_synced(
-        &self,
-        marker: Option<&slot::Record>,
-    ) -> Result<Option<StoreFormat>> {
-        let format = self.format()?;
-        if format.is_none() && marker.is_some_and(|record| record.sequence > 0) {
-            let expected = "the record of a store that has been synced";
-            return Err(format_record::corrupt(expected, "none"));
-        }
-        Ok(format)
+/// Brings a store to the latest format, in one write.
+fn upgrade(wal: &Wal, tables: &mut Tables, old: StoreFormat, may_move_states: bool) -> Result<()> {
+    let mut changes = BatchEncoder::default();
+    let format = StoreFormat {
+        version: STORE_VERSION,
+        witness: true,
+        has_state_family: tables.states.is_some()
+            || (may_move_states && tables.move_states(&mut changes)?),
+        store_id: old.store_id.clone(),
+    };
+    if format == old {
+        return Ok(());
     }
+    tables.write_format(wal, changes, &format)
 }

@@ -25,7 +25,7 @@ impl<'a> DatabaseReader<'a> {
 
     /// Returns the directory of the RocksDB database.
     pub fn path(&self) -> &'a Path {
-        self.db.rocks.path()
+        self.db.families.path()
     }
 
     /// Returns a reader of the present state, without later writes. RocksDB keeps replaced values
@@ -33,7 +33,7 @@ impl<'a> DatabaseReader<'a> {
     pub fn pinned(&self) -> DatabaseReader<'a> {
         DatabaseReader {
             db: self.db,
-            snapshot: Some(self.db.rocks.snapshot()),
+            snapshot: Some(self.db.families.rocks.snapshot()),
         }
     }
 
@@ -44,9 +44,13 @@ impl<'a> DatabaseReader<'a> {
     /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption):
     /// the value cannot be read.
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let handle = self.db.application_family(family)?;
-        let value = self.db.rocks.get_cf_opt(&handle, key, &self.options());
-        value.map_err(|e| self.db.read_failed(family, e))
+        let handle = self.db.tables.application_family(family)?;
+        let value = self
+            .db
+            .families
+            .rocks
+            .get_cf_opt(&handle, key, &self.options());
+        value.map_err(|e| self.db.health.read_failed(family, e))
     }
 
     /// Returns the rows whose keys are in `range`, in the order of their keys: `..`, `low..high`,
@@ -64,10 +68,14 @@ impl<'a> DatabaseReader<'a> {
         options.set_iterate_range(range);
         // A pinned reader reads each block once, for a backup or a copy.
         options.fill_cache(self.snapshot.is_none());
-        let handle = self.db.application_family(family)?;
+        let handle = self.db.tables.application_family(family)?;
         let mode = IteratorMode::Start;
-        let rows = self.db.rocks.iterator_cf_opt(&handle, options, mode);
-        Ok(rows.map(move |row| row.map_err(|e| self.db.read_failed(family, e))))
+        let rows = self
+            .db
+            .families
+            .rocks
+            .iterator_cf_opt(&handle, options, mode);
+        Ok(rows.map(move |row| row.map_err(|e| self.db.health.read_failed(family, e))))
     }
 
     fn options(&self) -> ReadOptions {

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::time::Instant;
 
 use parking_lot::Mutex;
 
@@ -21,7 +20,6 @@ pub(super) struct States {
     pub(super) put_tag: PutTag,
     /// `None` for tools and for a caller's database, which read from a sorted memtable.
     pub(super) loaded: Option<Mutex<Records>>,
-    pub(super) scrubbed_at: Mutex<Option<Instant>>,
 }
 
 /// The unverified records of each group that has any, in the order of [`Meta::STATES`].
@@ -88,7 +86,6 @@ impl States {
         States {
             put_tag,
             loaded: None,
-            scrubbed_at: Mutex::default(),
         }
     }
 

@@ -9,8 +9,7 @@ use crate::memory::{MemoryBudget, MemoryShare};
 
 /// Decides when to start a new write-ahead log, before RocksDB does.
 pub(super) struct WalSwitch {
-    pub(super) families: Vec<String>,
-    pub(super) bytes_max: u64,
+    bytes_max: u64,
     /// An upper bound of the bytes added to memtables since the last switch.
     pub(super) bytes: AtomicU64,
     /// Their number at the last flush of the states alone, or 0.
@@ -27,10 +26,9 @@ impl WalSwitch {
     /// range deletions of the memtable again, which takes about 2 us each.
     pub(super) const RANGE_DELETIONS_MAX: u64 = 2048;
 
-    pub(super) fn new(families: impl IntoIterator<Item = String>, options: &StoreOptions) -> Self {
+    pub(super) fn new(options: &StoreOptions) -> Self {
         WalSwitch {
             memory: options.memory.as_ref().map(MemoryBudget::add),
-            families: families.into_iter().collect(),
             bytes_max: options.memtable_bytes as u64,
             bytes: AtomicU64::new(0),
             bytes_at_state_flush: AtomicU64::new(0),
@@ -48,16 +46,13 @@ impl WalSwitch {
     }
 
     /// Counts a batch. Returns the share of a budget if it is time to record the size of the memtables there.
-    pub(super) fn add(&self, batch: &WriteBatch) -> Option<&MemoryShare> {
+    pub(super) fn add(&self, batch: &WriteBatch, range_deletions: u32) -> Option<&MemoryShare> {
         let bytes = (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
+        let bytes =
+            bytes + u64::from(range_deletions) * self.bytes_max.div_ceil(Self::RANGE_DELETIONS_MAX);
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let memory = self.memory.as_ref()?;
         let step = (self.limit() / 8).max(1);
         (before % step + bytes >= step).then_some(memory)
-    }
-
-    pub(super) fn add_range_deletion(&self) {
-        let bytes = self.bytes_max.div_ceil(Self::RANGE_DELETIONS_MAX);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }

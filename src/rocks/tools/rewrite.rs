@@ -23,7 +23,7 @@ pub(crate) struct Tables(BTreeSet<String>);
 
 /// Returns the present tables of the log.
 pub(crate) fn tables(db: &Db) -> Result<Tables> {
-    let sizes = sizes(db.rocks(), |_| true)?;
+    let sizes = sizes(db.families.rocks(), |_| true)?;
     Ok(Tables(sizes.into_iter().map(|(name, _)| name).collect()))
 }
 
@@ -59,7 +59,7 @@ pub(crate) fn delete_tables(dir: &Path, db: Db, old: &Tables) -> Result<()> {
 
 /// Writes all records to tables.
 fn flush(db: &Db) -> Result<()> {
-    let rocks = db.rocks();
+    let rocks = db.families.rocks();
     let family = rocks.cf_handle(RAFT_COLUMN_FAMILY);
     let flushed = family.map_or(Ok(()), |family| rocks.flush_cf(&family));
     flushed.map_err(database_error(RocksOp::Write, rocks.path()))
@@ -124,16 +124,18 @@ mod tests {
         for round in 0..6 {
             write(&|changes| {
                 for key in round..10 {
-                    db.put(changes, &[key], &[round; 100]).unwrap();
+                    db.tables.put(changes, &[key], &[round; 100]).unwrap();
                 }
-                db.delete(changes, &[round]).unwrap();
-                db.delete_range(changes, &[8 - round / 2], &[9]).unwrap();
+                db.tables.delete(changes, &[round]).unwrap();
+                db.tables
+                    .delete_range(changes, &[8 - round / 2], &[9])
+                    .unwrap();
             });
             flush(&db).unwrap();
         }
-        let (old, expected) = (tables(&db).unwrap(), rows(db.rocks()));
+        let (old, expected) = (tables(&db).unwrap(), rows(db.families.rocks()));
         for (key, value) in &expected {
-            write(&|changes| db.put(changes, key, value).unwrap());
+            write(&|changes| db.tables.put(changes, key, value).unwrap());
         }
         flush(&db).unwrap();
         drop(db);

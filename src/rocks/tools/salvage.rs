@@ -1,10 +1,9 @@
 //! Opens a store despite a loss that the operator accepts, and gives stores a new identity.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use super::view::View;
-use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
+use crate::config::StoreOptions;
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock};
 use crate::files::sync_marker::{self, slot};
@@ -67,12 +66,13 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     rocks_options.set_track_and_verify_wals_in_manifest(false);
     rocks_options.create_if_missing(false);
     let rocks = options::open(&path, &rocks_options, &options, &families)?;
-    let db = Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, None)?;
+    let db = Db::read_only(rocks)?;
     let mut format = format_record::generate()?;
     format.witness = true;
-    format.has_state_family = db.has_state_family();
-    db.write_format(BatchEncoder::default(), &format)?;
-    let sequence = db.rocks().latest_sequence_number();
+    format.has_state_family = db.tables.has_state_family();
+    db.tables
+        .write_format(&db.wal, BatchEncoder::default(), &format)?;
+    let sequence = db.families.rocks().latest_sequence_number();
     drop(db);
     let marker = slot::Record {
         has_wal_dir: wal_dir::outside(dir)?.is_some(),

@@ -8,12 +8,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use rocksdb::{DB, DBRecoveryMode};
 
 use super::log_cuts::{Cut, consistent_prefix};
-use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
+use crate::config::StoreOptions;
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, list, write_whole};
 use crate::files::sync_marker;
@@ -134,7 +133,7 @@ impl View {
         } else {
             open_without_logs(replica, &scratch.join("no-logs"), &self.families)?
         };
-        self.db = Some(Db::start(Arc::new(rocks), RAFT_COLUMN_FAMILY, None)?);
+        self.db = Some(Db::read_only(rocks)?);
         Ok(())
     }
 }
@@ -188,7 +187,7 @@ fn check(dir: &Path, scratch: &Path) -> Result<()> {
     let marker = marker.as_ref().map(|(record, _)| record);
     manifest::cut_torn_tail(&replica)?;
     let db = Db::check_and_read(scratch, &replica, marker)?;
-    db.format_of_synced(marker).map(drop)
+    db.tables.format_of_synced(marker).map(drop)
 }
 
 /// Checks the store as an open that finds no `CURRENT`.

@@ -2,7 +2,7 @@
 
 use rocksdb::WriteBatch;
 
-use super::{Db, check_len};
+use super::{Tables, check_len};
 use crate::error::{Error, Result};
 use crate::format::write_batch::{self, BatchEncoder};
 
@@ -20,7 +20,7 @@ impl ApplicationPut {
     }
 }
 
-impl Db {
+impl Tables {
     /// Adds changes of the application's data to `changes`.
     pub(crate) fn put_application(
         &self,

@@ -6,40 +6,33 @@
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
-use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rocksdb::{WriteBatch, properties};
+use rocksdb::WriteBatch;
 
-use super::scan::scan_options;
-use super::state_family::{Records, States};
-use super::{Db, check_len, learn_put_tag};
+use super::{Tables, check_len, learn_put_tag};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
+use crate::rocks::db::families::scan_options;
+use crate::rocks::db::state_family::{Records, States};
 use crate::rocks::format_record;
 
-/// The most records in the memtable that the scrub sorts in each of its passes.
-const SORTED_RECORDS_MAX: u64 = 4096;
-
-/// The pause of the scrub between two reads of a larger memtable.
-const SORT_INTERVAL: Duration = Duration::from_secs(60);
-
-impl Db {
+impl Tables {
     /// Returns the states if they have their own family. Without a readable format record, as tools may find a store,
     /// that family is in use unless it is empty.
     ///
     /// # Errors
     /// [`Error::InvalidOptions`](crate::Error::InvalidOptions): the family is not open.
     pub(super) fn find_states(&self) -> Result<Option<States>> {
-        if self.column_family != RAFT_COLUMN_FAMILY {
+        if self.families.log != RAFT_COLUMN_FAMILY {
             return Ok(None);
         }
         let format = self.get(keys::FORMAT).ok().flatten();
         let is_used = match format.and_then(|bytes| format_record::decode(&bytes).ok()) {
             Some(format) => format.has_state_family,
-            None if self.rocks.cf_handle(STATE_COLUMN_FAMILY).is_none() => false,
+            None if self.families.rocks.cf_handle(STATE_COLUMN_FAMILY).is_none() => false,
             None => !self
                 .read_states()
                 .is_ok_and(|found| found.groups().is_empty()),
@@ -48,8 +41,8 @@ impl Db {
     }
 
     fn new_states(&self) -> Result<States> {
-        self.handle(STATE_COLUMN_FAMILY)?;
-        learn_put_tag(&self.rocks, STATE_COLUMN_FAMILY).map(States::new)
+        self.families.handle(STATE_COLUMN_FAMILY)?;
+        learn_put_tag(&self.families.rocks, STATE_COLUMN_FAMILY).map(States::new)
     }
 
     #[cfg(feature = "tools")]
@@ -59,7 +52,7 @@ impl Db {
 
     /// Adds the move of all states into their family to `changes`, which the caller has to write next. Returns false
     /// and changes nothing if a damaged table hides some.
-    pub(super) fn move_states(&mut self, changes: &mut BatchEncoder) -> Result<bool> {
+    pub(in crate::rocks::db) fn move_states(&mut self, changes: &mut BatchEncoder) -> Result<bool> {
         let read_all = || -> Result<Vec<_>> {
             let mut found = Vec::new();
             for group in self.groups()? {
@@ -133,7 +126,7 @@ impl Db {
         }
     }
 
-    /// Returns [`Db::groups`] and those that have lost all of their states, unless a damaged table hides these.
+    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a damaged table hides these.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = self.groups()?.into_iter().collect();
         match self.find_groups(&mut groups) {
@@ -188,7 +181,7 @@ impl Db {
         Ok(())
     }
 
-    /// Returns the start of a put of a record. [`Db::list_meta`] has to follow the put.
+    /// Returns the start of a put of a record. [`Tables::list_meta`] has to follow the put.
     pub(crate) fn meta_key(&self, group: u64, meta: Meta) -> PutKey {
         let states = self.states.as_ref().filter(|_| meta != Meta::Snapshot);
         let tag = states.map_or(&self.put_tag, |states| &states.put_tag);
@@ -218,7 +211,7 @@ impl Db {
     ) -> Result<()> {
         let (mut batch, place) = (WriteBatch::default(), None);
         let key = keys::meta_buf(group, meta);
-        batch.delete_cf(&self.handle(STATE_COLUMN_FAMILY)?, &*key);
+        batch.delete_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, &*key);
         changes.append_deletion(batch.data());
         changes.list_state(StateChange { group, meta, place });
         Ok(())
@@ -238,31 +231,12 @@ impl Db {
         let Some(group) = keys::group_of(low).filter(contains_all) else {
             debug_assert!(states.loaded.is_none(), "only tools delete across groups");
             let mut batch = WriteBatch::default();
-            batch.delete_range_cf(&self.handle(STATE_COLUMN_FAMILY)?, low, high);
+            batch.delete_range_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, low, high);
             changes.append_deletion(batch.data());
             return Ok(());
         };
         let is_deleted = |meta: &Meta| (low..high).contains(&&*keys::meta_buf(group, *meta));
         let mut deleted = Meta::STATES.into_iter().filter(is_deleted);
         deleted.try_for_each(|meta| self.delete_state(changes, group, meta))
-    }
-
-    /// Returns whether this pass of the scrub reads the states, and counts that read.
-    pub(super) fn scrubs_states(&self) -> bool {
-        let Some(states) = self.states.as_ref().filter(|of| of.loaded.is_some()) else {
-            return true;
-        };
-        let records = self.property(
-            STATE_COLUMN_FAMILY,
-            properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,
-        );
-        let is_urgent = self.is_compaction_suspended(STATE_COLUMN_FAMILY);
-        let mut scrubbed_at = states.scrubbed_at.lock();
-        let is_due = scrubbed_at.is_none_or(|at| at.elapsed() >= SORT_INTERVAL);
-        let reads = is_urgent || is_due || records <= Some(SORTED_RECORDS_MAX);
-        if reads {
-            *scrubbed_at = Some(Instant::now());
-        }
-        reads
     }
 }

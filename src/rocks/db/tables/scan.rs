@@ -11,28 +11,26 @@ use std::ops::{ControlFlow, Range};
 
 use rocksdb::ReadOptions;
 
-use super::Db;
+use super::Tables;
 use crate::error::Result;
 use crate::format::keys;
+use crate::rocks::db::families::scan_options;
 
-/// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
-const READAHEAD_LEN: usize = 256 << 10;
-
-/// The records of a long scan. The readahead of a shorter one would mostly read other groups.
-const LONG_SCAN_RECORDS_MIN: u64 = 512;
-
-impl Db {
+impl Tables {
     /// Returns the value of a raft record.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match self.states.as_ref().zip(keys::state_of(key)) {
             Some((states, (group, meta))) => self.get_state(states, group, meta),
-            None => self.get_in(&self.column_family, key),
+            None => self.get_in(&self.families.log, key),
         }
     }
 
     pub(super) fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let value = self.rocks.get_cf(&self.handle(family)?, key);
-        value.map_err(|e| self.read_failed(family, e))
+        let value = self
+            .families
+            .rocks
+            .get_cf(&self.families.handle(family)?, key);
+        value.map_err(|e| self.health.read_failed(family, e))
     }
 
     /// Visits the raft records in `[low, high)`, or from `low` on, in order until `visit` breaks. Omits the states if
@@ -46,7 +44,7 @@ impl Db {
         self.scan_counted(low, high, 0, visit)
     }
 
-    /// Runs a [`Db::scan`] that is expected to visit `count` records.
+    /// Runs a [`Tables::scan`] that is expected to visit `count` records.
     pub(crate) fn scan_counted(
         &self,
         low: &[u8],
@@ -54,7 +52,7 @@ impl Db {
         count: u64,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let family = &self.column_family;
+        let family = &self.families.log;
         self.scan_in(family, scan_options(count), low, high, visit)
     }
 
@@ -64,7 +62,7 @@ impl Db {
         keys: &Range<Vec<u8>>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let (family, options) = (&self.column_family, self.prefix_options(0));
+        let (family, options) = (&self.families.log, self.prefix_options(0));
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
     }
 
@@ -79,8 +77,8 @@ impl Db {
         if let Some(high) = high {
             options.set_iterate_upper_bound(high);
         }
-        let handle = self.handle(family)?;
-        let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
+        let handle = self.families.handle(family)?;
+        let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
         iterator.seek(low);
         while let Some((key, value)) = iterator.item() {
             if visit(key, value)?.is_break() {
@@ -88,7 +86,9 @@ impl Db {
             }
             iterator.next();
         }
-        iterator.status().map_err(|e| self.read_failed(family, e))
+        iterator
+            .status()
+            .map_err(|e| self.health.read_failed(family, e))
     }
 
     /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks. Reads only tables
@@ -99,11 +99,11 @@ impl Db {
         indexes: Range<u64>,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let (family, first) = (&self.column_family, indexes.start);
+        let (family, first) = (&self.families.log, indexes.start);
         let mut options = self.prefix_options(indexes.end.saturating_sub(first));
         options.set_iterate_upper_bound(keys::entry(group, indexes.end));
-        let handle = self.handle(family)?;
-        let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
+        let handle = self.families.handle(family)?;
+        let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
         let mut key = keys::entry_buf(group, first);
         for index in indexes {
             keys::set_index(&mut key, index);
@@ -120,14 +120,16 @@ impl Db {
                 return Ok(());
             }
         }
-        iterator.status().map_err(|e| self.read_failed(family, e))
+        iterator
+            .status()
+            .map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Adds the groups that have keys of a [`Db::scan`], up to an error. Reads a block of most tables for each.
+    /// Adds the groups that have keys of a [`Tables::scan`], up to an error. Reads a block of most tables for each.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
-        let family = &self.column_family;
-        let (handle, options) = (self.handle(family)?, scan_options(0));
-        let mut iterator = self.rocks.raw_iterator_cf_opt(&handle, options);
+        let family = &self.families.log;
+        let (handle, options) = (self.families.handle(family)?, scan_options(0));
+        let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
         iterator.seek(keys::group_floor(1));
         while let Some(key) = iterator.key() {
             let group = keys::group_of(key);
@@ -139,7 +141,9 @@ impl Db {
             let next = group.and_then(|group| group.checked_add(1));
             iterator.seek(next.map_or_else(|| keys::GROUP_ZERO.to_vec(), keys::group_floor));
         }
-        iterator.status().map_err(|e| self.read_failed(family, e))
+        iterator
+            .status()
+            .map_err(|e| self.health.read_failed(family, e))
     }
 
     /// Returns the options of a scan of the raft family that seeks again for each prefix.
@@ -151,16 +155,4 @@ impl Db {
         }
         options
     }
-}
-
-/// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a cached one
-/// from the disk.
-pub(super) fn scan_options(count: u64) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    options.set_total_order_seek(true);
-    options.fill_cache(false);
-    if count >= LONG_SCAN_RECORDS_MIN {
-        options.set_readahead_size(READAHEAD_LEN);
-    }
-    options
 }

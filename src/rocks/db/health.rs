@@ -1,13 +1,17 @@
 //! Known damage of tables. RocksDB refuses all writes once a compaction has met a damaged block, so
 //! the store does not compact a column family in which a read has found one.
 
-use std::sync::atomic::Ordering;
+pub(crate) mod scrub;
 
-use parking_lot::RwLockWriteGuard;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Instant;
 
-use super::Db;
+use parking_lot::{Mutex, RwLockWriteGuard};
+
+use super::families::Families;
 use super::suspensions::{Suspension, Suspensions};
-use crate::config::DamageReport;
+use crate::config::{DamageCallback, DamageReport};
 use crate::error::{Error, Result, RocksOp};
 
 /// A column family with a damaged table; see [`RaftStore::damage`](crate::RaftStore::damage).
@@ -20,7 +24,41 @@ pub struct TableDamage {
     pub cause: String,
 }
 
-impl Db {
+/// The known damage of a database. This type alone switches RocksDB's compactions on and off.
+pub(crate) struct Health {
+    families: Arc<Families>,
+    /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
+    suspensions: Option<Suspensions>,
+    /// Whether RocksDB's own compactions are off since an open on a nearly full disk.
+    is_deferred: AtomicBool,
+    on_damage: Option<DamageCallback>,
+    /// The number of reads that have failed for damage.
+    findings: AtomicU64,
+    states_scrubbed_at: Mutex<Option<Instant>>,
+}
+
+impl Health {
+    pub(super) fn new(
+        families: &Arc<Families>,
+        suspensions: Option<Suspensions>,
+        is_deferred: bool,
+        on_damage: Option<DamageCallback>,
+    ) -> Arc<Self> {
+        Arc::new(Health {
+            families: Arc::clone(families),
+            suspensions,
+            is_deferred: AtomicBool::new(is_deferred),
+            on_damage,
+            findings: AtomicU64::new(0),
+            states_scrubbed_at: Mutex::default(),
+        })
+    }
+
+    /// Makes the next open look for damage in all families.
+    pub(super) fn check_at_next_open(&self) {
+        self.suspensions.iter().for_each(Suspensions::create_file);
+    }
+
     /// Returns whether the tables of a family must not be compacted: one is known to be damaged, or a
     /// tool has opened the database. RocksDB does not refuse manual compactions by itself.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
@@ -45,7 +83,7 @@ impl Db {
     /// Converts the error of a read; damage suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
-        let error = self.failed(RocksOp::Read)(error);
+        let error = self.families.failed(RocksOp::Read)(error);
         if error.is_damage() {
             self.found_damage(None, self.suspend(family, cause).then_some(&error));
         }
@@ -92,7 +130,11 @@ impl Db {
     /// Records that the keys in `[low, high)`, or from `low` on, were read without damage.
     pub(super) fn record_intact(&self, family: &str, low: &[u8], high: Option<&[u8]>) {
         // The owner of a database may have switched compactions off itself.
-        let Some(suspensions) = self.suspensions.as_ref().filter(|_| self.claim.is_none()) else {
+        let Some(suspensions) = self
+            .suspensions
+            .as_ref()
+            .filter(|_| !self.families.is_borrowed())
+        else {
             return;
         };
         let mut families = suspensions.families.write();
@@ -114,8 +156,8 @@ impl Db {
     }
 
     /// Starts the compactions of the intact families, in a database that was opened without any.
-    pub(super) fn resume_intact<'a>(&self, families: impl Iterator<Item = &'a str>) -> Result<()> {
-        for family in families {
+    pub(super) fn resume_intact(&self) -> Result<()> {
+        for family in self.families.names() {
             match self.scrub_family(family) {
                 Ok(()) => self.set_compactions(family, true),
                 Err(e) if e.is_damage() => {}
@@ -130,24 +172,35 @@ impl Db {
 
     /// Starts the deferred compactions of the families without known damage.
     pub(super) fn enable_unsuspended(&self) {
+        self.is_deferred.store(false, Ordering::SeqCst);
         let Some(suspensions) = &self.suspensions else {
             return;
         };
         let suspended = suspensions.families.upgradable_read();
-        for family in self.families() {
+        for family in self.families.names() {
             self.set_compactions(family, !suspended.contains_key(family));
         }
     }
 
     fn set_compactions(&self, family: &str, is_enabled: bool) {
-        let Some(handle) = self.rocks.cf_handle(family) else {
+        let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };
         let is_disabled = (!is_enabled || self.defers_compactions()).to_string();
         let option = [("disable_auto_compactions", is_disabled.as_str())];
         // The option takes effect even if RocksDB cannot write its OPTIONS file.
-        if let Err(e) = self.rocks.set_options_cf(&handle, &option) {
+        if let Err(e) = self.families.rocks.set_options_cf(&handle, &option) {
             log::warn!("cannot store the options of column family {family:?}: {e}");
         }
+    }
+
+    pub(crate) fn are_logs_suspended(&self) -> bool {
+        self.is_compaction_suspended(&self.families.log)
+    }
+
+    /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies of
+    /// entries before the application can delete them.
+    pub(crate) fn defers_compactions(&self) -> bool {
+        self.is_deferred.load(Ordering::SeqCst)
     }
 }

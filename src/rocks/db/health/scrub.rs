@@ -1,16 +1,23 @@
 //! Reads all tables, a part at a time, to find damage before the data is needed.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
-use rocksdb::DBRawIterator;
+use rocksdb::{DBRawIterator, properties};
 
-use super::Db;
-use super::scan::scan_options;
+use super::Health;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
+use crate::rocks::db::families::scan_options;
 
 /// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every table of level 0.
 const LONG_SCRUB_BYTES_MIN: u64 = 16 << 20;
+
+/// The most records in the memtable that the scrub sorts in each of its passes.
+const SORTED_RECORDS_MAX: u64 = 4096;
+
+/// The pause of the scrub between two reads of a larger memtable.
+const SORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +28,7 @@ pub struct ScrubPosition {
     pub key: Vec<u8>,
 }
 
-impl Db {
+impl Health {
     /// Reads all tables of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
         let Some(mut rows) = self.scrub_rows(name, u64::MAX) else {
@@ -34,27 +41,16 @@ impl Db {
         rows.status().map_err(|e| self.read_failed(name, e))
     }
 
-    /// Returns the name of the column family with the raft records.
-    pub(crate) fn raft_family(&self) -> &str {
-        &self.column_family
-    }
-
-    /// Returns the highest key in the tables of a family.
-    pub(crate) fn last_table_key(&self, family: &str) -> Option<Vec<u8>> {
-        let files = self.rocks.live_files().ok()?.into_iter();
-        let files = files.filter(|file| file.column_family_name == family);
-        files.filter_map(|file| file.end_key).max()
-    }
-
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,
         bytes_max: u64,
     ) -> Result<Option<ScrubPosition>> {
         let files = self
+            .families
             .rocks
             .live_files()
-            .map_err(self.failed(RocksOp::Read))?;
+            .map_err(self.families.failed(RocksOp::Read))?;
         let families = files.into_iter().map(|file| file.column_family_name);
         // A damaged family may have lost all of its tables since.
         let damaged = self.damage().into_iter().map(|damage| damage.family);
@@ -100,15 +96,39 @@ impl Db {
         Ok(None)
     }
 
+    /// Returns whether this pass of the scrub reads the states, and counts that read.
+    fn scrubs_states(&self) -> bool {
+        // Tools and callers have a sorted memtable.
+        if self.suspensions.is_none() || self.families.is_borrowed() {
+            return true;
+        }
+        let records = self.families.property(
+            STATE_COLUMN_FAMILY,
+            properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,
+        );
+        let is_urgent = self.is_compaction_suspended(STATE_COLUMN_FAMILY);
+        let mut scrubbed_at = self.states_scrubbed_at.lock();
+        let is_due = scrubbed_at.is_none_or(|at| at.elapsed() >= SORT_INTERVAL);
+        let reads = is_urgent || is_due || records <= Some(SORTED_RECORDS_MAX);
+        if reads {
+            *scrubbed_at = Some(Instant::now());
+        }
+        reads
+    }
+
     /// Returns an iterator for about `count` records, unless the family was dropped. It also reads the records in
     /// deleted ranges: a compaction reads them, and fails if they are damaged.
     #[allow(
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
     )]
-    pub(super) fn scrub_rows(&self, family: &str, count: u64) -> Option<DBRawIterator<'_>> {
-        let (handle, mut options) = (self.rocks.cf_handle(family)?, scan_options(count));
+    pub(in crate::rocks::db) fn scrub_rows(
+        &self,
+        family: &str,
+        count: u64,
+    ) -> Option<DBRawIterator<'_>> {
+        let (handle, mut options) = (self.families.rocks.cf_handle(family)?, scan_options(count));
         options.set_ignore_range_deletions(true);
-        Some(self.rocks.raw_iterator_cf_opt(&handle, options))
+        Some(self.families.rocks.raw_iterator_cf_opt(&handle, options))
     }
 }

@@ -1,0 +1,218 @@
+//! The open database, and measurements of its column families.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use rocksdb::properties::{self, PropName};
+use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions};
+
+use super::claim::FamilyClaim;
+use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
+use crate::error::{Error, Result, RocksOp};
+use crate::files::reserve;
+use crate::rocks::compatibility;
+use crate::rocks::options::database_error;
+
+/// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
+const READAHEAD_LEN: usize = 256 << 10;
+
+/// The records of a long scan. The readahead of a shorter one would mostly read other groups.
+const LONG_SCAN_RECORDS_MIN: u64 = 512;
+
+/// The relation between a store and its database.
+pub(super) enum Ownership {
+    /// The store has opened the database for writing, with these column families.
+    Owned {
+        names: Vec<String>,
+        memtable_bytes: u64,
+    },
+    /// The caller has opened the database, and the store uses one family.
+    Borrowed { _claim: FamilyClaim },
+    /// The store has opened the database for reading.
+    ReadOnly,
+}
+
+/// The open database. None of these methods reads a record or changes anything.
+pub(crate) struct Families {
+    pub(super) rocks: Arc<DB>,
+    /// The family of the entries, snapshots and metadata.
+    pub(super) log: String,
+    ownership: Ownership,
+}
+
+/// The state of the raft column family at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct TableStats {
+    /// The size of all tables.
+    pub bytes: u64,
+    /// The most tables that no compaction has read yet, in any family.
+    pub new_tables: u64,
+    pub memtable_bytes: u64,
+    /// Changes with each flush and compaction.
+    pub version: u64,
+    pub is_flushing: bool,
+    pub is_compacting: bool,
+}
+
+impl Families {
+    pub(super) fn new(rocks: Arc<DB>, log: &str, ownership: Ownership) -> Arc<Self> {
+        let log = log.to_owned();
+        Arc::new(Families {
+            rocks,
+            log,
+            ownership,
+        })
+    }
+
+    pub(super) fn is_borrowed(&self) -> bool {
+        matches!(self.ownership, Ownership::Borrowed { .. })
+    }
+
+    /// Returns the column families that the store is responsible for.
+    pub(super) fn names(&self) -> &[String] {
+        match &self.ownership {
+            Ownership::Owned { names, .. } => names,
+            Ownership::Borrowed { .. } | Ownership::ReadOnly => std::slice::from_ref(&self.log),
+        }
+    }
+
+    /// Returns whether a family is reserved for raft records.
+    pub(super) fn has_records(&self, family: &str) -> bool {
+        family == self.log || (family == STATE_COLUMN_FAMILY && !self.is_borrowed())
+    }
+
+    /// Returns [`StoreOptions::memtable_bytes`], or its default for a caller's database.
+    pub(super) fn memtable_bytes_max(&self) -> u64 {
+        match self.ownership {
+            Ownership::Owned { memtable_bytes, .. } => memtable_bytes,
+            Ownership::Borrowed { .. } | Ownership::ReadOnly => {
+                StoreOptions::default().memtable_bytes as u64
+            }
+        }
+    }
+
+    /// Returns the RocksDB database.
+    #[cfg(feature = "tools")]
+    pub(crate) fn rocks(&self) -> &DB {
+        &self.rocks
+    }
+
+    /// Returns the directory of the database.
+    pub(crate) fn path(&self) -> &Path {
+        self.rocks.path()
+    }
+
+    /// Returns the name of the column family with the raft records.
+    pub(crate) fn raft_family(&self) -> &str {
+        &self.log
+    }
+
+    /// Returns the handle of a family of raft records. Its type depends on the feature `multi-threaded-cf` of
+    /// `rocksdb`.
+    pub(super) fn handle(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
+        let handle = self.rocks.cf_handle(family);
+        handle.ok_or_else(|| Error::InvalidOptions {
+            field: "column_family",
+            reason: format!("the store needs {family:?}, which is not open in the database"),
+        })
+    }
+
+    /// Converts an error of RocksDB; damage becomes [`Error::Corruption`].
+    pub(super) fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
+        database_error(op, self.rocks.path())
+    }
+
+    pub(super) fn property(&self, family: &str, name: &PropName) -> Option<u64> {
+        let handle = self.rocks.cf_handle(family)?;
+        self.rocks.property_int_value_cf(&handle, name).ok()?
+    }
+
+    pub(crate) fn table_stats(&self) -> TableStats {
+        let get = |name: &PropName| self.property(&self.log, name).unwrap_or(0);
+        let new_tables =
+            |family: &String| self.property(family, &properties::num_files_at_level(0));
+        TableStats {
+            bytes: get(properties::LIVE_SST_FILES_SIZE),
+            new_tables: self
+                .names()
+                .iter()
+                .filter_map(new_tables)
+                .max()
+                .unwrap_or(0),
+            memtable_bytes: get(properties::CUR_SIZE_ACTIVE_MEM_TABLE),
+            version: get(properties::CURRENT_SUPER_VERSION_NUMBER),
+            is_flushing: get(properties::NUM_IMMUTABLE_MEM_TABLE) > 0,
+            is_compacting: get(properties::NUM_RUNNING_COMPACTIONS) > 0,
+        }
+    }
+
+    /// Returns the size of all memtables, also of those that are being flushed.
+    pub(super) fn memtable_bytes(&self) -> u64 {
+        let handles = self
+            .names()
+            .iter()
+            .filter_map(|family| self.rocks.cf_handle(family));
+        let sizes = handles.map(|handle| {
+            let size = properties::CUR_SIZE_ALL_MEM_TABLES;
+            let size = self.rocks.property_int_value_cf(&handle, size);
+            size.ok().flatten().unwrap_or(0)
+        });
+        sizes.sum()
+    }
+
+    /// Returns the size of the raft records in tables, deleted or not, in a range; exact to a block.
+    /// `None` if this version of `rocksdb` cannot measure it.
+    pub(crate) fn table_bytes_in(&self, keys: Range<Vec<u8>>) -> Option<u64> {
+        if keys.is_empty() {
+            return Some(0);
+        }
+        let handle = self.rocks.cf_handle(&self.log)?;
+        compatibility::range_bytes(&self.rocks, &handle, &keys.start, &keys.end)
+    }
+
+    /// Returns the size of the raft families' table files and that of the application's, with replaced ones that
+    /// a reader still holds.
+    pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
+        let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
+        let sum = |is_raft: bool| {
+            let families = self.names().iter();
+            let families = families.filter(|family| self.has_records(family) == is_raft);
+            families.filter_map(size).sum()
+        };
+        (sum(true), sum(false))
+    }
+
+    pub(super) fn all_table_bytes(&self) -> u64 {
+        let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
+        self.names().iter().filter_map(size).sum()
+    }
+
+    pub(super) fn tables(&self) -> Result<Vec<LiveFile>> {
+        self.rocks.live_files().map_err(self.failed(RocksOp::Read))
+    }
+
+    /// Returns the highest key in the tables of a family.
+    pub(crate) fn last_table_key(&self, family: &str) -> Option<Vec<u8>> {
+        let files = self.rocks.live_files().ok()?.into_iter();
+        let files = files.filter(|file| file.column_family_name == family);
+        files.filter_map(|file| file.end_key).max()
+    }
+
+    /// Returns the free space next to the tables; a file system that does not report it is not full.
+    pub(super) fn free_bytes(&self) -> u64 {
+        reserve::free(self.rocks.path()).unwrap_or(u64::MAX)
+    }
+}
+
+/// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a cached one
+/// from the disk.
+pub(super) fn scan_options(count: u64) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_total_order_seek(true);
+    options.fill_cache(false);
+    if count >= LONG_SCAN_RECORDS_MIN {
+        options.set_readahead_size(READAHEAD_LEN);
+    }
+    options
+}

@@ -1,0 +1,451 @@
+//! Writes, syncs and switches of the write-ahead log.
+
+use std::borrow::Borrow;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rocksdb::properties::{self, PropName};
+use rocksdb::statistics::Ticker;
+use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
+
+use super::claim;
+use super::families::Families;
+use super::health::Health;
+use super::state_family::States;
+use super::wal_switch::WalSwitch;
+use crate::config::STATE_COLUMN_FAMILY;
+use crate::error::{Error, Result, RocksOp};
+use crate::files::presence::Presence;
+use crate::files::sync_marker::{SyncMarker, slot};
+use crate::format::write_batch::{self, EncodedBatch};
+use crate::metrics;
+use crate::rocks::check::min_log_number;
+use crate::rocks::compactions::Compactions;
+use crate::rocks::live_logs;
+use crate::rocks::options::LevelZero;
+
+/// The most memory that is kept for joining batches: twice what the group commit merges.
+const JOIN_CAPACITY_MAX: usize = 2 << 20;
+
+/// Counters since the store was opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counters {
+    /// Syncs of write-ahead logs.
+    pub wal_syncs: u64,
+    /// Bytes written to write-ahead logs.
+    pub wal_bytes: u64,
+    /// Syncs of the sync marker.
+    pub sync_marker_syncs: u64,
+}
+
+/// The write-ahead log. Only this type writes and syncs.
+///
+/// Invariants:
+/// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Wal::write`] alone.
+/// 2. Syncs are explicit, and [`Wal::sync`] alone runs them.
+/// 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
+///    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
+///    fsync although it dropped pages (PostgreSQL's "fsyncgate", 2018).
+/// 4. No write bypasses the write-ahead log, and no files are ingested. Sequence numbers in the
+///    live logs are therefore contiguous, which the checks at open verify.
+/// 5. In a store's own database, a log is synced before the next one gets a record, and the sync
+///    marker records a sync before its writes are acknowledged.
+/// 6. Some calls of RocksDB flush at any moment, and so start a log without a sync of the old one. Until that flush
+///    each write first syncs the earlier ones, which keeps invariant 5.
+pub(crate) struct Wal {
+    families: Arc<Families>,
+    health: Arc<Health>,
+    pub(super) compactions: Arc<Compactions>,
+    /// The limits of the log's family.
+    pub(super) level_zero: LevelZero,
+    write_options: WriteOptions,
+    /// The buffer in which the writer joins batches.
+    joined: Mutex<Vec<u8>>,
+    poison: Poison,
+    presence: Presence,
+    pub(super) own: Option<OwnWal>,
+}
+
+/// The state of a log whose files belong to the store.
+pub(super) struct OwnWal {
+    pub dir: PathBuf,
+    pub switch: WalSwitch,
+    pub marker: SyncMarker,
+    pub statistics: Option<rocksdb::Options>,
+}
+
+#[derive(Default)]
+struct Poison {
+    cause: OnceLock<Arc<str>>,
+}
+
+impl Poison {
+    fn check(&self) -> Result<()> {
+        if self.cause.get().is_some() {
+            return Err(self.error());
+        }
+        Ok(())
+    }
+
+    fn error(&self) -> Error {
+        let cause = self.cause.get().map(Arc::clone);
+        Error::Poisoned {
+            cause: cause.unwrap_or_else(|| "a write or sync failed".into()),
+        }
+    }
+}
+
+impl Wal {
+    pub(super) fn new(
+        families: Arc<Families>,
+        health: Arc<Health>,
+        level_zero: LevelZero,
+        presence: Presence,
+        own: Option<OwnWal>,
+    ) -> Self {
+        let wal = Wal {
+            compactions: Arc::new(Compactions::new(health.defers_compactions())),
+            families,
+            health,
+            level_zero,
+            write_options: WriteOptions::default(),
+            joined: Mutex::default(),
+            poison: Poison::default(),
+            presence,
+            own,
+        };
+        // The first call only notes the file of the WAL.
+        wal.lost_logs();
+        wal
+    }
+
+    /// Returns the directory of the write-ahead logs of the store's own database.
+    pub(crate) fn logs_dir(&self) -> Option<&Path> {
+        self.own.as_ref().map(|own| &*own.dir)
+    }
+
+    /// Returns the counters if the options enable them.
+    pub(crate) fn counters(&self) -> Option<Counters> {
+        let own = self.own.as_ref()?;
+        own.statistics.as_ref().map(|options| Counters {
+            wal_syncs: options.get_ticker_count(Ticker::WalFileSynced),
+            wal_bytes: options.get_ticker_count(Ticker::WalFileBytes),
+            sync_marker_syncs: own.marker.syncs(),
+        })
+    }
+
+    /// Returns the last record of the sync marker.
+    ///
+    /// # Errors
+    /// [`Error::InvalidOptions`]: the caller opened the database, so there is no sync marker.
+    pub(crate) fn synced(&self) -> Result<slot::Record> {
+        let own = self.own.as_ref().ok_or_else(|| Error::InvalidOptions {
+            field: "backup",
+            reason: "the database is not the store's own; back it up with the tools of its owner, \
+                     together with the snapshot directory"
+                .to_owned(),
+        })?;
+        Ok(own.marker.last())
+    }
+
+    /// Writes all `batches` in order, atomically and without a sync, and applies them to the copy of the `states`.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`]: whether the changes reached the disk is unknown; the handle is
+    /// poisoned. [`Error::Poisoned`]: nothing was written.
+    pub(super) fn write(
+        &self,
+        batches: &[impl Borrow<EncodedBatch>],
+        states: Option<&States>,
+    ) -> Result<()> {
+        self.poison.check()?;
+        let batch = match batches {
+            [only] => WriteBatch::from_data(only.borrow().bytes()),
+            all => {
+                let mut joined = self.joined.lock();
+                write_batch::join_bytes(all, &mut joined);
+                let batch = WriteBatch::from_data(&joined);
+                if joined.capacity() > JOIN_CAPACITY_MAX {
+                    *joined = Vec::new();
+                }
+                batch
+            }
+        };
+        let mut batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
+        if let Some(OwnWal { switch, .. }) = &self.own {
+            if switch.is_due() {
+                // A flush needs space, too.
+                self.yield_to_compaction()?;
+                self.switch_wal(switch)?;
+            }
+            let range_deletions = batches.clone().map(|batch| batch.range_deletions).sum();
+            if let Some(memory) = switch.add(&batch, range_deletions) {
+                memory.record(self.families.memtable_bytes());
+            }
+        }
+        if self.compactions.is_running() {
+            self.yield_to_compaction()?;
+        }
+        let written = self.families.rocks.write_opt(batch, &self.write_options);
+        if let (Ok(()), Some(states)) = (&written, states) {
+            states.update(batches.clone());
+        }
+        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
+        // database has this option, and a caller's may have it.
+        let written = written.and_then(|()| self.families.rocks.flush_wal(false));
+        if batches.any(|batch| batch.has_deletions) {
+            self.compactions
+                .update_events(|events| events.deleted = true);
+        }
+        // A write fails after a compaction in the background has found a damaged table.
+        written.map_err(|e| self.fail(self.families.failed(RocksOp::Write)(e)))
+    }
+
+    /// Makes all earlier writes durable and records the sync in the sync marker.
+    ///
+    /// # Errors
+    /// As [`Wal::write`]; [`Error::SyncMarker`].
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.poison.check()?;
+        // Read before the sync, which may miss concurrent writes.
+        let covered = self.families.rocks.latest_sequence_number();
+        let synced = self
+            .families
+            .rocks
+            .flush_wal(true)
+            .map_err(self.families.failed(RocksOp::Sync));
+        synced
+            .and_then(|()| match &self.own {
+                Some(own) => own.marker.record(covered),
+                None => Ok(()),
+            })
+            .map_err(|e| self.fail(e))
+    }
+
+    /// Syncs the store's own database if it has unsynced writes.
+    pub(super) fn sync_if_needed(&self) -> Result<()> {
+        match &self.own {
+            Some(own)
+                if own.marker.last().sequence < self.families.rocks.latest_sequence_number() =>
+            {
+                self.sync()
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Starts a new write-ahead log after syncing the old one; the caller is the only writer.
+    /// Memtables are flushed in the background, so that RocksDB can recycle the old log.
+    ///
+    /// While RocksDB has fallen behind, the next write waits for it, and RocksDB may switch by itself: all earlier
+    /// writes are synced. Only the states are flushed then, because they would keep all logs until they fill a memtable.
+    pub(super) fn switch_wal(&self, switch: &WalSwitch) -> Result<()> {
+        self.sync()?;
+        self.compactions.with_other_flush(|| self.flush_all(switch))
+    }
+
+    fn flush_all(&self, switch: &WalSwitch) -> Result<()> {
+        if self.would_any_flush_wait() {
+            let bytes = switch.bytes.load(Ordering::Relaxed);
+            let flushed = switch.bytes_at_state_flush.load(Ordering::Relaxed);
+            if bytes.saturating_sub(flushed) >= switch.limit()
+                && !self.would_flush_wait(STATE_COLUMN_FAMILY)
+                && self.start_flush(STATE_COLUMN_FAMILY)?
+            {
+                switch.bytes_at_state_flush.store(bytes, Ordering::Relaxed);
+            }
+            return Ok(());
+        }
+        for family in self.families.names() {
+            // Only the first flush starts a log, as the new one is empty.
+            if !self.start_flush(family)? {
+                return Ok(());
+            }
+        }
+        switch.bytes.store(0, Ordering::Relaxed);
+        switch.bytes_at_state_flush.store(0, Ordering::Relaxed);
+        self.compactions
+            .update_events(|events| events.flushed = true);
+        Ok(())
+    }
+
+    /// Returns false if RocksDB cannot begin the flush now.
+    fn start_flush(&self, family: &str) -> Result<bool> {
+        let Some(handle) = self.families.rocks.cf_handle(family) else {
+            return Ok(true);
+        };
+        let mut flush = FlushOptions::default();
+        flush.set_wait(false);
+        match self.families.rocks.flush_cf_opt(&handle, &flush) {
+            Ok(()) => Ok(true),
+            Err(e) if e.kind() == rocksdb::ErrorKind::TryAgain => Ok(false),
+            Err(e) => Err(self.fail(self.families.failed(RocksOp::SwitchLog)(e))),
+        }
+    }
+
+    pub(super) fn would_any_flush_wait(&self) -> bool {
+        let families = self.families.names().iter();
+        let mut families = families.filter(|family| !self.health.is_compaction_suspended(family));
+        !self.health.defers_compactions() && families.any(|family| self.would_flush_wait(family))
+    }
+
+    /// Returns whether a flush would wait for compactions. On a full disk that wait has no end:
+    /// RocksDB 11.8 repeats compactions that lack space.
+    fn would_flush_wait(&self, family: &str) -> bool {
+        let count = |property: &PropName| self.families.property(family, property).unwrap_or(0);
+        // A memtable becomes a file: counted in this order, none is missed.
+        let memtables = count(properties::NUM_IMMUTABLE_MEM_TABLE);
+        let files = count(&properties::num_files_at_level(0));
+        let limits = match family {
+            _ if family == self.families.log => self.level_zero,
+            STATE_COLUMN_FAMILY => LevelZero::of_states(),
+            _ => LevelZero::default(),
+        };
+        memtables + files + 1 >= limits.tables_max
+    }
+
+    /// Flushes a family as in invariant 6, and waits for the end.
+    pub(super) fn flush_beside_writes(&self, family: &str) -> Result<()> {
+        self.await_flush(family)?;
+        let flushed = self.families.rocks.flush_cf(&self.families.handle(family)?);
+        // As after the compaction.
+        self.sync_if_needed()?;
+        match flushed {
+            Err(_) if self.compactions.is_cancelled.load(Ordering::Relaxed) => Ok(()),
+            flushed => flushed.map_err(self.families.failed(RocksOp::SwitchLog)),
+        }
+    }
+
+    /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that is
+    /// under way, and later writes sync for themselves.
+    pub(super) fn await_flush(&self, family: &str) -> Result<()> {
+        let mut restraint = self.compactions.restraint.lock();
+        let records = self
+            .families
+            .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
+        restraint.awaited_flush = Some((family.to_owned(), records.unwrap_or(0)));
+        drop(restraint);
+        self.sync_if_needed()
+    }
+
+    /// Runs a call of RocksDB that flushes at any moment, as in invariant 6. No rewrite may be running.
+    pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
+        let _running = self.compactions.start(None);
+        // No number of records is lower, so writes sync until the end.
+        self.compactions.restraint.lock().awaited_flush = Some((self.families.log.clone(), 0));
+        self.sync_if_needed()?;
+        let result = call();
+        self.sync_if_needed().and(result)
+    }
+
+    /// Prepares a write during a manual compaction.
+    #[cold]
+    fn yield_to_compaction(&self) -> Result<()> {
+        let mut restraint = self.compactions.restraint.lock();
+        while restraint
+            .free_bytes_min
+            .is_some_and(|min| self.families.free_bytes() < min)
+        {
+            // Each finished part of the compaction frees space.
+            self.compactions
+                .ended
+                .wait_for(&mut restraint, Duration::from_millis(100));
+        }
+        let Some((family, before)) = &restraint.awaited_flush else {
+            return Ok(());
+        };
+        let records = self
+            .families
+            .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
+        if records.is_some_and(|records| records < *before) {
+            restraint.awaited_flush = None;
+        }
+        drop(restraint);
+        self.sync_if_needed()
+    }
+
+    /// Returns an error if an earlier write or sync failed.
+    pub(crate) fn check_poison(&self) -> Result<()> {
+        self.poison.check()
+    }
+
+    /// Returns the error of all operations after a failure.
+    pub(crate) fn poisoned(&self) -> Error {
+        self.poison.error()
+    }
+
+    /// Keeps the first failure only: later ones follow from it.
+    fn poison_with(&self, cause: Arc<str>) {
+        if self.poison.cause.set(Arc::clone(&cause)).is_ok() {
+            metrics::poisoned();
+            if self.families.is_borrowed() {
+                claim::bar(&self.families.rocks, cause);
+            }
+        }
+    }
+
+    fn fail(&self, error: Error) -> Error {
+        self.poison_with(error.to_string().into());
+        if error.is_damage() {
+            // A compaction has found it, in an unknown family.
+            self.health.check_at_next_open();
+        }
+        log::error!("the store refuses all further writes: {error}");
+        error
+    }
+
+    /// Poisons the handle after a panic in a write or sync.
+    pub(crate) fn panicked(&self) -> Error {
+        self.poison_with("a write or sync panicked, perhaps in the logger".into());
+        self.poison.error()
+    }
+
+    /// Makes the next sync fail after RocksDB has accepted its writes.
+    #[cfg(test)]
+    pub(crate) fn break_sync_marker(&mut self, dir: &Path) {
+        let policy = crate::config::SyncMarkerPolicy::Strict;
+        self.own.as_mut().unwrap().marker = SyncMarker::read_only(dir, policy).unwrap();
+    }
+
+    /// Poisons the store if its files are no longer at their paths.
+    ///
+    /// # Errors
+    /// [`Error::Poisoned`], also after any other failure.
+    pub(crate) fn check_presence(&self) -> Result<()> {
+        self.poison.check()?;
+        let lost = self.presence.lost().map(|path| path.display().to_string());
+        let Some(lost) = lost.or_else(|| self.lost_logs()) else {
+            return Ok(());
+        };
+        let cause = format!(
+            "{lost} was deleted, moved or replaced while the store was open, and unless the same files \
+             return, the node needs a new id"
+        );
+        let cause: Arc<str> = cause.into();
+        log::error!("the store refuses all further writes: {cause}");
+        self.poison_with(cause);
+        Err(self.poisoned())
+    }
+
+    /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`, or if a copy has
+    /// replaced the newest since the last call.
+    fn lost_logs(&self) -> Option<String> {
+        let dir = self.logs_dir()?;
+        let first = min_log_number(&self.families.rocks).ok()?;
+        let newest = live_logs::list(dir).ok()?.pop();
+        if let Some((_, wal)) = newest
+            .as_ref()
+            .filter(|(_, wal)| self.presence.is_replaced(wal))
+        {
+            return Some(wal.display().to_string());
+        }
+        let newest = newest.map(|(number, _)| number);
+        // RocksDB deletes or recycles a file only after it has raised this number.
+        let is_lost = newest < Some(first) && min_log_number(&self.families.rocks).ok()? == first;
+        is_lost.then(|| format!("the write-ahead log in {}", dir.display()))
+    }
+}
