@@ -1,6 +1,7 @@
 //! The files next to the database: snapshots, the sync marker, the reserve, the place of the logs.
 
 pub(crate) mod fs;
+pub(crate) mod incremental;
 pub(crate) mod presence;
 pub(crate) mod reserve;
 pub(crate) mod snapshot;

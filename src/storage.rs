@@ -288,7 +288,7 @@ impl RaftMachineStorage {
     }
 
     /// Persists the snapshot, the entries and the hard state of a `Ready` in one atomic write,
-    /// with one sync if Raft needs it, and two more for the file of a large snapshot. Send the Ready's `persisted_messages` only after this has returned
+    /// with one sync if Raft needs it, and at least two more for the file of a large snapshot. Send the Ready's `persisted_messages` only after this has returned
     /// `Ok`.
     ///
     /// # Errors

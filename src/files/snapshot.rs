@@ -21,7 +21,7 @@ pub(crate) mod reader;
 pub(crate) mod writer;
 
 use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,6 +32,7 @@ use prost::Message;
 
 use crate::error::{Error, Result};
 use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir, remove_file};
+use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 
 const MAGIC: [u8; 8] = *b"RRSNAP\0\x01";
@@ -228,7 +229,7 @@ impl SnapshotDir {
     }
 
     /// Creates a file under a name that is new since the store was opened.
-    fn create(&self, id: SnapshotId) -> Result<(BufWriter<File>, String)> {
+    fn create(&self, id: SnapshotId) -> Result<(BufWriter<IncrementalFile>, String)> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         loop {
             let SnapshotId { group, index, term } = id;
@@ -243,7 +244,10 @@ impl SnapshotDir {
                     let names =
                         [TMP_SUFFIX, FINAL_SUFFIX].map(|end| (group, format!("{name}{end}")));
                     self.names.lock().extend(names);
-                    return Ok((BufWriter::with_capacity(CHUNK_BYTES, file), name));
+                    return Ok((
+                        BufWriter::with_capacity(CHUNK_BYTES, IncrementalFile::new(file)),
+                        name,
+                    ));
                 }
                 Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(e) => return Err(Error::io("create", &path, e)),

@@ -17,7 +17,7 @@ pub(crate) struct Compactions {
     /// Held by a manual compaction or by a checkpoint.
     pub checkpoint: Mutex<()>,
     pub is_cancelled: AtomicBool,
-    /// Whether the disk was nearly full at the open, which has then switched preallocation off.
+    /// Whether the disk was nearly full at the open. No version of RocksDB preallocates files then.
     pub was_nearly_full: bool,
 }
 

@@ -60,9 +60,17 @@ mod calls {
 
     use crate::error::{Error, Result, RocksOp};
 
-    /// Returns RocksDB's default options, but without the preallocation of files.
-    pub(in crate::rocks) fn without_preallocation(_store: &Path) -> Result<Options> {
-        let changed = Options::default().get_options_from_string("allow_fallocate=false");
+    /// Returns RocksDB's default options, with the changes for a writable open that have no setter.
+    ///
+    /// RocksDB's preallocation keeps the length of a file, so it takes space and makes no sync faster. With the strict
+    /// option, each part of a table waits until the disk has the previous one (`PosixWritableFile::RangeSync`). An
+    /// error of that wait fails the flush or compaction, as one of its final sync does.
+    pub(in crate::rocks) fn writable_defaults(
+        _store: &Path,
+        _is_nearly_full: bool,
+    ) -> Result<Options> {
+        let changed = Options::default()
+            .get_options_from_string("allow_fallocate=false;strict_bytes_per_sync=true");
         changed.map_err(Error::rocks(RocksOp::Open))
     }
 
@@ -94,8 +102,15 @@ mod calls {
     const WITHOUT_PREALLOCATION: &str = "[Version]\nrocksdb_version=10.4.2\noptions_file_version=1.1\n\
         [DBOptions]\nallow_fallocate=false\n[CFOptions \"default\"]\n";
 
-    /// Only a file can set this option. The open has made room for it in the store's directory.
-    pub(in crate::rocks) fn without_preallocation(store: &Path) -> Result<Options> {
+    /// Switches preallocation off on a nearly full disk, where that of a log would take all space. Only a file can set
+    /// this option. The open has freed space for it in the store's directory.
+    pub(in crate::rocks) fn writable_defaults(
+        store: &Path,
+        is_nearly_full: bool,
+    ) -> Result<Options> {
+        if !is_nearly_full {
+            return Ok(Options::default());
+        }
         let dir = store.join("options.tmp");
         let file = dir.join("OPTIONS-000001");
         make_dir(&dir)?;

@@ -25,6 +25,9 @@ const FILTER_BITS: f64 = 10.0;
 /// The part of a memtable that its filter takes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
+/// Tables reach the disk in parts of this size. Otherwise a sync of the log waits behind that of a whole table.
+const TABLE_PART_LEN: u64 = 512 << 10;
+
 /// The log in use, and one for a memtable that waits for its flush.
 const RECYCLED_LOGS_MAX: usize = 2;
 
@@ -108,14 +111,18 @@ pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::
     rocks
 }
 
-/// Returns the options for a nearly full disk, where the preallocation of a log would take all space.
-/// `dir` is the store's directory.
-pub(super) fn without_preallocation(
+/// Returns the options of a writable open. `dir` is the store's directory.
+pub(super) fn writable_options(
     options: &StoreOptions,
     dir: &Path,
     logs: &Path,
+    is_nearly_full: bool,
 ) -> Result<rocksdb::Options> {
-    let mut rocks = configured(compatibility::without_preallocation(dir)?, options);
+    let mut rocks = configured(
+        compatibility::writable_defaults(dir, is_nearly_full)?,
+        options,
+    );
+    rocks.set_bytes_per_sync(TABLE_PART_LEN);
     rocks.set_wal_dir(logs);
     Ok(rocks)
 }
@@ -132,7 +139,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     table.set_block_size(BLOCK_LEN);
     rocks.set_block_based_table_factory(&table);
     // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier. The size
-    // stays small because RocksDB preallocates as much for each log.
+    // stays small because RocksDB 10 preallocates as much for each log.
     rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(3) / 2);
     rocks.set_arena_block_size(ARENA_BLOCK_LEN_MAX.min(options.memtable_bytes / 8));
     rocks.set_max_total_wal_size(u64::MAX);

@@ -7,6 +7,7 @@ use std::path::Path;
 use super::RaftStore;
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs::{create_whole, default_snapshot_dir, list, make_dir, remove_dir, sync_dir};
+use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::batch::Sync;
 use crate::log::recovery;
@@ -85,12 +86,8 @@ fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
 }
 
 fn link_or_copy(from: &Path, to: &Path) -> Result<()> {
-    let copy = || {
-        fs::copy(from, to)?;
-        fs::File::open(to)?.sync_all()
-    };
     fs::hard_link(from, to)
-        .or_else(|_| copy())
+        .or_else(|_| incremental::copy(from, to))
         .map_err(|e| Error::io("copy", from, e))
 }
 

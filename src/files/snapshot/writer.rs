@@ -1,6 +1,6 @@
 //! Writes snapshot files and stages them until a batch installs them.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 
@@ -12,16 +12,17 @@ use super::{
 };
 use crate::error::{Error, Result};
 use crate::files::fs::sync_dir;
+use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 
 /// Writes a snapshot's data to a file: [`io::Write`], then [`finish`](SnapshotWriter::finish).
-/// Deletes the file when it is dropped earlier.
+/// Deletes the file when it is dropped earlier. Syncs after each 4 MiB, so that appends never wait for more.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     dir: SnapshotDir,
     id: SnapshotId,
     conf_state: record::ConfState,
-    out: BufWriter<File>,
+    out: BufWriter<IncrementalFile>,
     name: String,
     chunk: Vec<u8>,
     chunks: u64,
@@ -140,13 +141,12 @@ impl SnapshotWriter {
 
 impl Write for SnapshotWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let room = CHUNK_BYTES - self.chunk.len();
-        let taken = data.len().min(room);
-        self.chunk.extend(data.iter().take(taken));
+        let taken = data.get(..CHUNK_BYTES - self.chunk.len()).unwrap_or(data);
+        self.chunk.extend_from_slice(taken);
         if self.chunk.len() == CHUNK_BYTES {
             self.unless_failed(Self::put_chunk)?;
         }
-        Ok(taken)
+        Ok(taken.len())
     }
 
     /// Passes complete chunks to the operating system. Only [`finish`](SnapshotWriter::finish)
@@ -287,7 +287,7 @@ pub(super) mod tests {
         let (_temp, dir) = temp();
         let mut writer = writer(&dir);
         // Writing to a file that was opened for reading fails, like a full disk.
-        let read_only = File::open(writer.tmp_path()).unwrap();
+        let read_only = IncrementalFile::new(fs::File::open(writer.tmp_path()).unwrap());
         let good = std::mem::replace(&mut writer.out, BufWriter::with_capacity(0, read_only));
         assert!(writer.write_all(&noise(2 * CHUNK_BYTES)).is_err());
         writer.out = good;

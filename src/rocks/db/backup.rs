@@ -8,6 +8,7 @@ use super::suspensions::Suspensions;
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, sync_dir};
+use crate::files::incremental;
 use crate::files::sync_marker::{self, slot};
 use crate::rocks::check::Check;
 use crate::rocks::{compatibility, live_logs};
@@ -72,10 +73,7 @@ impl Db {
 fn unlink_logs(path: &Path) -> Result<()> {
     for (_, log) in live_logs::list(path)? {
         let copy = log.with_extension("copy");
-        let copied = fs::copy(&log, &copy).and_then(|_| {
-            fs::File::open(&copy)?.sync_all()?;
-            fs::rename(&copy, &log)
-        });
+        let copied = incremental::copy(&log, &copy).and_then(|()| fs::rename(&copy, &log));
         copied.map_err(|e| Error::io("copy", &log, e))?;
     }
     sync_dir(path)

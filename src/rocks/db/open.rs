@@ -25,7 +25,7 @@ use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::{Check, check_absent, check_recovered};
 use crate::rocks::contents::IfMissing;
-use crate::rocks::options::{LevelZero, database_options, open, without_preallocation};
+use crate::rocks::options::{LevelZero, open, writable_options};
 use crate::rocks::{contents, foreign, format_record, manifest, rocksdb_version};
 
 /// The file that RocksDB keeps open and locked while it can write.
@@ -161,11 +161,7 @@ impl Db {
         let mut options = options.clone();
         options.compacts_tables &= !was_damaged && !is_nearly_full;
         let options = &options;
-        let mut rocks_options = if is_nearly_full {
-            without_preallocation(options, dir, logs)?
-        } else {
-            database_options(options, logs)
-        };
+        let mut rocks_options = writable_options(options, dir, logs, is_nearly_full)?;
         // Makes errors of a log final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the log again
         // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
         rocks_options.set_manual_wal_flush(true);

@@ -26,7 +26,7 @@ use crate::files::reserve::{self, Reserve};
 use crate::rocks::compactions::Compactions;
 use crate::rocks::options::LevelZero;
 
-/// RocksDB preallocates 1.1 times its table size of 64 MiB for the output of a compaction.
+/// Unless that is switched off, RocksDB preallocates 1.1 times its table size of 64 MiB for the output of a compaction.
 const TABLE_PREALLOCATION_BYTES: u64 = 71 << 20;
 
 /// Room for the MANIFEST, the info log and indexes of tables.

@@ -17,7 +17,7 @@ pub fn scratch() -> io::Result<TempDir> {
 }
 
 /// Returns options for a store that is copied often, or whose directory is in memory, where
-/// preallocation is slow: RocksDB preallocates a log as large as the memtable.
+/// the allocation of the reserve is slow.
 pub fn small_files() -> StoreOptions {
     let mut options = StoreOptions::default();
     options.reserve_bytes = 0;

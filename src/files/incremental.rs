@@ -1,0 +1,81 @@
+//! Writes of large files beside the write-ahead log.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::Path;
+
+/// The most bytes between two syncs.
+const PART_LEN: usize = 4 << 20;
+
+/// A file that is synced part by part. After a single sync at the end, each sync of the write-ahead log would wait
+/// until the disk has the whole file.
+///
+/// Invariants:
+/// 1. At most [`PART_LEN`] bytes are unsynced.
+/// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may succeed although
+///    the kernel has dropped pages.
+#[derive(Debug)]
+pub(crate) struct IncrementalFile {
+    file: File,
+    unsynced: usize,
+}
+
+impl IncrementalFile {
+    pub(crate) fn new(file: File) -> Self {
+        IncrementalFile { file, unsynced: 0 }
+    }
+
+    pub(crate) fn sync_all(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+}
+
+impl Write for IncrementalFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced == PART_LEN {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        let part = bytes.get(..PART_LEN - self.unsynced).unwrap_or(bytes);
+        let written = self.file.write(part)?;
+        self.unsynced += written;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+/// Copies a file with its permissions, and syncs the copy.
+pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let (mut source, copy) = (File::open(from)?, File::create(to)?);
+    copy.set_permissions(source.metadata()?.permissions())?;
+    let mut copy = BufWriter::with_capacity(256 << 10, IncrementalFile::new(copy));
+    io::copy(&mut source, &mut copy)?;
+    copy.into_inner()?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_of_several_parts_equals_its_source() {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
+        let bytes = b"abcdefg".repeat(PART_LEN / 3);
+        std::fs::write(&from, &bytes).unwrap();
+        copy(&from, &to).unwrap();
+        assert!(std::fs::read(to).unwrap() == bytes);
+    }
+
+    /// The null device accepts writes, but no sync.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn byte_after_a_full_part_needs_a_sync() {
+        let write =
+            |len| IncrementalFile::new(File::create("/dev/null").unwrap()).write_all(&vec![0; len]);
+        assert!(write(PART_LEN).is_ok() && write(PART_LEN + 1).is_err());
+    }
+}
