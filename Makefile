@@ -28,7 +28,7 @@ NEMESIS_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-nemesis
 ifndef SEED
 SEED := $(shell echo $$((RANDOM * 32768 + RANDOM)))
 endif
-CAMPAIGN := RAFT_ROCKS_SEED=$(SEED) cargo test --workspace $(FEATURES)
+CAMPAIGN := RAFT_ROCKS_ALL_CASES=true RAFT_ROCKS_SEED=$(SEED) cargo test --workspace $(FEATURES)
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
@@ -105,7 +105,8 @@ crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and damag
 	@$(if $(CRASH),,$(STAGE) "kills, a second disk and openraft" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) \
 		RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) $(CAMPAIGN) --test faults --test crashes \
 		-- crash:: crash_groups:: survive_with_logs_on_another_disk survive_a_)
-	@$(if $(CRASH),,$(STAGE) "crashes within a write" env RAFT_ROCKS_CRASH_STATES=$$((2 * $(CRASH_ROUNDS))) $(CAMPAIGN) --test engine scenarios::)
+	@$(if $(CRASH),,$(STAGE) "crashes within a write" env RAFT_ROCKS_CRASH_STATES=$$((2 * $(CRASH_ROUNDS))) $(CAMPAIGN) \
+		--test engine -- scenarios:: sync_marker:: wal_recycling::)
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -15,7 +15,7 @@ use raft_rocks_testkit::model::{
 use raft_rocks_testkit::scratch;
 
 use crate::common::unsynced;
-use raft_rocks_testkit::environment::{seed, var};
+use raft_rocks_testkit::environment::{seed, some_of, var};
 use table::{Class, classes};
 
 #[path = "../../src/rocks/foreign/table.rs"]
@@ -202,7 +202,7 @@ fn tested_values_match_the_model() {
 #[test]
 fn tested_values_match_the_model_with_recycled_logs() {
     let mut random = fastrand::Rng::with_seed(seed());
-    for options in ACCEPTED {
+    for options in some_of(ACCEPTED) {
         run_model(&format!("recycle_log_file_num=2;{options}"), &mut random);
     }
 }

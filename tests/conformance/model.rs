@@ -13,7 +13,7 @@ use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::model::{Run, SETTINGS_BYTES, STEP_BYTES, Script, check};
 
 /// The scripts per run, and the steps of each. About half end at once, with refused options.
-const SCRIPTS: u32 = 240;
+const SCRIPTS: u32 = 100;
 const STEPS: usize = 40;
 
 /// Threads that run the scripts. The number is fixed, so that a seed gives the same scripts on

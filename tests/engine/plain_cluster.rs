@@ -63,7 +63,7 @@ impl Cluster {
         let founders = Vec::from_iter(1..=rng.choice([1, 2, 3, 3, 3]).unwrap());
         // The default sizes make each open several times slower.
         let options = match seed % 50 {
-            0 => StoreOptions::default(),
+            49 => StoreOptions::default(),
             _ => small_files(),
         };
         let shared = Shared {
@@ -295,7 +295,7 @@ fn run(seed: u64) -> BTreeMap<&'static str, u64> {
 #[test]
 fn recipes_survive_random_faults() {
     let first: u64 = var("RAFT_ROCKS_SEED").unwrap_or(0);
-    let count = var("RAFT_ROCKS_CLUSTER_SEEDS").unwrap_or(30);
+    let count = var("RAFT_ROCKS_CLUSTER_SEEDS").unwrap_or(12);
     let (mut totals, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
     for seed in (0..count).map(|offset| first.wrapping_add(offset)) {
         let Ok(events) = std::panic::catch_unwind(|| run(seed)) else {

@@ -17,6 +17,7 @@ use raft_rocks::{
     CorruptionKind, Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions,
     SyncMarkerPolicy, keys, record,
 };
+use raft_rocks_testkit::environment::some_of;
 
 const PAGE: usize = 4096;
 const BOTH: [bool; 2] = [false, true];
@@ -230,7 +231,7 @@ fn pages_missing_after_the_marker_truncate_the_log() {
     for recycle_wal in BOTH {
         let crashed = Crashed::new(recycle_wal, 3, 7);
         let (synced, end) = (crashed.synced().0, crashed.last().0);
-        for missing in synced.div_ceil(PAGE)..end / PAGE {
+        for missing in some_of(synced.div_ceil(PAGE)..end / PAGE) {
             let whole = crashed.ends.iter().rfind(|(end, _)| *end <= missing * PAGE);
             for pages in [1, 2, 5] {
                 let mut torn = crashed.bytes.clone();

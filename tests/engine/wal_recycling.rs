@@ -12,6 +12,7 @@ use raft_rocks::rocksdb;
 use raft_rocks::{
     CorruptionKind, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions,
 };
+use raft_rocks_testkit::environment::some_of;
 use raft_rocks_testkit::settle;
 
 const HEADER_LEN: usize = 11;
@@ -134,7 +135,7 @@ fn open_recovers_a_recycled_log() {
 fn open_refuses_flipped_bits_of_recycled_record_headers() {
     let crashed = Crashed::new(true);
     for header in &crashed.headers {
-        for bit in header * 8..(header + HEADER_LEN) * 8 {
+        for bit in some_of(header * 8..(header + HEADER_LEN) * 8) {
             let mut damaged = crashed.bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let error = crashed.open_with(&damaged).err();

@@ -146,8 +146,12 @@ fn deal(kinds: &[Kind], histories: u64, seed: u64) -> Vec<Vec<Kind>> {
         }
         deck.pop()
     };
-    let mut deal_one = |_| {
-        let count = 1 + rng.usize(..FAULTS_MAX);
+    let mut unused = kinds.len();
+    let mut deal_one = |number| {
+        // A short run has all faults too, if they fit.
+        let needed = unused.saturating_sub(FAULTS_MAX * (histories - 1 - number) as usize);
+        let count = (1 + rng.usize(..FAULTS_MAX)).max(needed.min(FAULTS_MAX));
+        unused = unused.saturating_sub(count);
         (0..count).filter_map(|_| next(&mut rng)).collect()
     };
     (0..histories).map(&mut deal_one).collect()

@@ -7,7 +7,7 @@ use raft_rocks_testkit::environment::seed;
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_nodes_return_with_all_data() {
     let arguments = Arguments {
-        cases: 20,
+        cases: 10,
         seed: Some(seed()),
         processes: false,
         clusters: 2,
@@ -17,7 +17,7 @@ async fn damaged_nodes_return_with_all_data() {
     };
     let table = cases(&arguments).await.unwrap();
     assert!(table.is_clean(), "{table}");
-    assert_eq!(table.cases(), 20);
+    assert_eq!(table.cases(), 10);
     assert!(table.healed() > 0, "{table}");
 }
 

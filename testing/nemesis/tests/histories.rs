@@ -16,11 +16,13 @@ const FAULTS: [Kind; 7] = [
     Kind::Members,
     Kind::ForeignCluster,
 ];
+/// The fewest that can have all faults.
+const HISTORIES: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn histories_are_linearizable_under_faults() {
     let arguments = Arguments {
-        histories: FAULTS.len() as u64,
+        histories: HISTORIES,
         seed: Some(seed()),
         fault: FAULTS.map(|kind| kind.name().to_owned()).to_vec(),
         only: None,
@@ -33,5 +35,5 @@ async fn histories_are_linearizable_under_faults() {
     report.print();
     assert_eq!(report.violations, [""; 0]);
     assert_eq!(report.missing(), []);
-    assert_eq!(report.histories, FAULTS.len() as u64);
+    assert_eq!(report.histories, HISTORIES);
 }

@@ -22,6 +22,13 @@ pub fn seed() -> u64 {
     seed
 }
 
+/// Returns every fifth of many similar cases, or all of them if `RAFT_ROCKS_ALL_CASES` is `true`, as it is in the long
+/// targets of the Makefile.
+pub fn some_of<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    let wants_all = var("RAFT_ROCKS_ALL_CASES").unwrap_or(false);
+    cases.into_iter().step_by(if wants_all { 1 } else { 5 })
+}
+
 /// Reports that this machine cannot run the current test, which then returns. `scripts/test` collects
 /// these lines in the file `SKIPPED_TESTS_FILE`.
 ///

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 /// Timeout for steps that take milliseconds on an idle machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
 /// A condition did not hold within [`DEADLINE`].
 #[derive(Debug, thiserror::Error)]
@@ -20,6 +21,12 @@ struct Deadline(Instant);
 impl Deadline {
     fn new() -> Self {
         Deadline(Instant::now() + DEADLINE)
+    }
+
+    /// Returns a tenth of the time so far, so that a long wait leaves the processors to the work that it awaits.
+    fn pause(&self) -> Duration {
+        let left = self.0.saturating_duration_since(Instant::now());
+        (DEADLINE.saturating_sub(left) / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
 
     fn check(&self, condition: &str) -> Result<(), TimedOut> {
@@ -45,7 +52,7 @@ pub async fn try_until<T>(
             return Ok(result);
         }
         deadline.check(condition)?;
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(deadline.pause()).await;
     }
 }
 
@@ -71,7 +78,7 @@ pub fn until_blocking<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -
         }
         let checked = deadline.check(condition);
         checked.unwrap_or_else(|timed_out| panic!("{timed_out}"));
-        std::thread::sleep(POLL_INTERVAL);
+        std::thread::sleep(deadline.pause());
     }
 }
 

@@ -14,7 +14,7 @@ use raft_rocks_testkit::scratch;
 
 /// Returns the number of crashes to recover from.
 fn crashes_wanted() -> usize {
-    (points_wanted(usize::MAX) / 2).clamp(1, 20)
+    points_wanted(usize::MAX).div_ceil(2).clamp(1, 20)
 }
 
 /// A crash, and the form in which it leaves the store.

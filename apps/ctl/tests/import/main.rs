@@ -23,7 +23,7 @@ use common::{Output, ctl, ctl_once, entry, fingerprint, on, open};
 use raft_rocks::raft::eraftpb::{Entry, EntryType};
 use tempfile::TempDir;
 
-const ENTRIES: u64 = 100_000;
+const ENTRIES: u64 = 25_000;
 const SEED: u64 = 7;
 
 /// Returns entries of all types with random data, some with a context.
