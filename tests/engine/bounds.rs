@@ -166,6 +166,8 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
     let path = database_dir(dir.path());
     let mut rocks = rocksdb::Options::default();
     rocks.set_disable_auto_compactions(disable_auto_compactions);
+    // RocksDB preallocates a log of this size.
+    rocks.set_max_total_wal_size(4 << 20);
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
     rocks.set_compression_type(rocksdb::DBCompressionType::None);

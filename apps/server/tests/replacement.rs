@@ -307,15 +307,15 @@ fn damage_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
     let wanted = read.filter(|(bytes, _)| is_wanted(bytes));
     let (bytes, largest) = wanted.max_by_key(|(bytes, _)| bytes.len()).unwrap();
     let table = fs::File::options().write(true).open(&largest).unwrap();
-    table.write_all_at(&[0; 1_000_000], 1_000_000).unwrap();
+    table.write_all_at(&[0; 100_000], 100_000).unwrap();
     (largest, bytes)
 }
 
 /// Starts a cluster that checks its stores all the time. The third node has tables with 100 keys of the
 /// returned value.
 fn cluster_with_tables() -> (common::Servers, String) {
-    let mut cluster = common::processes(&["--scrub-kib", "100000"]);
-    let value = "x".repeat(100_000);
+    let mut cluster = common::processes(&["--scrub-kib", "4000"]);
+    let value = "x".repeat(10_000);
     for n in 0..100 {
         let written = cluster.first().ask(&format!("SET k{n} {value}"));
         assert_eq!(written.as_deref(), Some("+OK\r\n"));
@@ -419,7 +419,7 @@ fn damaged_table_is_found_while_node_runs() {
     cluster.assert_serving();
     assert_eq!(
         cluster.nodes[2].ask("GET k50"),
-        Some(format!("$100000\r\n{value}\r\n"))
+        Some(format!("$10000\r\n{value}\r\n"))
     );
 }
 

@@ -30,6 +30,8 @@ impl Origin {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_wal_dir(wal_dir);
+        // RocksDB preallocates a log of this size.
+        options.set_max_total_wal_size(4 << 20);
         // As the predecessor does.
         options.set_disable_auto_compactions(true);
         Origin {
