@@ -60,12 +60,13 @@ test: setup ## Runs the tests of every crate once
 	@scripts/setup test
 	@scripts/test --doc --workspace $(FEATURES)
 
-check: setup ## Checks format, lints, the second codec, benches, alerts, documents and packages
+check: setup ## Checks format, lints, slow variants of tests, the second codec, benches, alerts, documents and packages
 	@$(STAGE) "format" cargo fmt --all --check
 	@$(STAGE) "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets $(FEATURES) -- -D warnings
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(PROST) -- -D warnings
+	@$(STAGE) "slow variants of tests" scripts/test --variants --workspace $(FEATURES)
 	@$(STAGE) "tests, prost codec" scripts/test $(PROST) $(PROST_TESTS)
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(FEATURES) -- --test
 	@scripts/test-alerts
