@@ -42,6 +42,8 @@ use member::{ELECTION_TICKS, Member, Shared};
 
 const FAULT_TICKS: usize = 150;
 const RECOVERY_TICKS: usize = 50 * ELECTION_TICKS;
+/// The seeds that find the planted bugs of docs/testing.md, and one with the default sizes.
+const SHORT_ROUND: [u64; 9] = [1, 4, 5, 6, 9, 10, 35, 39, 49];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 
@@ -295,9 +297,15 @@ fn run(seed: u64) -> BTreeMap<&'static str, u64> {
 #[test]
 fn recipes_survive_random_faults() {
     let first: u64 = var("RAFT_ROCKS_SEED").unwrap_or(0);
-    let count = var("RAFT_ROCKS_CLUSTER_SEEDS").unwrap_or(12);
+    let seeds: Vec<u64> = match var::<u64>("RAFT_ROCKS_CLUSTER_SEEDS") {
+        Some(count) => (0..count)
+            .map(|offset| first.wrapping_add(offset))
+            .collect(),
+        None => SHORT_ROUND.map(|offset| first.wrapping_add(offset)).into(),
+    };
+    let count = seeds.len();
     let (mut totals, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
-    for seed in (0..count).map(|offset| first.wrapping_add(offset)) {
+    for seed in seeds {
         let Ok(events) = std::panic::catch_unwind(|| run(seed)) else {
             eprintln!("to repeat: RAFT_ROCKS_SEED={seed} RAFT_ROCKS_CLUSTER_SEEDS=1");
             failed.push(seed);
