@@ -232,7 +232,7 @@ impl Sliding {
             log.source
                 .fill(&mut entries, count as usize, self.entry_bytes as usize);
             let planned = start + self.time_of(number);
-            thread::sleep(planned.saturating_duration_since(Instant::now()));
+            idle(planned.saturating_duration_since(Instant::now()));
             contender.append(group, &mut entries, None)?;
             times.push(planned..Instant::now());
             live += count;
