@@ -81,4 +81,8 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         traffic.dropped > 0 && traffic.duplicated > 0 && traffic.reordered > 0,
         "{traffic:?}"
     );
+    // A drop on the node's own runtime does not wait, and RocksDB aborts a process that exits during a close.
+    for id in 1..=3 {
+        cluster.halt(id).await;
+    }
 }

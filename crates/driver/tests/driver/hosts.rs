@@ -641,6 +641,8 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
     );
     let applied = results.iter().filter(|result| result.is_ok()).count();
     assert_eq!(hosts.commands(1, 0).await.len(), applied);
+    // A drop on the node's own runtime does not wait, and RocksDB aborts a process that exits during a close.
+    hosts.node(1, 0).halt().await;
 }
 
 #[test]
