@@ -4,7 +4,7 @@
 //! opened as the kill left it, and as a power cut would have. Every group must hold its
 //! acknowledged writes, and nothing may be acknowledged after the failure.
 //!
-//! `RAFT_ROCKS_IO_POINTS=n|all` sets the number of points (5), and `RAFT_ROCKS_SEED` repeats their
+//! `RAFT_ROCKS_IO_POINTS=n|all` sets the number of points (12), and `RAFT_ROCKS_SEED` repeats their
 //! choice. `RAFT_ROCKS_IO_CASE=fdatasync:wal:17:eio` runs a single case; with
 //! `RAFT_ROCKS_IO_STATE=write:table:3:die/cut`, during the recovery from that crash.
 
@@ -25,7 +25,7 @@ use child::{Job, Setup, Task};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use run::{CHILD, Left, run};
 
-const POINTS: usize = 5;
+const POINTS: usize = 12;
 /// Percentage of cases whose point may not be reached: thread schedules differ between runs.
 const MISSED_MAX_PERCENT: usize = 40;
 
@@ -122,10 +122,8 @@ fn report(what: &str, points: usize, seen: &Seen) {
         ("io_point_violations", seen.violations.len() as u64),
     ]);
     assert_eq!(seen.violations, [] as [String; 0]);
-    // The work in the background decides whether some points are reached, so a share of a few would fail by chance.
-    let is_short_round = points <= 2 * POINTS && seen.missed < seen.runs;
     assert!(
-        is_short_round || seen.missed * 100 <= seen.runs * MISSED_MAX_PERCENT,
+        seen.missed * 100 <= seen.runs * MISSED_MAX_PERCENT,
         "too many points were not reached: {seen:?}"
     );
 }
