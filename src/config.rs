@@ -227,10 +227,6 @@ pub struct StoreOptions {
     /// hold with them. Values that are known to lose data stay refused. Default: none.
     pub accepted_db_options: Vec<String>,
 
-    /// Whether most writes belong to group 0, whose keys are shorter. Affects only their speed.
-    /// [`RaftMachineStorage::open`](crate::RaftMachineStorage::open) sets it. Default: no.
-    pub is_for_group_zero: bool,
-
     /// Whether RocksDB compacts tables. A compaction that finds a damaged one stops all writes.
     pub(crate) compacts_tables: bool,
 }
@@ -257,17 +253,31 @@ impl Default for StoreOptions {
             reserve_bytes: 136 << 20,
             statistics: false,
             accepted_db_options: Vec::new(),
-            is_for_group_zero: false,
             compacts_tables: true,
         }
     }
 }
 
-/// The column family of the entries, snapshots and metadata in a store that owns its database.
+/// The column family of the format record, the snapshots and the metadata in a store that owns its database.
 pub(crate) const RAFT_COLUMN_FAMILY: &str = "default";
 
 /// The column family of the small records that writes replace, in a store that owns its database.
 pub const STATE_COLUMN_FAMILY: &str = "raft-rocks-states";
+
+/// The column family of the entries of group 0, in a store that owns its database.
+pub(crate) const GROUP_ZERO_COLUMN_FAMILY: &str = "raft-rocks-entries";
+
+/// The column family of the entries of all other groups.
+pub(crate) const SEGMENT_COLUMN_FAMILY: &str = "raft-rocks-segments";
+
+/// The column families that a store reserves in its own database: those of snapshots and metadata, of the
+/// [states](STATE_COLUMN_FAMILY), of the entries of group 0, and of the entries of all other groups.
+pub const COLUMN_FAMILIES: [&str; 4] = [
+    RAFT_COLUMN_FAMILY,
+    STATE_COLUMN_FAMILY,
+    GROUP_ZERO_COLUMN_FAMILY,
+    SEGMENT_COLUMN_FAMILY,
+];
 
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
@@ -385,8 +395,9 @@ impl StoreOptions {
             FsyncPolicy::Always | FsyncPolicy::Never => SYNC_INTERVAL_MIN,
         };
         let families = &self.column_families;
-        let taken = ["", RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY];
-        let is_name = |name: &String| !taken.contains(&&**name) && !name.contains('\0');
+        let is_name = |name: &String| {
+            !name.is_empty() && !COLUMN_FAMILIES.contains(&&**name) && !name.contains('\0')
+        };
         let (queue, memtable) = (self.write_queue_bytes, self.memtable_bytes);
         let inline = self.snapshot_inline_bytes_max;
         #[rustfmt::skip]
@@ -395,7 +406,7 @@ impl StoreOptions {
             ("write_queue_bytes", queue >= WRITE_QUEUE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
             ("memtable_bytes", memtable >= MEMTABLE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
             ("snapshot_inline_bytes_max", inline <= SNAPSHOT_INLINE_BYTES_MAX, "the maximum is 67108864 (64 MiB)"),
-            ("column_families", families.iter().all(is_name), "a name is empty, contains NUL, or is \"default\" or \"raft-rocks-states\""),
+            ("column_families", families.iter().all(is_name), "a name is empty, contains NUL, or is one of raft_rocks::COLUMN_FAMILIES, such as \"default\""),
             ("column_families", BTreeSet::from_iter(families).len() == families.len(), "list each name once"),
         ];
         match checks.into_iter().find(|(_, holds, _)| !holds) {
@@ -447,7 +458,7 @@ mod tests {
             refused_field(|o| o.snapshot_inline_bytes_max = usize::MAX),
             "snapshot_inline_bytes_max"
         );
-        for name in [RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY] {
+        for name in COLUMN_FAMILIES {
             assert_eq!(
                 refused_field(|o| o.column_families = vec![name.to_owned()]),
                 "column_families"

@@ -167,8 +167,8 @@ pub use crate::rocks::db::health::scrub::ScrubPosition;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::db::wal::Counters;
 pub use config::{
-    DamageCallback, DamageReport, FsyncPolicy, STATE_COLUMN_FAMILY, SnapshotPayload, StoreOptions,
-    SyncMarkerPolicy, VerifyOnOpen,
+    COLUMN_FAMILIES, DamageCallback, DamageReport, FsyncPolicy, STATE_COLUMN_FAMILY,
+    SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
 };
 pub use error::{CorruptionKind, Error, ForeignKind, Result, RocksOp};
 pub use memory::{MemoryBudget, MemoryUsage};

@@ -91,6 +91,10 @@ impl MemoryBudget {
         usage
     }
 
+    pub(crate) fn memtable_bytes(&self) -> u64 {
+        self.shared.memtable_bytes
+    }
+
     pub(crate) fn block_cache(&self) -> &Cache {
         &self.shared.block_cache
     }

@@ -6,12 +6,15 @@ pub(crate) mod compactions;
 mod compatibility;
 pub(crate) mod contents;
 pub(crate) mod db;
+mod fifo;
 mod foreign;
 pub(crate) mod format_record;
+mod group_map;
 mod live_logs;
 mod manifest;
 pub(crate) mod options;
 mod rocksdb_version;
+pub(crate) mod segments;
 #[cfg(feature = "tools")]
 pub(crate) mod tools;
 mod version_edit;

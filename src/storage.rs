@@ -63,7 +63,7 @@ struct StoreInner {
     snapshots: Arc<SnapshotDir>,
     groups: Arc<Groups<Group>>,
     /// Dropped last, after the queued writes.
-    _reclaimer: Reclaimer,
+    reclaimer: Reclaimer,
 }
 
 /// The state that all handles of a group share.
@@ -96,7 +96,7 @@ impl RaftStore {
             _watchdog: Watchdog::start(Arc::clone(&db))?,
             scrubber: scrubber.transpose()?,
             fetcher: Mutex::new(None),
-            _reclaimer: Reclaimer::start(Arc::clone(&db))?,
+            reclaimer: Reclaimer::start(Arc::clone(&db))?,
             db,
             commits: Arc::new(commits),
             snapshots: Arc::new(snapshots),
@@ -180,11 +180,12 @@ impl RaftStore {
         let handles = Arc::strong_count(&inner) - 1;
         let groups = inner.groups.handles();
         let (stores, groups, snapshots) = match Arc::into_inner(inner) {
-            Some(last) => {
+            Some(mut last) => {
                 // Another handle may have written between the sync and its drop.
                 if last.commits.stats().writes != synced_writes {
                     last.commits.barrier(batch::Sync::Force)?;
                 }
+                last.reclaimer.stop(true);
                 if let Err(e) = last.db.flush_for_close() {
                     log::warn!("the next open will replay the write-ahead log: {e}");
                 }
@@ -216,6 +217,24 @@ impl RaftStore {
     #[cfg(feature = "tools")]
     pub fn raw_database(&self) -> &crate::rocks::db::Database {
         self.inner.db.families.rocks()
+    }
+
+    /// Syncs, seals the newest segment, and waits until all memtables are in tables. Does nothing after
+    /// [`with_db`](Self::with_db). For tests; feature `tools`.
+    ///
+    /// # Errors
+    /// As [`sync`](Self::sync).
+    #[cfg(feature = "tools")]
+    pub fn seal_segment(&self) -> Result<()> {
+        self.inner.db.wal.seal()
+    }
+
+    /// Waits for the store's own work on its tables, and prevents more, also backups, until the result is dropped. For
+    /// tests; feature `tools`.
+    #[cfg(feature = "tools")]
+    #[must_use]
+    pub fn pause_reclaiming(&self) -> impl Sized {
+        self.inner.db.space.compactions.checkpoint.lock()
     }
 
     /// Returns the submitted writes of all groups that are not acknowledged yet. A driver that

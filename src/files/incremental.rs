@@ -1,8 +1,10 @@
-//! Writes of large files beside the write-ahead log.
+//! Writes and deletions of large files beside the write-ahead log.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Instant;
 
 /// The most bytes between two syncs.
 const PART_LEN: usize = 4 << 20;
@@ -54,6 +56,40 @@ pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut copy = BufWriter::with_capacity(256 << 10, IncrementalFile::new(copy));
     io::copy(&mut source, &mut copy)?;
     copy.into_inner()?.sync_all()
+}
+
+/// A file whose space returns part by part after its deletion. A file system that discards freed blocks would
+/// otherwise hold up the syncs of the write-ahead log for the whole file.
+pub(crate) struct Deletion(Option<File>);
+
+impl Deletion {
+    const PART_LEN: u64 = 1 << 20;
+
+    /// Keeps the space of a file that is about to be deleted, and that nobody reads after that.
+    pub(crate) fn prepare(path: &Path) -> Self {
+        let is_large = path
+            .metadata()
+            .is_ok_and(|file| file.len() > PART_LEN as u64);
+        Deletion(
+            is_large
+                .then(|| File::options().write(true).open(path).ok())
+                .flatten(),
+        )
+    }
+
+    /// Frees the space, unless the file still has a name, for example in a backup. After an error the rest is freed
+    /// at once.
+    pub(crate) fn finish(self) {
+        let Some(file) = self.0 else { return };
+        let deleted = file.metadata().ok().filter(|file| file.nlink() == 0);
+        for parts in (0..deleted.map_or(0, |file| file.len() / Self::PART_LEN)).rev() {
+            let start = Instant::now();
+            if file.set_len(parts * Self::PART_LEN).is_err() {
+                return;
+            }
+            std::thread::park_timeout(start.elapsed());
+        }
+    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,14 @@
 //! /group/<id: 8 bytes, big-endian>/raft/entry/<index: 8 bytes, big-endian>
 //! ```
 //!
+//! In a store's own database, the entries of groups other than 0 are stored with the number of their segment before
+//! these keys, and the segment map has a record for each extent:
+//!
+//! ```text
+//! <segment: 8 bytes, big-endian>/group/<id>/raft/entry/<index>
+//! /extent/<id: 8 bytes, big-endian><first index: 8 bytes, big-endian>
+//! ```
+//!
 //! Invariants:
 //! 1. The keys of one group share a prefix that no other group's keys have.
 //! 2. Entry keys of a group sort by index, because the index is big-endian and last.
@@ -30,6 +38,10 @@ const GROUP: &[u8] = b"/group/";
 const ENTRY: &[u8] = b"/raft/entry/";
 const METADATA: &[u8] = b"/raft/metadata/";
 const INDEX_LEN: usize = 8;
+const SEGMENT_LEN: usize = 8;
+
+/// The keys of the segment map. They sort before all others.
+pub const EXTENTS: Range<&[u8]> = b"/extent/"..b"/extent0";
 
 /// The kinds of state records. A group has at most one record of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,12 +137,8 @@ impl DerefMut for KeyBuf {
     }
 }
 
-/// The length of the prefix that only the entry keys of one group share, in bytes. Each state record
-/// has another prefix of this length.
-pub(crate) const ENTRIES_PREFIX_LEN: usize = KEY_LEN_MAX - INDEX_LEN;
-
-/// The length of an entry's key in group 0.
-pub(crate) const GROUP_ZERO_ENTRY_LEN: usize = ENTRY.len() + INDEX_LEN;
+/// The length of the prefix that the entries of one group share in one segment, in bytes.
+pub(crate) const SEGMENT_PREFIX_LEN: usize = SEGMENT_LEN + KEY_LEN_MAX - INDEX_LEN;
 
 /// Appends the prefix of a group to `out`; group 0 has none.
 fn put_prefix(out: &mut KeyBuf, group: u64) {
@@ -173,6 +181,66 @@ pub(crate) fn set_index(entry_key: &mut [u8], index: u64) {
     if let Some(tail) = entry_key.last_chunk_mut::<INDEX_LEN>() {
         *tail = index.to_be_bytes();
     }
+}
+
+/// Returns the key under which a segment stores an entry. Group 0 and segment 0 have no number in their keys.
+pub fn entry_in_segment(segment: u64, group: u64, index: u64) -> Vec<u8> {
+    if group == 0 || segment == 0 {
+        return entry(group, index);
+    }
+    [&segment.to_be_bytes(), &*entry_buf(group, index)].concat()
+}
+
+/// Replaces the segment in bytes that end with a key of [`entry_in_segment`], if that has one.
+#[inline]
+pub(crate) fn set_segment(key: &mut [u8], group: u64, segment: u64) {
+    if let Some(key) = key
+        .last_chunk_mut::<{ SEGMENT_LEN + KEY_LEN_MAX }>()
+        .filter(|_| group != 0 && segment != 0)
+    {
+        key[..SEGMENT_LEN].copy_from_slice(&segment.to_be_bytes());
+    }
+}
+
+/// Returns the number with which a key of a segment begins.
+pub(crate) fn segment_of(key: &[u8]) -> Option<u64> {
+    key.first_chunk().map(|number| u64::from_be_bytes(*number))
+}
+
+/// Returns the index of the entry of group 0 with whose key `key` begins.
+pub(crate) fn group_zero_index_of(key: &[u8]) -> Option<u64> {
+    key.strip_prefix(ENTRY)?
+        .first_chunk()
+        .map(|index| u64::from_be_bytes(*index))
+}
+
+/// Returns the first index of a group whose key is not below `bound`, or `u64::MAX` if there is none.
+pub(crate) fn first_index_from(group: u64, bound: &[u8]) -> u64 {
+    let prefix = [&group_floor(group), ENTRY].concat();
+    let Some(rest) = bound.strip_prefix(&*prefix) else {
+        return if *bound < *prefix { 0 } else { u64::MAX };
+    };
+    let index = u64::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)));
+    index.saturating_add((rest.len() > INDEX_LEN).into())
+}
+
+/// Returns the group if `[low, high)` has the keys of no other.
+pub(crate) fn only_group_in(low: &[u8], high: &[u8]) -> Option<u64> {
+    group_of(low).filter(|group| *high <= *group_range(*group).end)
+}
+
+/// Returns the key of the extent of a group that begins at index `first`.
+pub fn extent(group: u64, first: u64) -> Vec<u8> {
+    [EXTENTS.start, &group.to_be_bytes(), &first.to_be_bytes()].concat()
+}
+
+/// Returns the group and the first index if the key is that of an extent.
+pub fn parse_extent(key: &[u8]) -> Option<(u64, u64)> {
+    let (group, first) = key.strip_prefix(EXTENTS.start)?.split_first_chunk()?;
+    Some((
+        u64::from_be_bytes(*group),
+        u64::from_be_bytes(first.try_into().ok()?),
+    ))
 }
 
 /// Returns the exclusive upper bound of a group's entry keys: the key of index `u64::MAX`, followed
@@ -261,9 +329,6 @@ pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
     }
 }
 
-/// The number of consecutive entries with the same [`filter_prefix`]. The first has a multiple of it as its index.
-pub(crate) const ENTRIES_PER_PREFIX: u64 = 256;
-
 /// The name of [`filter_prefix`] in the tables. Another function needs another name.
 pub(crate) const FILTER_PREFIX_NAME: &str = "raft-rocks.1";
 
@@ -289,6 +354,9 @@ pub(crate) fn group_of(key: &[u8]) -> Option<u64> {
 
 /// Formats a key for messages, with group and index in decimal and unprintable bytes escaped.
 pub fn display(key: &[u8]) -> String {
+    if let Some((group, first)) = parse_extent(key) {
+        return format!("/extent/{group}/{first}");
+    }
     match parse(key) {
         Some(Key::Entry(0, index)) => format!("/raft/entry/{index}"),
         Some(Key::Entry(group, index)) => format!("/group/{group}/raft/entry/{index}"),

@@ -41,7 +41,7 @@ pub const FORMAT_VERSION: u8 = 1;
 
 /// The version of stores. An open upgrades an older store before its first write, because older
 /// versions would misread the new records (`docs/format.md`).
-pub const STORE_VERSION: u32 = 5;
+pub const STORE_VERSION: u32 = 6;
 
 /// The length of the envelope before a payload, in bytes.
 pub const ENVELOPE_LEN: usize = 8;
@@ -55,6 +55,7 @@ const FLAG_SYNC_LOG: u16 = 1;
 const FLAG_COMPRESSED: u16 = 2;
 const KIND_FORMAT: u8 = 0x07;
 const KIND_METADATA: u8 = 0x08;
+const KIND_EXTENT: u8 = 0x09;
 const KIND_ENTRY: u8 = 0x10;
 
 /// A mismatch between stored bytes and the expected record.
@@ -240,6 +241,27 @@ pub struct StoreFormat {
     /// databases of the application, and in older stores until an open has moved them.
     #[prost(bool, tag = "4")]
     pub has_state_family: bool,
+    /// Whether the segment map says where the entries are. False in databases of the application, and in older stores
+    /// until an open has found the bounds of all their logs intact.
+    #[prost(bool, tag = "5")]
+    pub has_segments: bool,
+}
+
+/// The payload of a record of the segment map: consecutive entries of a group, from the index in its key on.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct ExtentRecord {
+    /// The index after the last entry.
+    #[prost(uint64, tag = "1")]
+    pub end: u64,
+    /// The segment of the entries; 0 if they are in the family of the format record.
+    #[prost(uint64, tag = "2")]
+    pub segment: u64,
+    /// Their size in a table, in bytes.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// Whether all later entries up to the last index are in the same segment.
+    #[prost(bool, tag = "4")]
+    pub is_open: bool,
 }
 
 impl From<&eraftpb::HardState> for HardState {
@@ -374,8 +396,13 @@ fn open_kind(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Da
     Ok(opened.payload)
 }
 
-fn decode_envelope<M: Message + Default>(bytes: &[u8], kind: u8, group: u64) -> Result<M, Damage> {
-    let payload = open_kind(bytes, kind, group, 0)?;
+fn decode_envelope<M: Message + Default>(
+    bytes: &[u8],
+    kind: u8,
+    group: u64,
+    index: u64,
+) -> Result<M, Damage> {
+    let payload = open_kind(bytes, kind, group, index)?;
     M::decode(payload).map_err(|e| Damage::new("a protobuf message", e.to_string()))
 }
 
@@ -459,7 +486,7 @@ impl EncodedLastIndex {
 /// # Errors
 /// [`Damage`] if `bytes` are not a valid record of this kind and group.
 pub fn decode_meta<R: MetaRecord>(group: u64, bytes: &[u8]) -> Result<R, Damage> {
-    decode_envelope(bytes, kind_of(R::META), group)
+    decode_envelope(bytes, kind_of(R::META), group, 0)
 }
 
 /// Encodes a metadata record of a group.
@@ -477,6 +504,25 @@ pub fn decode_metadata<'a>(group: u64, name: &[u8], bytes: &'a [u8]) -> Result<&
     open_kind(bytes, KIND_METADATA, group, crc32c::crc32c(name).into())
 }
 
+/// Encodes the extent of a group that begins at index `first`.
+pub fn encode_extent(group: u64, first: u64, extent: &ExtentRecord) -> Vec<u8> {
+    let (prefix, payload) = ([FORMAT_VERSION, KIND_EXTENT, 0, 0], extent.encode_to_vec());
+    [
+        &prefix,
+        &checksum(prefix, group, first, &payload).to_be_bytes(),
+        &*payload,
+    ]
+    .concat()
+}
+
+/// Decodes the extent of a group that begins at index `first`.
+///
+/// # Errors
+/// [`Damage`] if `bytes` are not a valid record of this group and index.
+pub fn decode_extent(group: u64, first: u64, bytes: &[u8]) -> Result<ExtentRecord, Damage> {
+    decode_envelope(bytes, KIND_EXTENT, group, first)
+}
+
 /// Encodes the format record of a store.
 pub fn encode_format(format: &StoreFormat) -> Vec<u8> {
     encode_envelope(KIND_FORMAT, 0, format)
@@ -488,7 +534,7 @@ pub fn encode_format(format: &StoreFormat) -> Vec<u8> {
 /// # Errors
 /// [`Damage`] if `bytes` are not a valid format record.
 pub fn decode_format(bytes: &[u8]) -> Result<StoreFormat, Damage> {
-    decode_envelope(bytes, KIND_FORMAT, 0)
+    decode_envelope(bytes, KIND_FORMAT, 0, 0)
 }
 
 /// Replaces the content of `out` with an encoded entry.

@@ -58,6 +58,16 @@ impl PutTag {
 pub(crate) struct PutKey(SmallVec<[u8; 64]>);
 
 impl PutKey {
+    /// Returns the position in a put at which its key ends.
+    #[inline]
+    pub(crate) fn key_end(&self) -> u8 {
+        debug_assert!(
+            self.0.len() <= u8::MAX.into(),
+            "only for the keys of entries"
+        );
+        self.0.len() as u8
+    }
+
     /// Returns the length of a put with a value of `len` bytes.
     #[inline]
     pub(crate) fn put_len(&self, len: usize) -> usize {
@@ -80,6 +90,33 @@ pub(crate) struct StateChange {
     pub place: Option<Range<usize>>,
 }
 
+/// A change of a group's entries, from which the writer derives those of the segment map.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct EntryChange {
+    pub group: u64,
+    pub indexes: Range<u64>,
+    pub op: EntryOp,
+    /// The position of its puts in the batch. It is empty for a change without any.
+    place: Range<usize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EntryOp {
+    /// Puts with this [`PutKey::key_end`], in a write that keeps the last index equal to the end of the log.
+    Append {
+        key_end: u8,
+    },
+    /// Any other puts.
+    Put {
+        key_end: u8,
+    },
+    Delete,
+    /// The last index changes without the entries.
+    Close,
+}
+
+type EntryChanges = SmallVec<[EntryChange; 1]>;
+
 /// Most writes change only the last index.
 type StateChanges = SmallVec<[StateChange; 1]>;
 
@@ -94,6 +131,7 @@ pub(crate) struct BatchEncoder {
     has_deletions: bool,
     range_deletions: u32,
     states: StateChanges,
+    entries: EntryChanges,
 }
 
 impl Default for BatchEncoder {
@@ -114,6 +152,7 @@ impl BatchEncoder {
             has_deletions: false,
             range_deletions: 0,
             states: SmallVec::new(),
+            entries: SmallVec::new(),
         }
     }
 
@@ -142,6 +181,50 @@ impl BatchEncoder {
     #[inline]
     pub(crate) fn list_state(&mut self, change: StateChange) {
         self.states.push(change);
+    }
+
+    /// Returns the position of the next record.
+    #[inline]
+    pub(crate) fn position(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Lists a change for [`EncodedBatch::entries`]. Its puts are the records from position `start` on.
+    #[inline]
+    pub(crate) fn list_entries(
+        &mut self,
+        group: u64,
+        indexes: Range<u64>,
+        op: EntryOp,
+        start: usize,
+    ) {
+        let place = start..self.bytes.len();
+        match self.entries.last_mut() {
+            Some(last)
+                if (last.group, last.op, last.indexes.end, last.place.end)
+                    == (group, op, indexes.start, start) =>
+            {
+                (last.indexes.end, last.place.end) = (indexes.end, place.end);
+            }
+            _ => self.entries.push(EntryChange {
+                group,
+                indexes,
+                op,
+                place,
+            }),
+        }
+    }
+
+    /// Returns the group of each listed change of entries.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
+        self.entries.iter().map(|change| change.group)
+    }
+
+    /// Returns a batch with the records of an encoded one.
+    pub(crate) fn of(batch: &[u8]) -> Self {
+        let mut changes = BatchEncoder::with_capacity(batch.len());
+        changes.append(batch);
+        changes
     }
 
     /// Adds the records of an encoded batch.
@@ -174,7 +257,10 @@ impl BatchEncoder {
     pub(crate) fn finish(mut self) -> EncodedBatch {
         set_count(&mut self.bytes, self.count);
         let listed = usize::from(self.states.spilled()) * self.states.capacity();
-        let capacity = self.bytes.capacity() + listed * size_of::<StateChange>();
+        let entries = usize::from(self.entries.spilled()) * self.entries.capacity();
+        let capacity = self.bytes.capacity()
+            + listed * size_of::<StateChange>()
+            + entries * size_of::<EntryChange>();
         let bytes = self.bytes.into();
         EncodedBatch {
             bytes,
@@ -182,6 +268,7 @@ impl BatchEncoder {
             has_deletions: self.has_deletions,
             range_deletions: self.range_deletions,
             states: self.states,
+            entries: self.entries,
         }
     }
 }
@@ -196,6 +283,7 @@ pub(crate) struct EncodedBatch {
     /// The number of its deletions that cover a range.
     pub range_deletions: u32,
     states: StateChanges,
+    entries: EntryChanges,
 }
 
 impl EncodedBatch {
@@ -212,6 +300,12 @@ impl EncodedBatch {
         })
     }
 
+    /// Returns the changes of entries in order.
+    #[inline]
+    pub(crate) fn entries(&self) -> &[EntryChange] {
+        &self.entries
+    }
+
     /// Returns the memory that the batch occupies, in bytes.
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
@@ -223,6 +317,7 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     let batches = batches.iter().map(Borrow::borrow);
     let bytes = batches.clone().map(|batch| batch.bytes.len());
     let mut joined = BatchEncoder::with_capacity(bytes.sum());
+    joined.entries.reserve_exact(batches.len());
     for batch in batches {
         let shift = joined.bytes.len() - HEADER_LEN;
         let shifted = |change: &StateChange| StateChange {
@@ -233,6 +328,13 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
             ..*change
         };
         joined.states.extend(batch.states.iter().map(shifted));
+        for change in &batch.entries {
+            let place = change.place.start + shift..change.place.end + shift;
+            joined.entries.push(EntryChange {
+                place,
+                ..change.clone()
+            });
+        }
         joined.append(&batch.bytes);
         joined.has_deletions |= batch.has_deletions;
         joined.range_deletions += batch.range_deletions;
@@ -240,18 +342,88 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     joined.finish()
 }
 
-/// Replaces the content of `out` with the bytes of [`join`].
-pub(crate) fn join_bytes(batches: &[impl Borrow<EncodedBatch>], out: &mut Vec<u8>) {
-    out.clear();
-    out.extend_from_slice(&[0; HEADER_LEN]);
-    let mut count = 0;
-    for batch in batches {
-        if let Some((header, records)) = batch.borrow().bytes.split_first_chunk() {
-            count += count_of(header);
-            out.extend_from_slice(records);
+/// The batch that the writer passes to RocksDB: those of several writes, with records inserted between theirs.
+pub(crate) struct Joined<'a> {
+    bytes: &'a mut Vec<u8>,
+    count: u32,
+    pub range_deletions: u32,
+    /// Whether entries in segments die.
+    pub deletes_entries: bool,
+    /// Whether any other raft record is deleted.
+    pub deletes_records: bool,
+}
+
+/// A batch, and the position up to which it is copied.
+pub(crate) struct Rest<'a>(&'a [u8], usize);
+
+impl<'a> Joined<'a> {
+    /// Replaces the content of `bytes`.
+    pub(crate) fn new(bytes: &'a mut Vec<u8>) -> Self {
+        bytes.clear();
+        bytes.extend_from_slice(&[0; HEADER_LEN]);
+        Joined {
+            bytes,
+            count: 0,
+            range_deletions: 0,
+            deletes_entries: false,
+            deletes_records: false,
         }
     }
-    set_count(out, count);
+
+    /// Begins to copy a batch; [`Joined::finish`] has to follow.
+    #[inline]
+    pub(crate) fn begin<'b>(&mut self, batch: &'b EncodedBatch) -> Rest<'b> {
+        self.count += batch.bytes.first_chunk().map_or(0, count_of);
+        self.range_deletions += batch.range_deletions;
+        self.deletes_records |= batch.has_deletions;
+        Rest(&batch.bytes, HEADER_LEN)
+    }
+
+    /// Copies the records up to the end of `change`, and returns the copy of its puts.
+    #[inline]
+    pub(crate) fn copy_through(&mut self, rest: &mut Rest<'_>, change: &EntryChange) -> &mut [u8] {
+        self.bytes
+            .extend_from_slice(rest.0.get(rest.1..change.place.end).unwrap_or_default());
+        rest.1 = change.place.end;
+        let start = self.bytes.len() - change.place.len();
+        self.bytes.get_mut(start..).unwrap_or_default()
+    }
+
+    #[inline]
+    pub(crate) fn finish(&mut self, rest: Rest<'_>) {
+        self.bytes
+            .extend_from_slice(rest.0.get(rest.1..).unwrap_or_default());
+    }
+
+    /// Adds the records of a batch that RocksDB has encoded.
+    pub(crate) fn append(&mut self, batch: &[u8]) {
+        self.count += batch.first_chunk().map_or(0, count_of);
+        self.finish(Rest(batch, HEADER_LEN));
+    }
+
+    /// Passes each of `puts` to `visit`: its bytes up to the end of the key, and the length of its value.
+    #[inline]
+    pub(crate) fn for_each_put(
+        mut puts: &mut [u8],
+        key_end: u8,
+        mut visit: impl FnMut(&mut [u8], usize),
+    ) {
+        while let Some((key, tail)) = puts.split_at_mut_checked(key_end.into()) {
+            let mut rest = &*tail;
+            let Some(value) = take_field(&mut rest) else {
+                return;
+            };
+            visit(key, value.len());
+            let next = tail.len() - rest.len();
+            puts = tail.get_mut(next..).unwrap_or_default();
+        }
+    }
+
+    /// Returns the batch in RocksDB's format.
+    pub(crate) fn bytes(&mut self) -> &[u8] {
+        set_count(self.bytes, self.count);
+        self.bytes
+    }
 }
 
 /// Returns false if `batch` is valid and does not change `key` in the default column family. It knows only the records
@@ -280,12 +452,14 @@ pub(crate) fn may_change(batch: &[u8], key: &[u8]) -> bool {
     is_unchanged().is_none()
 }
 
+#[inline]
 fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
     let value = prost::encoding::decode_varint(bytes).ok()?;
     usize::try_from(value).ok()
 }
 
 /// Takes a length and as many bytes.
+#[inline]
 fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_varint(bytes)?;
     bytes.split_off(..len)
@@ -358,8 +532,12 @@ mod tests {
         put(&mut expected, b"bc", b"v");
         assert_eq!(joined.bytes(), expected.finish().bytes());
         let mut reused = vec![7; 99];
-        join_bytes(&all, &mut reused);
-        assert_eq!(joined.bytes(), &reused);
+        let mut copied = Joined::new(&mut reused);
+        for batch in &all {
+            let rest = copied.begin(batch);
+            copied.finish(rest);
+        }
+        assert_eq!(joined.bytes(), copied.bytes());
     }
 
     #[test]

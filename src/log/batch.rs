@@ -25,11 +25,12 @@ use crate::format::record::{
     self, AppliedConfState, ConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
 };
-use crate::format::write_batch::{BatchEncoder, EncodedBatch};
+use crate::format::write_batch::{BatchEncoder, EncodedBatch, EntryOp};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
 use crate::rocks::db::Db;
+use crate::rocks::db::segments::POINT_DELETES_MAX;
 use crate::rocks::db::tables::application::ApplicationPut;
 use crate::rocks::db::tables::check_len;
 use crate::rocks::format_record::random_id;
@@ -38,12 +39,8 @@ use crate::rocks::format_record::random_id;
 /// later read across it.
 const TAIL_POINT_DELETES_MAX: u64 = 64;
 
-/// The most entries that a compaction deletes one by one. No read crosses the range tombstones of
-/// compactions, but RocksDB's readers sort all those of a memtable again after each new one.
-const COMPACT_POINT_DELETES_MAX: u64 = 8;
-
 /// The maximum size of tag, lengths and key in the put of an entry.
-const PUT_OVERHEAD_BYTES: usize = 48;
+const PUT_OVERHEAD_BYTES: usize = 56;
 
 /// The estimated size of the put of the last index, which every append changes.
 const LAST_INDEX_BYTES: usize = 80;
@@ -500,13 +497,8 @@ impl Draft<'_> {
             let (index, term) = (record.index, record.term);
             return Err(Error::InvalidSnapshot { index, term });
         }
-        let (low, high) = (
-            keys::entry_buf(self.group, 0),
-            keys::entries_end(self.group),
-        );
-        self.db
-            .tables
-            .delete_range(&mut self.changes, &low, &high)?;
+        // Tombstones that all began at index 0 would overlap, and RocksDB keeps a fragment for each pair of those.
+        self.delete_entries(self.next.first_index()..self.highest + 1, POINT_DELETES_MAX)?;
         let next = &mut self.next;
         next.terms = crate::log::term_index::TermIndex::new(record.index, record.term);
         if record.term > next.hard_state.term {
@@ -550,10 +542,10 @@ impl Draft<'_> {
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
-        let mut key = self
-            .db
-            .tables
-            .put_key(&keys::entry_buf(self.group, first.index));
+        let (mut key, start) = (
+            self.db.tables.entry_key(self.group),
+            self.changes.position(),
+        );
         let mut places = Places::with_capacity(entries.len());
         let (mut last, mut last_term) = (first.index - 1, self.next.terms.last_term());
         for entry in entries {
@@ -584,6 +576,11 @@ impl Draft<'_> {
             places.push(self.changes.put(&key, len, encode)?);
             (last, last_term) = (entry.index, entry.term);
         }
+        let op = EntryOp::Append {
+            key_end: key.key_end(),
+        };
+        self.changes
+            .list_entries(self.group, first.index..last + 1, op, start);
         for run in entries.chunk_by(|a, b| a.term == b.term) {
             if let Some(last) = run.last() {
                 self.next.terms.push_run(last.term, last.index);
@@ -728,7 +725,7 @@ impl Draft<'_> {
                 snapshot,
             });
         }
-        self.delete_entries(first..to, COMPACT_POINT_DELETES_MAX)?;
+        self.delete_entries(first..to, POINT_DELETES_MAX)?;
         self.next.terms.compact(truncated);
         Ok(())
     }
@@ -743,18 +740,9 @@ impl Draft<'_> {
     }
 
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
-        let (mut low, high) = (
-            keys::entry_buf(self.group, indexes.start),
-            keys::entry_buf(self.group, indexes.end),
-        );
-        if indexes.end - indexes.start > one_by_one_max {
-            return self.db.tables.delete_range(&mut self.changes, &low, &high);
-        }
-        for index in indexes {
-            keys::set_index(&mut low, index);
-            self.db.tables.delete(&mut self.changes, &low)?;
-        }
-        Ok(())
+        self.db
+            .tables
+            .delete_entries(&mut self.changes, self.group, indexes, one_by_one_max)
     }
 
     /// Adds the changed state records, or all of them if the group is new.

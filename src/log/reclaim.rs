@@ -1,55 +1,48 @@
 //! The thread that returns the space of deleted entries and merges small tables.
 //!
-//! RocksDB compacts only after flushes, and flushes only after writes. This thread compacts when the
-//! writes will not do it soon. It measures the tables against the stored bounds of the logs, so it
+//! It carries out the [plan](plan::next_step) for the segments. Entries outside the segments, and the ends of the log of
+//! group 0, return their space by a rewrite. Everything follows from the tables and the segment map, so the thread
 //! needs no state that a restart would lose.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
-use crate::format::keys;
-use crate::log::recovery;
-use crate::rocks::compactions::TableEvents;
 use crate::rocks::db::Db;
-use crate::rocks::db::families::TableStats;
-use crate::thread::spawn;
+use crate::rocks::db::reclaim::EntryTable;
+use crate::rocks::db::space::Rewrite;
+use crate::rocks::segments::plan::{self, Load, Step, Usage};
+use crate::thread::{join, spawn};
 
 /// The interval in which the load is measured.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The delay of a measurement on a nearly full disk, which writes can fill within a tick.
-const URGENT_TICK: Duration = Duration::from_millis(10);
+/// The least time between two rounds.
+const PAUSE: Duration = Duration::from_millis(10);
 
 /// The most bytes that a quiet store writes in a tick.
 const QUIET_BYTES_MAX: u64 = 64 << 10;
 
-/// Fewer deleted bytes are not worth a flush.
-const DEAD_BYTES_MIN: u64 = 4 << 20;
+/// A measurement is followed by a pause of this many times its duration, except on a nearly full disk.
+const PAUSE_PER_MEASUREMENT: u32 = 20;
 
-/// A busy store keeps fewer deleted bytes: those of four memtables, after which RocksDB compacts by default.
-const BUSY_DEAD_BYTES_MIN: u64 = 256 << 20;
+/// RocksDB's default size of tables, which applies outside the segments.
+const TABLE_BYTES: u64 = 64 << 20;
 
-/// A measurement reads the bounds of all groups, and with `rocksdb` 0.23 all live records. It is therefore
-/// followed by a pause of this many times its duration, but of only one on a nearly full disk.
-const PAUSE_PER_MEASUREMENT: u32 = 10;
-
-/// A rewrite that frees less than half of what it copies waits this many times the duration of the last.
-const PAUSE_PER_REWRITE: u32 = 50;
-
-/// The longest pause after compactions without effect.
+/// The longest pause after attempts without effect.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// The number of flushes after which deferred compactions start even without room.
+/// The number of flushes after which deferred compactions start even without space.
 const DEFERRED_FLUSHES_MAX: u64 = 4;
 
 /// The handle of the thread. Drop it after the last write.
 pub(crate) struct Reclaimer {
     db: Arc<Db>,
-    /// Whether the thread may be in a compaction that takes too long for a close.
-    is_reclaiming: Arc<AtomicBool>,
+    /// Whether the thread may be in a rewrite, which takes too long for a close.
+    is_rewriting: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -58,112 +51,55 @@ impl Reclaimer {
         // An earlier run may have ended before its compactions.
         db.space
             .compactions
-            .update_events(|events| (events.deleted, events.flushed) = (true, true));
-        let (stats, is_reclaiming) = (db.families.table_stats(), Arc::default());
+            .update_events(|events| (events.deleted_records, events.flushed) = (true, true));
+        let is_rewriting = Arc::default();
         let worker = Worker {
             db: Arc::clone(&db),
-            is_reclaiming: Arc::clone(&is_reclaiming),
-            new_tables_min: stats.new_tables,
-            last_tick: (Instant::now(), stats),
-            usage: Usage::default(),
-            last_measurement: (Instant::now(), Duration::ZERO),
-            next_costly_rewrite: Instant::now(),
+            is_rewriting: Arc::clone(&is_rewriting),
+            new_tables_min: db.families.table_stats().new_tables,
+            last_tick: (Instant::now(), db.wal.written_bytes()),
+            pause: Duration::ZERO,
+            stuck: HashMap::new(),
+            unsegmented: None,
+            next_measurement: Instant::now(),
+            rewrites: Attempts::default(),
+            zero_rewrites: Attempts::default(),
             merges: Backoff::default(),
-            reclaims: Backoff::default(),
-            live_at_attempt: 0,
             refills: Backoff::default(),
+            has_dropped: false,
+            rechecks: Backoff::default(),
         };
         let thread = Some(spawn("raft-rocks-reclaim", move || worker.run())?);
         Ok(Reclaimer {
             db,
-            is_reclaiming,
+            is_rewriting,
             thread,
         })
+    }
+
+    /// Ends the thread. A rewrite is cancelled if no write can follow.
+    pub(crate) fn stop(&mut self, have_writes_ended: bool) {
+        self.db
+            .space
+            .compactions
+            .update_events(|events| events.closed = true);
+        if have_writes_ended && !must_finish(&self.db) && self.is_rewriting.load(Ordering::SeqCst) {
+            self.db.space.cancel_compactions();
+        }
+        self.thread.take().into_iter().for_each(join);
     }
 }
 
 impl Drop for Reclaimer {
     fn drop(&mut self) {
-        self.db
-            .space
-            .compactions
-            .update_events(|events| events.closed = true);
         // Other handles than this one and the thread's may still write.
-        let may_cancel = Arc::strong_count(&self.db) <= 2 && !must_finish(&self.db);
-        if may_cancel && self.is_reclaiming.load(Ordering::SeqCst) {
-            self.db.space.cancel_compactions();
-        }
-        if self
-            .thread
-            .take()
-            .is_some_and(|thread| thread.join().is_err())
-        {
-            log::error!("the thread that reclaims space panicked");
-        }
+        self.stop(Arc::strong_count(&self.db) <= 2);
     }
 }
 
 /// Returns whether the space has to return before a close, because the store recovers from a full disk.
 fn must_finish(db: &Db) -> bool {
     db.space.lacks_reserve() || db.health.defers_compactions()
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Load {
-    Quiet,
-    Busy,
-    /// Busy on a nearly full disk.
-    Urgent,
-}
-
-/// The bytes of raft records in tables.
-#[derive(Clone, Copy, Default)]
-struct Usage {
-    live: u64,
-    dead: u64,
-}
-
-impl Usage {
-    /// Counts the keys outside all groups and outside the bounds of their logs as dead.
-    fn measure(db: &Db) -> Result<Usage> {
-        let all_groups = keys::group_floor(1)..keys::group_range(0).end;
-        let Some(mut dead) = db.families.table_bytes_in(all_groups) else {
-            return Usage::scan(db);
-        };
-        let bytes_in = |keys| db.families.table_bytes_in(keys).unwrap_or(0);
-        for group in db.tables.groups()? {
-            if let Some(log) = recovery::stored_range(db, group) {
-                dead += bytes_in(keys::entry(group, 0)..keys::entry(group, log.start));
-                dead += bytes_in(keys::entry(group, log.end)..keys::entries_end(group));
-            }
-            dead = dead.saturating_sub(bytes_in(keys::group_range(group)));
-        }
-        let live = db.families.table_stats().bytes.saturating_sub(dead);
-        Ok(Usage { live, dead })
-    }
-
-    /// Reads the live records instead. Those in the memtable count too, so dead bytes up to its size can
-    /// stay unnoticed until the next flush.
-    fn scan(db: &Db) -> Result<Usage> {
-        let (live, all) = (
-            db.scan_live_bytes(b"", None)?,
-            db.families.table_stats().bytes,
-        );
-        Ok(Usage {
-            live: live.min(all),
-            dead: all.saturating_sub(live),
-        })
-    }
-
-    /// Returns whether the dead bytes justify a copy of the live ones.
-    fn is_due(self, load: Load) -> bool {
-        self.dead
-            >= match load {
-                Load::Quiet => DEAD_BYTES_MIN.max(self.live / 16),
-                Load::Urgent => DEAD_BYTES_MIN.max(self.live / 2),
-                Load::Busy => BUSY_DEAD_BYTES_MIN.max(self.live / 2),
-            }
-    }
 }
 
 /// Growing pauses between attempts without effect: a reader pins the old records, or space lacks.
@@ -179,195 +115,280 @@ impl Backoff {
     }
 
     fn record(&mut self, has_effect: Result<bool>) {
-        let has_effect = has_effect.inspect_err(|e| log::warn!("cannot compact tables: {e}"));
+        let has_effect = has_effect
+            .inspect_err(|e| log::warn!("cannot return the space of deleted records: {e}"));
         let pause = self.last_failure.map_or(TICK, |(_, pause)| 2 * pause);
         let failure = (Instant::now(), pause.min(RETRY_PAUSE_MAX));
         self.last_failure = (!matches!(has_effect, Ok(true))).then_some(failure);
     }
 }
 
+/// The attempts to free the same tables.
+#[derive(Default)]
+struct Attempts {
+    backoff: Backoff,
+    live_bytes: u64,
+}
+
+impl Attempts {
+    /// The last attempt may have failed for entries that are deleted now.
+    fn may_repeat(&self, usage: Usage) -> bool {
+        self.backoff.is_over() || 4 * usage.live < 3 * self.live_bytes
+    }
+
+    fn record(&mut self, usage: Usage, has_effect: Result<bool>) {
+        self.live_bytes = usage.live;
+        self.backoff.record(has_effect);
+    }
+}
+
 struct Worker {
     db: Arc<Db>,
-    is_reclaiming: Arc<AtomicBool>,
-    /// The lowest [`TableStats::new_tables`] since the open.
+    is_rewriting: Arc<AtomicBool>,
+    /// The lowest number of tables in level 0 since the open.
     new_tables_min: u64,
-    last_tick: (Instant, TableStats),
-    /// The last measurement. Only deletions and running flushes can add dead bytes to it.
-    usage: Usage,
-    /// Its end and its duration.
-    last_measurement: (Instant, Duration),
-    next_costly_rewrite: Instant,
+    /// The end of the last tick, and the bytes written until then.
+    last_tick: (Instant, u64),
+    /// The pause before the next round.
+    pause: Duration,
+    /// The tables for which a step has failed, by name.
+    stuck: HashMap<String, Attempts>,
+    /// The tables outside the segments, unless a deletion has followed their measurement.
+    unsegmented: Option<Usage>,
+    next_measurement: Instant,
+    rewrites: Attempts,
+    zero_rewrites: Attempts,
     merges: Backoff,
-    reclaims: Backoff,
-    live_at_attempt: u64,
     refills: Backoff,
+    /// Whether a damaged table may have been dropped since the last look for damage.
+    has_dropped: bool,
+    rechecks: Backoff,
 }
 
 impl Worker {
     fn run(mut self) {
-        let (mut events, mut timeout) = (TableEvents::default(), TICK);
-        while !events.closed && self.db.wal.check_poison().is_ok() {
-            events = self.db.space.compactions.wait_for_events(events, timeout);
-            if events.flushed && self.merges.is_over() {
-                events.flushed = false;
-                self.db
-                    .space
-                    .compactions
-                    .update_events(|events| events.flushed = false);
-                self.merges.record(self.merge_small_tables());
+        let db = Arc::clone(&self.db);
+        loop {
+            let events = db.space.compactions.take_events(self.pause, TICK);
+            if db.wal.check_poison().is_err() {
+                return;
             }
-            // Set before the events are read: a close either sees this, or is seen.
-            self.is_reclaiming.store(true, Ordering::SeqCst);
-            events.closed = self
-                .db
-                .space
-                .compactions
-                .wait_for_events(events, Duration::ZERO)
-                .closed;
-            let is_urgent = events.deleted
-                && !self.db.health.are_logs_suspended()
-                && self.db.space.is_nearly_full();
-            if let Some(load) = self.load(is_urgent, events.closed) {
-                self.reclaim(load, &mut events);
+            if events.deleted_records {
+                self.unsegmented = None;
             }
-            self.is_reclaiming.store(false, Ordering::SeqCst);
+            if let Err(e) = db.replace_damaged_states() {
+                log::error!("cannot replace a damaged table of the states: {e}");
+            }
+            if events.closed {
+                return self.finish(events.flushed);
+            }
+            let load = self.load();
+            self.reclaim(load);
+            self.merge_small_tables();
+            if self.rechecks.is_over() && std::mem::take(&mut self.has_dropped) {
+                self.rechecks.record(Ok(db.health.recheck_segments()));
+            }
             // The space of a deleted table is free only after its last close, and others free space too.
-            if self.refills.is_over() && !events.closed {
-                self.refills.record(Ok(self.db.space.restore_reserves()));
+            if self.refills.is_over() {
+                self.refills.record(Ok(db.space.restore_reserves()));
             }
-            if self.db.health.defers_compactions() && !events.closed {
-                let tables = self.db.families.table_stats().new_tables;
+            if db.health.defers_compactions() && !db.space.compactions.is_closed() {
+                let tables = db.families.table_stats().new_tables;
                 self.new_tables_min = self.new_tables_min.min(tables);
-                self.db
-                    .space
+                db.space
                     .resume_compactions(tables >= self.new_tables_min + DEFERRED_FLUSHES_MAX);
             }
-            timeout = if is_urgent { URGENT_TICK } else { TICK };
         }
     }
 
-    /// Returns whether there were no small tables, or are fewer now.
-    fn merge_small_tables(&self) -> Result<bool> {
-        let runs = self.db.space.small_table_runs()?;
-        if runs.is_empty() {
-            return Ok(true);
+    /// Does the work that a close has to wait for.
+    fn finish(mut self, has_new_tables: bool) {
+        if must_finish(&self.db) {
+            (
+                self.stuck,
+                self.rewrites,
+                self.zero_rewrites,
+                self.unsegmented,
+            ) = Default::default();
+            self.db.space.wait_for_deletions();
+            self.reclaim(Load::Urgent);
+            self.db.space.wait_for_deletions();
+            self.db.space.refill_reserves();
+        } else if has_new_tables {
+            self.merge_small_tables();
         }
-        self.db
-            .space
-            .compactions
-            .update_events(|events| events.flushed = true);
-        runs.iter()
-            .try_for_each(|run| self.db.space.rewrite(&self.db.wal, run))?;
-        Ok(self.db.space.small_table_runs()?.len() < runs.len())
     }
 
-    /// Returns the load if it is time to consider a compaction.
-    fn load(&mut self, is_urgent: bool, is_closed: bool) -> Option<Load> {
-        if is_closed {
-            return must_finish(&self.db).then_some(Load::Urgent);
+    fn must_stop(&self) -> bool {
+        self.db.wal.check_poison().is_err()
+            || (self.db.space.compactions.is_closed() && !must_finish(&self.db))
+    }
+
+    fn load(&mut self) -> Load {
+        let (since, before) = self.last_tick;
+        if since.elapsed() >= TICK {
+            self.last_tick = (Instant::now(), self.db.wal.written_bytes());
+            if self.last_tick.1 - before <= QUIET_BYTES_MAX {
+                return Load::Quiet;
+            }
         }
-        let (now, (since, before)) = (Instant::now(), self.last_tick);
-        let (end, duration) = self.last_measurement;
-        let pauses = if is_urgent { 1 } else { PAUSE_PER_MEASUREMENT };
-        if now < end + URGENT_TICK.max(duration * pauses) {
-            return None;
-        }
-        if now < since + TICK {
-            return is_urgent.then_some(Load::Urgent);
-        }
-        let stats = self.db.families.table_stats();
-        self.last_tick = (now, stats);
-        let written = stats.memtable_bytes.abs_diff(before.memtable_bytes);
-        if stats.version == before.version && written <= QUIET_BYTES_MAX {
-            Some(Load::Quiet)
-        } else if self.db.space.is_nearly_full() {
-            Some(Load::Urgent)
+        if self.db.space.is_nearly_full() {
+            Load::Urgent
         } else {
-            (!stats.is_compacting && stats.bytes >= BUSY_DEAD_BYTES_MIN).then_some(Load::Busy)
+            Load::Busy
         }
     }
 
-    fn reclaim(&mut self, load: Load, events: &mut TableEvents) {
-        let must_pay_off = load == Load::Quiet && Instant::now() < self.next_costly_rewrite;
-        let load = if must_pay_off { Load::Urgent } else { load };
-        let is_due = |worker: &Self| worker.usage.is_due(load) && worker.reclaims.is_over();
-        if !events.deleted && !events.closed && !is_due(self) {
-            return;
-        }
-        events.deleted = false;
-        self.db
-            .space
-            .compactions
-            .update_events(|events| events.deleted = false);
-        self.measure();
-        // The last attempt may have lacked the space for entries that are deleted now. A close cannot wait.
-        if events.closed || self.usage.live < self.live_at_attempt / 4 * 3 {
-            self.reclaims = Backoff::default();
-        }
-        if is_due(self) {
-            let (start, before) = (Instant::now(), self.usage);
-            self.live_at_attempt = before.live;
-            let rewritten = self
-                .db
-                .space
-                .rewrite(&self.db.wal, &self.db.space.rewrite_of_logs(before.live));
-            self.next_costly_rewrite = start + start.elapsed() * PAUSE_PER_REWRITE;
-            let has_shrunk = self.db.families.table_stats().bytes < before.live + before.dead / 2;
-            if has_shrunk {
-                self.refills = Backoff::default();
-            }
-            self.reclaims.record(rewritten.map(|()| has_shrunk));
+    fn reclaim(&mut self, load: Load) {
+        let segments = self
+            .reclaim_segments(load)
+            .and_then(|tables| self.rewrite_group_zero(&tables, load));
+        if let Err(e) = segments.and_then(|()| self.rewrite_unsegmented(load)) {
+            log::warn!("cannot measure the deleted entries: {e}");
         }
     }
 
-    fn measure(&mut self) {
-        let (start, before) = (Instant::now(), self.db.families.table_stats());
-        self.usage = Usage::default();
-        if before.bytes >= DEAD_BYTES_MIN && !self.db.health.are_logs_suspended() {
-            match Usage::measure(&self.db) {
-                Ok(usage) => self.usage = usage,
-                Err(e) => log::warn!("cannot measure the deleted entries: {e}"),
+    /// Carries out the plan for the tables that exist now, and returns those that are left.
+    fn reclaim_segments(&mut self, load: Load) -> Result<Vec<EntryTable>> {
+        let start = Instant::now();
+        let mut tables = self.db.entry_tables()?;
+        self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(PAUSE, TICK);
+        self.stuck
+            .retain(|name, _| tables.iter().any(|table| table.name() == name));
+        // Constant writes must not keep the thread from its other work.
+        for _ in 0..2 * tables.len() {
+            let is_ready = |table: &&EntryTable| {
+                let attempts = self.stuck.get(table.name());
+                table.is_settled()
+                    && attempts.is_none_or(|attempts| attempts.may_repeat(table.candidate.usage))
+            };
+            let ready: Vec<_> = tables.iter().filter(is_ready).collect();
+            let candidates: Vec<_> = ready.iter().map(|table| table.candidate).collect();
+            let (position, run): (_, fn(&Db, &EntryTable) -> _) =
+                match plan::next_step(&candidates, load, self.db.families.memtable_bytes_max()) {
+                    Some(Step::Drop(position)) => (position, Db::drop_table),
+                    Some(Step::Move(position)) => (position, Db::move_entries),
+                    None => break,
+                };
+            let Some(table) = ready.get(position).filter(|_| !self.must_stop()) else {
+                break;
+            };
+            match run(&self.db, table) {
+                Ok(true) => (self.refills, self.has_dropped) = (Backoff::default(), true),
+                failed => self
+                    .stuck
+                    .entry(table.name().to_owned())
+                    .or_default()
+                    .record(table.candidate.usage, failed),
             }
+            tables = self.db.entry_tables()?;
         }
-        let is_consistent = self.db.families.table_stats().version == before.version;
-        if !is_consistent {
-            self.usage = Usage::default();
+        Ok(tables)
+    }
+
+    fn rewrite_group_zero(&mut self, tables: &[EntryTable], load: Load) -> Result<()> {
+        let measure = |tables: &[EntryTable]| -> Usage {
+            let own = tables.iter().filter(|table| table.is_of_group_zero());
+            let usages = own.map(|table| table.candidate.usage);
+            // Such a table is dropped soon, unless it has to stay in level 0.
+            usages
+                .filter(|usage| usage.live > 0 || self.db.health.defers_compactions())
+                .sum()
+        };
+        let usage = measure(tables);
+        if usage.needs_rewrite(load, self.db.families.memtable_bytes_max())
+            && self.zero_rewrites.may_repeat(usage)
+        {
+            let rewritten = self.cancellable(|| self.db.rewrite_group_zero(usage.live));
+            let has_shrunk = measure(&self.db.entry_tables()?).dead < usage.dead / 2;
+            self.zero_rewrites
+                .record(usage, rewritten.map(|()| has_shrunk));
+            self.refills = Backoff::default();
         }
-        if !is_consistent || before.is_flushing || self.db.health.are_logs_suspended() {
-            self.db
-                .space
-                .compactions
-                .update_events(|events| events.deleted = true);
+        Ok(())
+    }
+
+    /// Measures the records outside the segments by a read of the live ones, and rewrites them if that is due.
+    fn rewrite_unsegmented(&mut self, load: Load) -> Result<()> {
+        let db = Arc::clone(&self.db);
+        let (family, before, start) = (
+            db.families.raft_family(),
+            db.families.table_stats(),
+            Instant::now(),
+        );
+        // In the store's own database no flushes of entries make RocksDB compact this family.
+        let is_left_to_store = load == Load::Busy && !db.families.is_borrowed();
+        let is_due = |usage: Usage| {
+            usage.needs_rewrite(
+                if is_left_to_store { Load::Urgent } else { load },
+                TABLE_BYTES,
+            )
+        };
+        if !is_due(Usage::of(before.bytes, 0)) || db.health.is_compaction_suspended(family) {
+            return Ok(());
         }
-        self.last_measurement = (Instant::now(), start.elapsed());
+        if self
+            .unsegmented
+            .is_some_and(|usage| !is_due(usage) || !self.rewrites.may_repeat(usage))
+            || (start < self.next_measurement && !db.space.compactions.is_closed())
+        {
+            return Ok(());
+        }
+        let mut live = before.bytes;
+        let measured = self.cancellable(|| {
+            db.scan_live_bytes(b"", None)
+                .map(|bytes| live = live.min(bytes))
+        });
+        let pauses = if load == Load::Urgent {
+            1
+        } else {
+            PAUSE_PER_MEASUREMENT
+        };
+        self.next_measurement = Instant::now() + start.elapsed() * pauses;
+        measured?;
+        let (usage, is_current) = (
+            Usage::of(before.bytes, live),
+            db.families.table_stats().version == before.version,
+        );
+        self.unsegmented = (is_current && !before.is_flushing).then_some(usage);
+        if is_current && is_due(usage) && self.rewrites.may_repeat(usage) {
+            let rewritten = self.cancellable(|| {
+                db.space
+                    .rewrite(&db.wal, &Rewrite::of_family(family, live), || Ok(()))
+            });
+            let has_shrunk = db.families.table_stats().bytes < usage.live + usage.dead / 2;
+            self.rewrites.record(usage, rewritten.map(|()| has_shrunk));
+            self.refills = Backoff::default();
+        }
+        Ok(())
+    }
+
+    /// Runs work that a close may cancel.
+    fn cancellable(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        // Set before the close is looked for: a close either sees this, or is seen.
+        self.is_rewriting.store(true, Ordering::SeqCst);
+        let done = if self.must_stop() { Ok(()) } else { work() };
+        self.is_rewriting.store(false, Ordering::SeqCst);
+        done
+    }
+
+    fn merge_small_tables(&mut self) {
+        let (space, wal) = (&self.db.space, &self.db.wal);
+        let merge = || {
+            let runs = space.small_table_runs()?;
+            runs.iter()
+                .try_for_each(|run| space.rewrite(wal, run, || Ok(())))?;
+            Ok(runs.is_empty() || space.small_table_runs()?.len() < runs.len())
+        };
+        if self.merges.is_over() {
+            self.merges.record(merge());
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn busy_store_leaves_a_sliding_log_to_rocksdb() {
-        let (live, dead) = (30 << 20, 120 << 20);
-        let loads = [Load::Quiet, Load::Urgent, Load::Busy];
-        let due = |usage: Usage| loads.map(|load| usage.is_due(load));
-        assert_eq!(due(Usage { live, dead }), [true, true, false]);
-        assert_eq!(
-            due(Usage {
-                live,
-                dead: 2 << 30
-            }),
-            [true; 3]
-        );
-        assert_eq!(
-            due(Usage {
-                live: 100 << 30,
-                dead
-            }),
-            [false; 3]
-        );
-    }
 
     #[test]
     fn pauses_grow_until_an_attempt_has_an_effect() {

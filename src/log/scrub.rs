@@ -188,6 +188,15 @@ fn after_family(family: String) -> ScrubPosition {
     }
 }
 
+/// Returns the bytes that this thread has read from files, or 0 if the system does not count them (`proc_pid_io(5)`).
+fn bytes_read() -> u64 {
+    let counts = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+    counts
+        .lines()
+        .find_map(|line| line.strip_prefix("rchar: ")?.parse().ok())
+        .unwrap_or(0)
+}
+
 struct Worker {
     db: Arc<Db>,
     snapshots: PathBuf,
@@ -231,9 +240,16 @@ impl Worker {
                 // The records may differ from the state in memory now.
                 break;
             }
+            let before = bytes_read();
             pause = match self.advance() {
                 Ok(()) if self.is_urgent => Duration::ZERO,
-                Ok(()) => self.usual_pause,
+                Ok(()) => {
+                    // Seeks, readahead and large entries make a step read more than its records.
+                    let steps = bytes_read().saturating_sub(before).max(STEP_BYTES) as f64
+                        / STEP_BYTES as f64;
+                    Duration::try_from_secs_f64(self.usual_pause.as_secs_f64() * steps)
+                        .unwrap_or(Duration::MAX)
+                }
                 Err(e) => {
                     log::warn!("cannot check the store for damage: {e}");
                     FAILURE_PAUSE

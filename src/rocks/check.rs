@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, DBRecoveryMode};
 
-use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
+use crate::config::{COLUMN_FAMILIES, STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, was_opened};
 use crate::files::sync_marker::{self, slot};
@@ -155,7 +155,7 @@ impl<'a> Check<'a> {
     /// Returns the last synced sequence number, `None` for a store that predates sync markers.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the sync marker is missing or belongs to another store, or the states are missing.
+    /// [`Error::Corruption`]: the sync marker is missing or belongs to another store, or a family is missing.
     /// [`Error::UnsupportedFormat`].
     fn synced(&self, rocks: &DB) -> Result<Option<u64>> {
         let format = rocks
@@ -164,11 +164,18 @@ impl<'a> Check<'a> {
         let format = format
             .map(|bytes| format_record::decode(&bytes))
             .transpose()?;
-        let needs_states = format.as_ref().is_some_and(|of| of.has_state_family);
-        if needs_states && !self.families.iter().any(|of| of == STATE_COLUMN_FAMILY) {
-            // The open would create an empty one, without the votes.
+        let needed: &[&str] = match &format {
+            Some(format) if format.has_segments => &COLUMN_FAMILIES,
+            Some(format) if format.has_state_family => &[STATE_COLUMN_FAMILY],
+            _ => &[],
+        };
+        if let Some(missing) = needed
+            .iter()
+            .find(|name| !self.families.iter().any(|of| of == *name))
+        {
+            // The open would create an empty one, without the votes or the entries.
             let (kind, key) = (CorruptionKind::Database, self.path.display().to_string());
-            let expected = format!("the column family {STATE_COLUMN_FAMILY:?}");
+            let expected = format!("the column family {missing:?}");
             return Err(Error::corruption(kind, key, expected, "none"));
         }
         let (kind, found) = match (format, self.marker) {

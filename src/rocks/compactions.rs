@@ -1,6 +1,6 @@
 //! The coordination of manual compactions with writes; `db/space.rs` states its rules.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -19,12 +19,18 @@ pub(crate) struct Compactions {
     pub is_cancelled: AtomicBool,
     /// Whether the disk was nearly full at the open. No version of RocksDB preallocates files then.
     pub was_nearly_full: bool,
+    /// The number of tables that were dropped since the open, and of those whose entries were moved.
+    pub drops: AtomicU64,
+    pub moves: AtomicU64,
 }
 
 /// The events that can make a compaction worthwhile, and the end of the store.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TableEvents {
-    pub deleted: bool,
+    /// Entries in segments have died.
+    pub deleted_entries: bool,
+    /// Other raft records were deleted.
+    pub deleted_records: bool,
     pub flushed: bool,
     pub closed: bool,
 }
@@ -58,7 +64,7 @@ impl Compactions {
         }
     }
 
-    /// Records an event for [`Compactions::wait_for_events`].
+    /// Records an event for [`Compactions::take_events`].
     pub(crate) fn update_events(&self, update: impl FnOnce(&mut TableEvents)) {
         let mut events = self.events.lock();
         let before = *events;
@@ -68,13 +74,29 @@ impl Compactions {
         }
     }
 
-    /// Waits until the events differ from `known`, or for the timeout, and returns them.
-    pub(crate) fn wait_for_events(&self, known: TableEvents, timeout: Duration) -> TableEvents {
-        let mut events = self.events.lock();
-        let is_known = |events: &mut TableEvents| *events == known;
+    /// Waits for the `pause` and then for an event, in all for the `timeout`, and returns the events since the last call.
+    /// Only the close ends the pause.
+    pub(crate) fn take_events(&self, pause: Duration, timeout: Duration) -> TableEvents {
+        let (mut events, none) = (self.events.lock(), TableEvents::default());
         self.has_events
-            .wait_while_for(&mut events, is_known, timeout);
-        *events
+            .wait_while_for(&mut events, |events| !events.closed, pause);
+        self.has_events.wait_while_for(
+            &mut events,
+            |events| *events == none,
+            timeout.saturating_sub(pause),
+        );
+        let closed = events.closed;
+        std::mem::replace(&mut events, TableEvents { closed, ..none })
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.events.lock().closed
+    }
+
+    /// Waits for a moment, between two looks at RocksDB's background work.
+    pub(super) fn pause(&self) {
+        self.ended
+            .wait_for(&mut self.restraint.lock(), Duration::from_millis(2));
     }
 
     pub(super) fn is_running(&self) -> bool {

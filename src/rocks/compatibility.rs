@@ -1,11 +1,9 @@
 //! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and 0.23 and 0.24
 //! (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
 //!
-//! 0.23 and 0.24 accept no options as text, and their checkpoints always flush. 0.23 cannot measure a range of
-//! keys. `foreign/table.rs` lists the options that only one version of RocksDB has. `scripts/rocksdb-version`
+//! 0.23 and 0.24 accept no options as text, and their checkpoints always flush.
+//! `foreign/table.rs` lists the options that only one version of RocksDB has. `scripts/rocksdb-version`
 //! runs the tests with a version.
-
-use rocksdb::{AsColumnFamilyRef, DB};
 
 pub(super) use self::calls::*;
 
@@ -15,41 +13,12 @@ pub(super) const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
 /// Whether a checkpoint starts a new log without a sync of the old one.
 pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 
-/// Returns the size of the tables' records in `[low, high)`, if this version can measure it.
-///
-/// 0.23 and 0.24 have the same RocksDB, so no `cfg` tells them apart. The names of `absent` apply only where
-/// the crate lacks them: an inner import shadows an outer one, and a method that of a trait.
-#[allow(dead_code, unused_imports, reason = "depends on the version")]
-pub(super) fn range_bytes(
-    rocks: &DB,
-    family: &impl AsColumnFamilyRef,
-    low: &[u8],
-    high: &[u8],
-) -> Option<u64> {
-    mod absent {
-        pub struct Range;
+/// Whether RocksDB preallocates each log with the size of the largest memtable.
+pub(super) const PREALLOCATES: bool = cfg!(rocksdb_10);
 
-        impl Range {
-            pub fn new(_low: &[u8], _high: &[u8]) -> Self {
-                Range
-            }
-        }
-
-        pub trait Sizes {
-            fn get_approximate_sizes_cf(&self, _family: impl Sized, _: &[Range]) -> Vec<u64> {
-                Vec::new()
-            }
-        }
-
-        impl Sizes for rocksdb::DB {}
-    }
-    use absent::*;
-    {
-        use rocksdb::*;
-        let sizes = rocks.get_approximate_sizes_cf(family, &[Range::new(low, high)]);
-        sizes.first().copied()
-    }
-}
+/// Otherwise the release of any snapshot makes RocksDB rewrite each table of the last level, only to clear its
+/// sequence numbers (`ComputeBottommostFilesMarkedForCompaction`).
+const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
 #[cfg(not(rocksdb_10))]
 mod calls {
@@ -74,12 +43,22 @@ mod calls {
         changed.map_err(Error::rocks(RocksOp::Open))
     }
 
-    /// Returns the options with an insertion hint for each prefix of this length, if they can have one.
-    pub(in crate::rocks) fn with_insert_hint(options: &mut Options, len: usize) -> Option<Options> {
-        let extractor = format!("{{id=rocksdb.FixedPrefix.{len}}}");
-        let hint = format!("memtable_insert_with_hint_prefix_extractor={extractor}");
-        options.get_options_from_string(hint).ok()
+    /// Returns the options for a family of segments, with an insertion hint for each prefix of this length.
+    pub(in crate::rocks) fn for_segments(
+        options: &mut Options,
+        hint: Option<usize>,
+    ) -> Option<Options> {
+        let (name, value) = super::KEEP_TABLES;
+        let hint = hint.map(|len| {
+            format!("memtable_insert_with_hint_prefix_extractor={{id=rocksdb.FixedPrefix.{len}}}")
+        });
+        options
+            .get_options_from_string(format!("{name}={value};{}", hint.unwrap_or_default()))
+            .ok()
     }
+
+    /// Sets the options that [`for_segments`] cannot set.
+    pub(in crate::rocks) fn complete_segment_options(_: &DB, _family: &str) {}
 
     /// Copies the database with its logs as they are.
     pub(in crate::rocks) fn checkpoint(rocks: &DB, path: &Path) -> Result<()> {
@@ -122,8 +101,18 @@ mod calls {
     }
 
     /// Appends are correct without the hint, but slower.
-    pub(in crate::rocks) fn with_insert_hint(_: &mut Options, _len: usize) -> Option<Options> {
+    pub(in crate::rocks) fn for_segments(_: &mut Options, _hint: Option<usize>) -> Option<Options> {
         None
+    }
+
+    pub(in crate::rocks) fn complete_segment_options(rocks: &DB, family: &str) {
+        let set = rocks
+            .cf_handle(family)
+            .map(|handle| rocks.set_options_cf(&handle, &[super::KEEP_TABLES]));
+        // The option takes effect even if RocksDB cannot write its OPTIONS file.
+        if let Some(Err(e)) = set {
+            log::warn!("cannot store the options of column family {family:?}: {e}");
+        }
     }
 
     pub(in crate::rocks) fn checkpoint(rocks: &DB, path: &Path) -> Result<()> {

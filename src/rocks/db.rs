@@ -5,17 +5,21 @@ mod claim;
 mod close;
 pub(crate) mod families;
 pub(crate) mod health;
+mod lost_tables;
 mod open;
 pub(crate) mod reader;
-mod space;
+pub(crate) mod reclaim;
+pub(crate) mod segments;
+pub(crate) mod space;
 mod state_family;
 mod suspensions;
 pub(crate) mod tables;
 pub(crate) mod wal;
+mod wal_length;
 mod wal_switch;
 
 use std::borrow::Borrow;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -27,15 +31,18 @@ use self::wal::Wal;
 use crate::error::Result;
 use crate::files::fs::Lock;
 use crate::files::reserve::Reserve;
+use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
+use crate::rocks::fifo::ReplacedTables;
 use crate::rocks::live_logs::StaleLogs;
+use crate::rocks::segments::map::UNSEGMENTED;
 
 /// The database type of [`RaftStore::with_db`](crate::RaftStore::with_db).
 pub type Database = rocksdb::DB;
 
 /// The database that all groups of a store share. Each part uses only parts before it.
 ///
-/// Invariant: no handle of a part outlives this value, so RocksDB has closed before the last two fields are dropped.
+/// Invariant: no handle of a part outlives this value, so RocksDB has closed before the last three fields are dropped.
 pub(crate) struct Db {
     pub families: Arc<Families>,
     pub health: Arc<Health>,
@@ -43,6 +50,7 @@ pub(crate) struct Db {
     pub tables: Tables,
     pub space: Space,
     stale_logs: StaleLogs,
+    replaced_states: ReplacedTables,
     _locks: Locks,
 }
 
@@ -63,6 +71,7 @@ impl Db {
             wal,
             tables,
             stale_logs: StaleLogs::default(),
+            replaced_states: ReplacedTables::default(),
             _locks: locks,
         }
     }
@@ -70,18 +79,18 @@ impl Db {
     /// Writes all `batches` in order, atomically and without a sync.
     ///
     /// # Errors
-    /// As [`Wal::write`].
+    /// As [`Writer::write`](wal::Writer::write).
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        self.wal.write(batches, self.tables.states.as_ref())
+        self.tables.write(&mut self.wal.lock_with_space(), batches)
     }
 
-    /// Reads the raft records of a [scan](Tables::scan), and returns an upper bound of their size in tables.
+    /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of their size in tables.
     pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
         let mut bytes = 0;
         self.tables
-            .scan_counted(low, high, u64::MAX, |key, value| {
+            .scan_unsegmented(low, high, u64::MAX, |key, value| {
                 bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
                 if self.space.compactions.is_cancelled.load(Ordering::Relaxed) {
                     bytes = u64::MAX;
@@ -90,6 +99,22 @@ impl Db {
                 Ok(ControlFlow::Continue(()))
             })?;
         Ok(bytes)
+    }
+
+    /// Returns the size that these entries have in tables, or will have. Reads only those outside the segments.
+    pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
+        let scan = |first, end| {
+            self.scan_live_bytes(&keys::entry(group, first), Some(&keys::entry(group, end)))
+        };
+        let Some(segments) = &self.tables.segments else {
+            return scan(indexes.start, indexes.end);
+        };
+        let parts: Vec<_> = segments.map.lock().parts(group, indexes).collect();
+        let sizes = parts.iter().map(|part| match part.segment {
+            UNSEGMENTED => scan(part.first, part.end),
+            _ => Ok(part.bytes),
+        });
+        sizes.sum()
     }
 
     /// Closes the database and returns its lock.

@@ -17,6 +17,7 @@ pub(super) fn generate() -> Result<StoreFormat> {
         store_id: random_id()?.to_vec(),
         witness: false,
         has_state_family: false,
+        has_segments: false,
     })
 }
 

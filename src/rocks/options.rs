@@ -3,17 +3,20 @@
 use std::path::Path;
 
 use rocksdb::{
-    BlockBasedOptions, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
-    MemtableFactory, SliceTransform,
+    BlockBasedOptions, DB, DBCompressionType, DBRecoveryMode, MemtableFactory, SliceTransform,
 };
 
-use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions};
+use crate::config::{
+    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
+    StoreOptions,
+};
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::format::keys;
+use crate::memory::MemoryBudget;
 use crate::rocks::compatibility;
 
 /// Reads cover many entries, so blocks larger than RocksDB's default of 4 KiB need fewer lookups.
-const BLOCK_LEN: usize = 16 << 10;
+pub(super) const BLOCK_LEN: usize = 16 << 10;
 
 /// Memtables allocate blocks of this size. With RocksDB's default of 1 MiB, glibc returned a third of each flushed memtable
 /// to the kernel, and the next one paid a page fault for each of these pages.
@@ -31,78 +34,12 @@ const TABLE_PART_LEN: u64 = 512 << 10;
 /// The log in use, and one for a memtable that waits for its flush.
 const RECYCLED_LOGS_MAX: usize = 2;
 
-/// The tables of a column family that no compaction has read yet.
-///
-/// The tables of several groups all overlap, so that each compaction copies their entries. Most entries are deleted
-/// before a store has written some gigabytes more. Large tables therefore stay in level 0 until then, their filters
-/// keep reads away from most of them, and the reclaimer returns the space of deleted entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LevelZero {
-    /// The number of tables that starts a compaction.
-    tables: u64,
-    /// The number at which RocksDB delays writes.
-    pub tables_max: u64,
-    /// The size of `tables`, if that is not the default number.
-    bytes: Option<u64>,
-}
+/// The number of tables in level 0 at which RocksDB delays writes by default.
+pub(super) const NEW_TABLES_MAX: u64 = 20;
 
-impl Default for LevelZero {
-    /// RocksDB's default.
-    fn default() -> Self {
-        LevelZero {
-            tables: 4,
-            tables_max: 20,
-            bytes: None,
-        }
-    }
-}
-
-impl LevelZero {
-    /// Bounds the output of a compaction, and so the free space that it needs.
-    const BYTES_MAX: u64 = 3 << 30;
-
-    /// Each table slows every read alike, whatever its size. Level 0 gets one for this many bytes of a table.
-    const TABLE_BYTES_PER_TABLE: u64 = 1 << 20;
-
-    /// Returns the limits of the log. The tables of a single group do not overlap, so RocksDB moves them without a copy.
-    pub(super) fn of_log(options: &StoreOptions) -> Self {
-        let table_bytes = (options.memtable_bytes as u64).max(1);
-        let tables = (table_bytes / Self::TABLE_BYTES_PER_TABLE).min(Self::BYTES_MAX / table_bytes);
-        if options.is_for_group_zero || tables <= Self::default().tables {
-            return Self::default();
-        }
-        LevelZero {
-            tables,
-            // A larger compaction takes longer.
-            tables_max: 2 * tables + 16,
-            bytes: Some(tables * table_bytes),
-        }
-    }
-
-    /// Returns the limits of the states. RocksDB runs one compaction at a time, and their small tables must not delay
-    /// writes during one of the log.
-    pub(super) fn of_states() -> Self {
-        LevelZero {
-            tables_max: 1000,
-            ..Self::default()
-        }
-    }
-
-    /// Returns the most that a compaction writes before it deletes its inputs. RocksDB splits compactions after 1.6 GiB,
-    /// but not that of level 0 with the next level, which may be as large.
-    pub(super) fn output_bytes_max(self) -> u64 {
-        (2 << 30) + 2 * self.bytes.unwrap_or(0)
-    }
-
-    fn configure(self, rocks: &mut rocksdb::Options) {
-        rocks.set_level_zero_file_num_compaction_trigger(self.tables as i32);
-        rocks.set_level_zero_slowdown_writes_trigger(self.tables_max as i32);
-        if let Some(bytes) = self.bytes {
-            // RocksDB also compacts level 0 once it has this size.
-            rocks.set_max_bytes_for_level_base(bytes.max(256 << 20));
-        }
-    }
-}
+/// The same for the store's families. RocksDB runs one compaction at a time, and their tables must not delay writes
+/// during one of the application's.
+pub(super) const NEW_RAFT_TABLES_MAX: u64 = 1000;
 
 /// Returns the options of a database whose write-ahead logs are in `logs`.
 pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::Options {
@@ -145,7 +82,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_max_total_wal_size(u64::MAX);
     // Compactions that lag delay writes, but never stop them: on a full disk that would not end.
     // `would_flush_wait` has to know the limit.
-    LevelZero::default().configure(&mut rocks);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_TABLES_MAX as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
     rocks.set_soft_pending_compaction_bytes_limit(0);
     rocks.set_hard_pending_compaction_bytes_limit(0);
@@ -200,25 +137,33 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
     table.set_bloom_filter(FILTER_BITS, false);
     rocks.set_block_based_table_factory(&table);
     rocks.set_memtable_whole_key_filtering(true);
-    rocks.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
+    // With a budget, a memtable is flushed long before it has its configured size.
+    let budget = options
+        .memory
+        .as_ref()
+        .map_or(u64::MAX, MemoryBudget::memtable_bytes);
+    let used_part = (budget as f64 / options.memtable_bytes as f64).min(1.0);
+    rocks.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO * used_part);
     rocks
 }
 
-/// Returns the options of the log. Its keys are inserted next to earlier ones of the same prefix: a
-/// hint at the last one shortens the search.
-fn log_options(options: &StoreOptions) -> rocksdb::Options {
-    let prefix = if options.is_for_group_zero {
-        // Shorter keys get no hint, and share the skip list's own position, which needs no lookup.
-        keys::GROUP_ZERO_ENTRY_LEN + 1
-    } else {
-        keys::ENTRIES_PREFIX_LEN
-    };
+/// Returns the options of a family of segments. RocksDB moves each new table to the last level without a copy, and
+/// leaves it there. Keys are inserted next to earlier ones with the same prefix of `hint` bytes.
+fn segment_options(options: &StoreOptions, hint: Option<usize>) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
-    let mut rocks = compatibility::with_insert_hint(&mut rocks, prefix).unwrap_or(rocks);
-    if options.is_for_group_zero {
-        // Its few tables need no filters, and a read by prefixes takes longer.
-        return rocks;
+    rocks.set_level_zero_file_num_compaction_trigger(1);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
+    rocks.set_max_bytes_for_level_base(1 << 50);
+    if !compatibility::PREALLOCATES {
+        // An open replays up to two logs. A flush within a segment would make its tables overlap.
+        rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(5) / 2);
     }
+    compatibility::for_segments(&mut rocks, hint).unwrap_or(rocks)
+}
+
+/// Returns the options of the snapshots and the metadata. Filters spare the reads for groups that have none.
+fn record_options(options: &StoreOptions) -> rocksdb::Options {
+    let mut rocks = rocks_options(options);
     let mut table = table_options(options);
     table.set_block_size(BLOCK_LEN);
     table.set_bloom_filter(FILTER_BITS, false);
@@ -226,7 +171,7 @@ fn log_options(options: &StoreOptions) -> rocksdb::Options {
     rocks.set_block_based_table_factory(&table);
     let prefixes = SliceTransform::create(keys::FILTER_PREFIX_NAME, keys::filter_prefix, None);
     rocks.set_prefix_extractor(prefixes);
-    LevelZero::of_log(options).configure(&mut rocks);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
     rocks
 }
 
@@ -234,7 +179,7 @@ fn log_options(options: &StoreOptions) -> rocksdb::Options {
 /// sorted memtable.
 fn state_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
-    LevelZero::of_states().configure(&mut rocks);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
     if options.compacts_tables {
         rocks.set_memtable_factory(MemtableFactory::Vector);
     }
@@ -248,7 +193,22 @@ pub(super) fn open<'a>(
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
 ) -> Result<DB> {
-    DB::open_cf_descriptors(rocks_options, path, descriptors(options, families))
+    DB::open_cf_with_opts(rocks_options, path, family_options(options, families))
+        .map_err(database_error(RocksOp::Open, path))
+}
+
+/// Opens the database at `path` only to convert its logs to tables. A compaction would delay the close.
+pub(super) fn recover<'a>(
+    path: &Path,
+    rocks_options: &rocksdb::Options,
+    options: &StoreOptions,
+    families: impl IntoIterator<Item = &'a String>,
+) -> Result<DB> {
+    let mut families = family_options(options, families);
+    families
+        .iter_mut()
+        .for_each(|(_, options)| options.set_disable_auto_compactions(true));
+    DB::open_cf_with_opts(rocks_options, path, families)
         .map_err(database_error(RocksOp::Open, path))
 }
 
@@ -259,8 +219,8 @@ pub(super) fn open_read_only(
     options: &StoreOptions,
     families: &[String],
 ) -> Result<DB> {
-    let descriptors = descriptors(&options.for_tools(), families);
-    DB::open_cf_descriptors_read_only(rocks_options, path, descriptors, false)
+    let families = family_options(&options.for_tools(), families);
+    DB::open_cf_with_opts_for_read_only(rocks_options, path, families, false)
         .map_err(database_error(RocksOp::Open, path))
 }
 
@@ -278,19 +238,24 @@ pub(super) fn database_error(op: RocksOp, path: &Path) -> impl FnOnce(rocksdb::E
 /// The application's families have no insertion hints: RocksDB keeps one in memory for each prefix.
 /// An application that needs others opens the database itself, with
 /// [`with_db`](crate::RaftStore::with_db).
-fn descriptors<'a>(
+fn family_options<'a>(
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
-) -> Vec<ColumnFamilyDescriptor> {
+) -> Vec<(&'a str, rocksdb::Options)> {
     let others = families
         .into_iter()
         .map(String::as_str)
         .filter(|name| *name != RAFT_COLUMN_FAMILY)
         .map(|name| match name {
-            STATE_COLUMN_FAMILY => ColumnFamilyDescriptor::new(name, state_options(options)),
-            _ => ColumnFamilyDescriptor::new(name, application_options(options)),
+            STATE_COLUMN_FAMILY => (name, state_options(options)),
+            GROUP_ZERO_COLUMN_FAMILY => (name, segment_options(options, None)),
+            SEGMENT_COLUMN_FAMILY => (
+                name,
+                segment_options(options, Some(keys::SEGMENT_PREFIX_LEN)),
+            ),
+            _ => (name, application_options(options)),
         });
-    let log = ColumnFamilyDescriptor::new(RAFT_COLUMN_FAMILY, log_options(options));
+    let log = (RAFT_COLUMN_FAMILY, record_options(options));
     std::iter::once(log).chain(others).collect()
 }
 
@@ -300,20 +265,8 @@ mod tests {
 
     #[test]
     fn rocksdb_accepts_insert_hint() {
-        let hinted = compatibility::with_insert_hint(&mut rocksdb::Options::default(), 8);
+        let hinted = compatibility::for_segments(&mut rocksdb::Options::default(), Some(8));
         assert_eq!(hinted.is_some(), cfg!(not(rocksdb_10)));
-    }
-
-    #[test]
-    fn only_large_tables_of_several_groups_stay_in_level_zero() {
-        let tables = |mib: usize, is_for_group_zero| {
-            let mut options = StoreOptions::default().with_memtable_bytes(mib << 20);
-            options.is_for_group_zero = is_for_group_zero;
-            LevelZero::of_log(&options).tables
-        };
-        let sizes = [1, 4, 16, 64, 256, 4096];
-        assert_eq!(sizes.map(|mib| tables(mib, false)), [4, 4, 16, 48, 12, 4]);
-        assert_eq!(sizes.map(|mib| tables(mib, true)), [4; 6]);
     }
 
     /// Without filters, a server with a million keys answered 27,000 instead of 400,000 lookups of

@@ -49,7 +49,7 @@ impl RaftStore {
     /// Keeps the logs in a column family of a database that the caller opened. No other code may
     /// write to this family. This store has no sync marker, and the checks before a writable open
     /// are skipped, so the caller's recovery mode decides what damage is detected. A database that
-    /// [`open`](Self::open) has created needs its [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY) open, too.
+    /// [`open`](Self::open) has created needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// (`docs/durability.md`). They are checked once: later calls of `set_options` and families that
@@ -128,10 +128,9 @@ impl RaftMachineStorage {
 
 fn open_group_zero(
     dir: &Path,
-    mut options: StoreOptions,
+    options: StoreOptions,
     if_missing: IfMissing,
 ) -> Result<RaftMachineStorage> {
-    options.is_for_group_zero = true;
     let storage = RaftStore::in_directory(dir, options, if_missing)?.group(0)?;
     if storage.creation_id().is_none()
         && let Some(other) = storage.store().groups()?.first()

@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use super::RaftStore;
 use crate::error::Result;
 use crate::files::reserve::files_len;
-use crate::format::keys;
 use crate::log::recovery;
 
 /// The lengths of a store's files in bytes; see [`RaftStore::disk_usage`].
@@ -40,9 +39,8 @@ pub struct GroupSize {
     pub group: u64,
     /// The number of its entries.
     pub entries: u64,
-    /// The bytes that a compaction of all of them would free in the tables, exact to about 16 KiB per table. The
-    /// latest entries are in no table yet, up to [`memtable_bytes`](crate::StoreOptions::memtable_bytes) for all
-    /// groups together; with `rocksdb` 0.23 they count too.
+    /// The bytes that the entries take in tables, or will take after the next flush. After a compaction or a truncation
+    /// among entries of different sizes, it can be off by up to 1 MiB for each end of the log.
     pub table_bytes: u64,
 }
 
@@ -70,7 +68,8 @@ impl RaftStore {
     /// Returns up to `count` groups with the largest logs, by descending table bytes and then entries: those
     /// to compact when the disk fills. Groups without entries, and those whose bounds are damaged, are left out.
     ///
-    /// Reads two records of each stored group, open or not; with `rocksdb` 0.23 also all entries.
+    /// Covers each stored group, open or not. Reads nothing from the disk, except the entries from before format 6, and
+    /// all entries after [`with_db`](Self::with_db).
     ///
     /// # Errors
     /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption): reading failed.
@@ -80,11 +79,7 @@ impl RaftStore {
             let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
                 continue;
             };
-            let keys = keys::entry(group, log.start)..keys::entry(group, log.end);
-            let table_bytes = match db.families.table_bytes_in(keys.clone()) {
-                Some(bytes) => bytes,
-                None => db.scan_live_bytes(&keys.start, Some(&keys.end))?,
-            };
+            let table_bytes = db.entry_bytes(group, log.clone())?;
             sizes.push(GroupSize {
                 group,
                 entries: log.end - log.start,

@@ -30,7 +30,7 @@ use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
-use crate::config::RAFT_COLUMN_FAMILY;
+use crate::config::COLUMN_FAMILIES;
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
@@ -389,11 +389,17 @@ pub(super) fn discard_unneeded(
 
 /// Writes the records of all groups to new tables if a table is damaged. Returns whether one was.
 pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
-    match db.health.scrub_family(RAFT_COLUMN_FAMILY) {
-        Err(e) if e.is_damage() => {}
-        sound => return sound.map(|()| false),
+    let mut old = Vec::new();
+    for family in COLUMN_FAMILIES {
+        match db.health.scrub_family(family) {
+            Err(e) if e.is_damage() => old.push(rewrite::tables(&db, family)?),
+            sound => sound?,
+        }
     }
-    let old = rewrite::tables(&db)?;
+    if old.is_empty() {
+        return Ok(false);
+    }
+    db.write_states_again()?;
     let mut copies = Copies::new(&db);
     copies.add(keys::FORMAT)?;
     for group in db.tables.groups_with_any_record()? {

@@ -50,7 +50,9 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 ];
 
 /// Codecs and indexes, without I/O and clock.
-const PURE: [&str; 10] = [
+const PURE: [&str; 12] = [
+    "rocks/segments/map.rs",
+    "rocks/segments/plan.rs",
     "format/write_batch.rs",
     "format/keys.rs",
     "format/record.rs",

@@ -6,6 +6,7 @@
     reason = "helpers of tests: each test uses some of them, and a failure may stop it"
 )]
 
+pub mod churn;
 pub mod groups;
 pub mod report;
 pub mod workload;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Config, RawNode};
 use raft_rocks::rocksdb::{self, DB};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, StoreOptions};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 #[allow(unused_imports, reason = "as the other helpers")]
 pub use raft_rocks_testkit::tamper;
 use raft_rocks_testkit::{settle, small_files};
@@ -84,7 +85,7 @@ pub fn unwritable(dir: &Path, options: StoreOptions) -> RaftStore {
     let read_only = DB::open_cf_for_read_only(
         &rocksdb::Options::default(),
         path,
-        [STATE_COLUMN_FAMILY],
+        raft_rocks::COLUMN_FAMILIES,
         false,
     );
     RaftStore::with_db(Arc::new(read_only.unwrap()), "default", options).unwrap()
@@ -118,6 +119,7 @@ pub fn witness_file(store: &Path) -> PathBuf {
 
 /// Copies an open store as a kill would leave it, after background work has ended.
 pub fn copy_live(store: &RaftStore, from: &Path, to: &Path) {
+    let _paused = store.pause_reclaiming();
     settle(store);
     copy_store(from, to);
 }
@@ -195,4 +197,11 @@ pub fn compact_keeping(storage: &RaftMachineStorage, kept: u64) {
 /// Ends a store with its latest writes in the write-ahead log, where `close` would write them to tables.
 pub fn stop_without_flush(storage: RaftMachineStorage) {
     storage.sync().unwrap();
+}
+
+/// Returns the bytes that this thread has read.
+#[cfg(target_os = "linux")]
+pub fn bytes_read() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
+    counts.split_whitespace().nth(1).unwrap().parse().unwrap()
 }

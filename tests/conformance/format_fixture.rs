@@ -210,7 +210,10 @@ fn store_of_every_version_opens_with_its_contents() {
         // An older version would miss commits.
         let db = open_for_reading(dir.path());
         let format = record::decode_format(&db.get(keys::FORMAT).unwrap().unwrap()).unwrap();
-        assert_eq!((format.version, format.has_state_family), (LATEST, true));
+        assert_eq!(
+            (format.version, format.has_state_family, format.has_segments),
+            (LATEST, true, true)
+        );
         let mut keys = db.iterator(IteratorMode::Start).map(|row| row.unwrap().0);
         assert!(keys.all(|key| keys::state_of(&key).is_none()));
     }
@@ -256,6 +259,8 @@ fn operations_write_the_records_of_the_fixture() {
     write(new.path(), LATEST);
     check(new.path(), LATEST);
     copy_store(&of_version(LATEST), old.path());
+    let extents = |dir: &Path| Records(&open_for_reading(dir)).extents().unwrap();
+    assert_eq!(extents(new.path()), extents(old.path()));
     let (new, old) = (records(new.path()), records(old.path()));
     assert!(old.len() >= 18, "{:?}", old.keys());
     assert_eq!(new, old);

@@ -231,7 +231,11 @@ impl AsyncStoreUnderTest for Rocks {
         }
         std::fs::rename(database, elsewhere)?;
         self.broken = true;
-        match self.storage().store().raw_database().flush() {
+        let db = self.storage().store().raw_database();
+        match db.flush_cf(
+            &db.cf_handle(raft_rocks::STATE_COLUMN_FAMILY)
+                .ok_or("no states")?,
+        ) {
             Err(_) => Ok(()),
             Ok(()) => Err("the flush succeeded without its directory".into()),
         }

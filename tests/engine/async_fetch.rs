@@ -127,7 +127,9 @@ fn failed_fetch_is_reported_and_the_read_returns_its_error() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, fetched) = cold(dir.path(), 20);
     let damaged = raft_rocks::keys::entry(0, 6);
-    storage.store().raw_database().delete(damaged).unwrap();
+    raft_rocks_testkit::Records(storage.store().raw_database())
+        .delete(damaged)
+        .unwrap();
     assert_eq!(read_async(&storage, 3, 10), None);
     fetched.recv().unwrap();
     let context = GetEntriesContext::empty(true);

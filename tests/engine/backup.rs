@@ -172,7 +172,9 @@ fn backup_and_store_share_no_logs() {
     let machine = [0_u8; 8];
     let batch = storage.batch().put("machine", machine, machine);
     batch.must_sync(true).write().unwrap();
-    storage.store().raw_database().flush().unwrap();
+    let db = storage.store().raw_database();
+    db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
+        .unwrap();
     storage.store().sync().unwrap();
     storage.store().backup(&backup).unwrap();
     // With rocksdb 0.24 the backup flushes all families.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::{
-    append_mib, compact_keeping, conf_state, copy_store, database_dir, entries, entry, snapshot,
+    append_mib, compact_keeping, conf_state, copy_live, database_dir, entries, entry, snapshot,
     snapshot_files, table_bytes, tables, unsynced,
 };
 use raft_rocks::rocksdb::{self, DB};
@@ -50,8 +50,7 @@ fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
     let before = logs(&store);
     wait_for_tables(&database_dir(dir.path()), percent);
     store.group(99).unwrap().append(&entries(1..3, 1)).unwrap();
-    store.raw_database().cancel_all_background_work(true);
-    copy_store(dir.path(), killed.path());
+    copy_live(&store, dir.path(), killed.path());
     let store = RaftStore::open(&killed, options()).unwrap();
     assert!(logs(&store) == before);
     assert_eq!(store.group(99).unwrap().log_range(), 1..3);
@@ -135,11 +134,12 @@ fn space_returns_after_pinned_reader_is_dropped() {
 fn tables_of_a_backup_are_rewritten_after_it_is_deleted() {
     let dir = scratch().unwrap();
     let (database, backup) = (database_dir(dir.path()), dir.path().join("backup"));
-    drop(filled(dir.path(), 1));
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
+    (0..2).for_each(|id| append_mib(&store.group(id).unwrap(), LOG_MIB / 2));
+    store.seal_segment().unwrap();
     settle(&store);
     store.backup(&backup).unwrap();
-    compact_keeping(&store.group(0).unwrap(), 10);
+    (0..2).for_each(|id| compact_keeping(&store.group(id).unwrap(), 10));
     drop(store);
     // Without its reserve, a store completes a due rewrite before the close.
     let reopen = || RaftStore::open(&dir, options().with_reserve_bytes(1 << 60)).unwrap();
@@ -192,7 +192,9 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
 fn damage_in_deleted_entries_does_not_stop_writes() {
     use std::os::unix::fs::FileExt;
     let dir = scratch().unwrap();
-    let store = filled(dir.path(), 1);
+    let store = RaftStore::open(&dir, options().with_memtable_bytes(16 << 20)).unwrap();
+    append_mib(&store.group(0).unwrap(), 8);
+    store.seal_segment().unwrap();
     let tables = tables(&database_dir(dir.path())).into_iter();
     let (path, len) = tables.max_by_key(|(_, len)| *len).unwrap();
     let file = std::fs::File::options().write(true).open(path).unwrap();
@@ -279,13 +281,6 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
     assert!(snapshot_files(dir.path()).is_empty());
 }
 
-/// Returns the bytes that this thread has read.
-#[cfg(target_os = "linux")]
-fn bytes_read() -> u64 {
-    let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-    counts.split_whitespace().nth(1).unwrap().parse().unwrap()
-}
-
 /// One read is the store's check, the other is RocksDB's recovery.
 #[cfg(target_os = "linux")]
 #[test]
@@ -297,9 +292,9 @@ fn open_after_a_crash_reads_the_log_twice() {
     append_mib(&storage, 8);
     let log = storage.log_range();
     crate::common::stop_without_flush(storage);
-    let before = bytes_read();
+    let before = crate::common::bytes_read();
     let store = RaftStore::open(&dir, options).unwrap();
-    let mib = (bytes_read() - before) >> 20;
+    let mib = (crate::common::bytes_read() - before) >> 20;
     assert!((16..20).contains(&mib), "{mib} MiB were read");
     assert_eq!(store.group(0).unwrap().log_range(), log);
 }
@@ -314,12 +309,12 @@ fn opening_all_groups_reads_the_tables_a_few_times() {
         store.group(id).unwrap().append(&entries(1..4, 1)).unwrap();
     }
     store.close().unwrap();
-    let before = bytes_read();
+    let before = crate::common::bytes_read();
     let store = RaftStore::open(&dir, unsynced()).unwrap();
     for id in store.groups().unwrap() {
         store.group(id).unwrap().read_entries(1..4, None).unwrap();
     }
-    let times = (bytes_read() - before) / table_bytes(&database_dir(dir.path()));
+    let times = (crate::common::bytes_read() - before) / table_bytes(&database_dir(dir.path()));
     assert!(times < 20, "the tables were read {times} times");
 }
 

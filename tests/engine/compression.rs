@@ -28,7 +28,13 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     tools::restore(&backup, &restored).unwrap();
 
     let open_raw = |dir: &Path| {
-        let db = DB::open_for_read_only(&Options::default(), database_dir(dir), false).unwrap();
+        let db = DB::open_cf_for_read_only(
+            &Options::default(),
+            database_dir(dir),
+            raft_rocks::COLUMN_FAMILIES,
+            false,
+        )
+        .unwrap();
         let format = db.get(keys::FORMAT).unwrap().unwrap();
         // Versions that do not know compression refuse the store.
         assert_eq!(
@@ -39,7 +45,13 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     };
     open_raw(&restored);
     let db = open_raw(dir.path());
-    let lens = [1, 2, 3].map(|index| db.get(keys::entry(0, index)).unwrap().unwrap().len());
+    let lens = [1, 2, 3].map(|index| {
+        raft_rocks_testkit::Records(&db)
+            .get(keys::entry(0, index))
+            .unwrap()
+            .unwrap()
+            .len()
+    });
     assert!(lens[0] > 99 && lens[1] < 100 && lens[2] > 1000, "{lens:?}");
     drop(db);
 

@@ -1,4 +1,4 @@
-//! The states in their own column family, and the entries of several groups in tables that are not compacted.
+//! The column families of a store's own database.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -15,7 +15,7 @@ use raft_rocks::tools::{Change, Locked, View};
 use raft_rocks::{Error, RaftStore, STATE_COLUMN_FAMILY, ScrubPosition, StoreOptions};
 use raft_rocks_testkit::{Records, scratch, until_blocking};
 
-const FAMILIES: [&str; 2] = ["default", STATE_COLUMN_FAMILY];
+const FAMILIES: [&str; 4] = raft_rocks::COLUMN_FAMILIES;
 
 /// Group 1 has a log and a snapshot file; group 2 has only voted.
 fn make_store(dir: &Path) -> RaftStore {
@@ -53,9 +53,10 @@ fn counted(metric: PerfMetric, read: impl FnOnce()) -> u64 {
 fn destruction_deletes_the_records_of_both_families() {
     let dir = scratch().unwrap();
     let store = make_store(dir.path());
-    assert_eq!(FAMILIES.map(|of| keys_in(&store, of).len()), [5, 10]);
+    assert_eq!(FAMILIES.map(|of| keys_in(&store, of).len()), [2, 11, 0, 3]);
     store.destroy_group(1).unwrap();
     assert_eq!(keys_in(&store, "default"), ["/format"]);
+    assert!(keys_in(&store, raft_rocks_testkit::SEGMENT_FAMILY).is_empty());
     let states = keys_in(&store, STATE_COLUMN_FAMILY);
     assert!(states.len() == 5 && states.iter().all(|key| key.starts_with("/group/2/")));
     assert_eq!(store.groups().unwrap(), [2]);
@@ -118,13 +119,15 @@ fn scrub_does_not_sort_many_states_in_each_pass() {
 /// Group 2 would vote again.
 #[test]
 fn open_refuses_a_database_without_the_family_of_the_states() {
-    let dir = scratch().unwrap();
-    make_store(dir.path()).close().unwrap();
-    let mut db = DB::open_cf(&Options::default(), database_dir(dir.path()), FAMILIES).unwrap();
-    db.drop_cf(STATE_COLUMN_FAMILY).unwrap();
-    drop(db);
-    let error = RaftStore::open(&dir, unsynced()).unwrap_err();
-    assert!(error.is_damage(), "{error}");
+    for family in &FAMILIES[1..] {
+        let dir = scratch().unwrap();
+        make_store(dir.path()).close().unwrap();
+        let mut db = DB::open_cf(&Options::default(), database_dir(dir.path()), FAMILIES).unwrap();
+        db.drop_cf(family).unwrap();
+        drop(db);
+        let error = RaftStore::open(&dir, unsynced()).unwrap_err();
+        assert!(error.is_damage(), "{error}");
+    }
 }
 
 #[test]
@@ -219,11 +222,11 @@ fn tools_read_and_delete_ranges_of_both_families() {
 #[test]
 fn rewrite_flushes_the_states() {
     let dir = scratch().unwrap();
-    let store = make_store(dir.path());
-    append_mib(&store.group(1).unwrap(), 8);
+    let store = RaftStore::open(&dir, unsynced().with_memtable_bytes(16 << 20)).unwrap();
+    append_mib(&store.group(0).unwrap(), 8);
     store.close().unwrap();
     let store = RaftStore::open(&dir, unsynced()).unwrap();
-    compact_keeping(&store.group(1).unwrap(), 1);
+    compact_keeping(&store.group(0).unwrap(), 1);
     until_blocking("the space returns", || {
         (store.disk_usage().unwrap().log_bytes < 1 << 20).then_some(())
     });
@@ -232,7 +235,7 @@ fn rewrite_flushes_the_states() {
 }
 
 #[test]
-fn shared_tables_are_not_compacted_and_reads_skip_most_of_them() {
+fn reads_skip_the_segments_without_their_entries() {
     const TABLES: u64 = 30;
     const PER_TABLE: u64 = 200;
     let dir = scratch().unwrap();
@@ -241,7 +244,7 @@ fn shared_tables_are_not_compacted_and_reads_skip_most_of_them() {
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
     // Deleted entries, and in each table a tail that the next one replaces.
     groups[1].append(&entries(1..900, 1)).unwrap();
-    store.raw_database().flush().unwrap();
+    store.seal_segment().unwrap();
     groups[1].apply_snapshot(&snapshot(1, 2, &[1], "")).unwrap();
     for group in [&groups[0], &groups[2]] {
         group.append(&entries(1..2, 2)).unwrap();
@@ -250,10 +253,8 @@ fn shared_tables_are_not_compacted_and_reads_skip_most_of_them() {
     for first in (2..).step_by(PER_TABLE as usize).take(TABLES as usize) {
         let run = entries(first..first + PER_TABLE + 9, term_at(first));
         groups.iter().for_each(|group| group.append(&run).unwrap());
-        store.raw_database().flush().unwrap();
+        store.seal_segment().unwrap();
     }
-    let level_zero = property(&store, "default", "rocksdb.num-files-at-level0");
-    assert_eq!(level_zero, TABLES + 1);
     let end = 2 + TABLES * PER_TABLE;
     for group in &groups {
         for range in [2..end, 255..257, 256..257, 3000..3100] {

@@ -461,7 +461,8 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
             batch.put("rows", row, row).write().unwrap();
             let members = conf_state(&[1]);
             storage.create_snapshot(applied, &members, b"").unwrap();
-            storage.compact(first + 20).unwrap();
+            // Each segment keeps live entries, so none is dropped.
+            storage.compact(21 + 20 * round).unwrap();
         }
         // The next open writes the data to a table.
         store.close().unwrap();
@@ -513,13 +514,15 @@ fn damaged_table_of_log_is_replaced() {
         for group in store.groups().unwrap() {
             store.group(group).ok()?;
         }
+        raft_rocks_testkit::settle(&store);
         let rocks = store.raw_database();
         let family = rocks.cf_handle("rows").unwrap();
         let log = Records(rocks).all().ok()?.into_iter().map(Ok);
         let rows = log.chain(rocks.iterator_cf(family, IteratorMode::Start));
         let rows: Vec<_> = rows.collect::<Result<_, _>>().ok()?;
         let files = rocks.live_files().unwrap().into_iter();
-        let of_log = files.filter(|file| file.column_family_name == "default");
+        let of_log = files
+            .filter(|file| raft_rocks::COLUMN_FAMILIES[2..].contains(&&*file.column_family_name));
         let tables: Vec<_> = of_log.map(|file| (file.name, file.size)).collect();
         Some((rows, tables))
     };

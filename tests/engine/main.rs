@@ -36,6 +36,7 @@ mod remedies;
 mod rocksdb_version;
 mod scenarios;
 mod scrub;
+mod segments;
 mod sizes;
 mod snapshots;
 mod starts;

@@ -184,7 +184,7 @@ fn manifest_without_the_flush_of_one_family_is_refused() {
         storage.batch().put_metadata("name", "").write().unwrap();
         storage.sync().unwrap();
         let db = storage.store().raw_database();
-        for family in ["default", raft_rocks::STATE_COLUMN_FAMILY] {
+        for family in raft_rocks::COLUMN_FAMILIES {
             db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
         }
         copy_live(storage.store(), live.path(), killed.path());

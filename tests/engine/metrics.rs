@@ -203,7 +203,7 @@ fn poisoning(recorded: &Recorded) {
     let read_only = DB::open_cf_for_read_only(
         &rocksdb::Options::default(),
         path,
-        [raft_rocks::STATE_COLUMN_FAMILY],
+        raft_rocks::COLUMN_FAMILIES,
         false,
     );
     let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", unsynced()).unwrap();

@@ -289,6 +289,7 @@ fn open_refuses_a_newer_format_without_changes() {
             store_id: vec![7; 16],
             witness: true,
             has_state_family: true,
+            has_segments: true,
         };
         db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
     });
@@ -298,8 +299,8 @@ fn open_refuses_a_newer_format_without_changes() {
         matches!(
             error,
             Error::UnsupportedFormat {
-                found: 6,
-                supported: 5
+                found: 7,
+                supported: 6
             }
         ),
         "{error}"

@@ -5,10 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use raft::Storage;
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks::{
-    Error, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, SnapshotPayload, SnapshotRequest,
-    rocksdb,
-};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotRequest, rocksdb};
 use raft_rocks_testkit::scratch;
 
 use crate::common::{conf_state, entries, snapshot, start_node, unsynced};
@@ -184,7 +181,7 @@ fn call_from_a_callback_succeeds_on_another_thread() {
 fn refused_column_family_is_renamed_and_listed_or_created() {
     let put = |storage: &RaftMachineStorage, family| storage.batch().put(family, "k", "v").write();
     let (dir, storage) = empty();
-    for family in ["default", STATE_COLUMN_FAMILY, "data"] {
+    for family in raft_rocks::COLUMN_FAMILIES.into_iter().chain(["data"]) {
         refused!(Error::ColumnFamily { .. } = put(&storage, family));
     }
     storage.close().unwrap();

@@ -184,7 +184,7 @@ fn damaged_table_of_the_log_does_not_stop_writes() {
     damage_largest_table(dir.path());
     assert!(storage.read_entries(1..3_000, None).is_err());
     fill_memtables(&storage, 31);
-    assert_eq!(damaged(&storage), ["default"]);
+    assert_eq!(damaged(&storage), [raft_rocks_testkit::GROUP_ZERO_FAMILY]);
     assert!(tables(&storage, FAMILY) < 10);
 }
 
@@ -227,7 +227,7 @@ fn known_damage_does_not_stop_writes_to_a_callers_database() {
     let database = DB::open_cf(
         &Options::default(),
         database_dir(dir.path()),
-        [FAMILY, raft_rocks::STATE_COLUMN_FAMILY],
+        raft_rocks::COLUMN_FAMILIES.into_iter().chain([FAMILY]),
     );
     let database = Arc::new(database.unwrap());
     let store = RaftStore::with_db(Arc::clone(&database), "default", unsynced()).unwrap();

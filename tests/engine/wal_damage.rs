@@ -39,8 +39,23 @@ fn unsynced_store_with_blocks_of_hard_states() -> (tempfile::TempDir, PathBuf) {
 fn fill(dir: &Path) -> RaftMachineStorage {
     let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
     storage.append(&entries(1..101, 1)).unwrap();
+    let wal = wal_files(dir).pop().unwrap();
+    let len = || std::fs::metadata(&wal).unwrap().len() as usize;
+    let pad = |bytes| {
+        storage
+            .batch()
+            .put_metadata("padding", vec![7; bytes])
+            .write()
+            .unwrap()
+    };
+    let before = len();
+    pad(200);
+    let overhead = len() - before - 200;
     for term in 2..TERMS {
-        // Records of two lengths, so that one of them ends with a block.
+        // The fourth block ends with a whole record.
+        if (4 * BLOCK - 1000..4 * BLOCK - 500).contains(&len()) {
+            pad(4 * BLOCK - len() - overhead);
+        }
         storage
             .set_hard_state(&hard_state(term, 1 + term % 2 * 300, 0))
             .unwrap();
@@ -48,11 +63,7 @@ fn fill(dir: &Path) -> RaftMachineStorage {
     for index in 101..1000 {
         storage.append(&entries(index..index + 1, TERMS)).unwrap();
     }
-    let wal = wal_files(dir).pop().unwrap();
-    assert!(
-        std::fs::metadata(&wal).unwrap().len() > 4 * BLOCK as u64,
-        "the log is too short"
-    );
+    assert!(len() > 4 * BLOCK, "the log is too short");
     storage
 }
 
@@ -249,7 +260,7 @@ fn open_refuses_a_short_log_before_another() {
     let db = DB::open_cf(
         &rocks_options,
         database,
-        ["kv", raft_rocks::STATE_COLUMN_FAMILY],
+        raft_rocks::COLUMN_FAMILIES.into_iter().chain(["kv"]),
     )
     .unwrap();
     // This family is never flushed, so the logs are still needed.

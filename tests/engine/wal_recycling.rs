@@ -303,7 +303,10 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         // Most writes are small; some exceed the memtable.
         let len = if count % 49 == 48 { 200_000 } else { 600 };
         let entries = [entry(index, 1, vec![7; len])];
-        let batch = storage.batch().entries(&entries).put("kv", "key", "value");
+        let batch = storage
+            .batch()
+            .entries(&entries)
+            .put("kv", "key", vec![7; len]);
         batch.write().unwrap();
         let log = wal_files(dir.path()).pop();
         if std::mem::replace(&mut newest, log) != newest {
@@ -331,7 +334,9 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
     }
     storage.sync().unwrap();
     // A manual flush of the raft family alone.
-    storage.store().raw_database().flush().unwrap();
+    let db = storage.store().raw_database();
+    db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
+        .unwrap();
     copy_live(storage.store(), live.path(), dir.path());
     let found = RaftMachineStorage::open(dir.path(), options).unwrap();
     assert_eq!(found.last_index().unwrap(), storage.last_index().unwrap());

@@ -445,7 +445,12 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
     let disk = || Disk::new(FileSystem::Ext4, 128 << 20);
     run_rounds("no room", disk, |disk, _| {
         let open = || RaftStore::open(disk.store(), Sizes::Small.options(1 << 20)).unwrap();
-        append_mib(&open().group(0).unwrap(), 24);
+        // One table has all entries, so no drop returns any space.
+        let large = RaftStore::open(disk.store(), Sizes::Small.options(32 << 20)).unwrap();
+        append_mib(&large.group(0).unwrap(), 24);
+        large.seal_segment().unwrap();
+        settle(&large);
+        drop(large);
         disk.fill();
         let storage = open().group(0).unwrap();
         compact_keeping(&storage, 12 * 64);
@@ -482,7 +487,7 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             let storage = open(2 << 20);
             append_mib(&storage, 20);
             // RocksDB then has no compaction of its own to do, in either family.
-            for family in [raft_rocks::STATE_COLUMN_FAMILY, "default"] {
+            for family in raft_rocks::COLUMN_FAMILIES {
                 let (store, all) = (storage.store(), None::<&[u8]>);
                 let db = store.raw_database();
                 db.compact_range_cf(&db.cf_handle(family).unwrap(), all, all);
@@ -499,6 +504,69 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
                 .lines()
                 .find(|line| line.contains("compaction_started"));
             assert_eq!(compaction, None);
+        },
+    );
+}
+
+/// Lets 16 logs of `live_mib` in all slide by four times their size, on a disk of `disk_mib`.
+fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
+    run_rounds(
+        "sliding",
+        || Disk::new(FileSystem::Ext4, disk_mib << 20),
+        |disk, _| {
+            let kept = (live_mib << 20) / 16 / (64 << 10);
+            for _restart in 0..2 {
+                let store = RaftStore::open(disk.store(), options.clone()).unwrap();
+                for id in (0..16).cycle().take(2 * 16 * kept as usize) {
+                    let group = store.group(id).unwrap();
+                    let index = group.log_range().end;
+                    group.append(&[entry(index, 1, vec![7; 64 << 10])]).unwrap();
+                    if index > kept && (index + id).is_multiple_of(kept / 10) {
+                        compact_keeping(&group, kept - kept / 10);
+                    }
+                }
+                assert!(reserved(disk) >= options.reserve_bytes);
+            }
+        },
+    );
+}
+
+/// The disk has the size that docs/operations.md asks for: twice the logs, eight memtables and the reserve.
+#[test]
+fn sliding_logs_fit_the_documented_disk() {
+    slide(&Sizes::Small.options(2 << 20), 20, 2 * 20 + 8 * 2 + 4);
+}
+
+/// Logs that took 37 % of a disk filled it.
+#[test]
+#[ignore = "writes 9 GiB"]
+fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
+    let options = StoreOptions::default();
+    slide(
+        &options,
+        1100,
+        2 * 1100 + ((8 * options.memtable_bytes as u64 + options.reserve_bytes) >> 20),
+    );
+}
+
+#[test]
+fn new_log_is_longer_than_its_records() {
+    run_rounds(
+        "length",
+        || Disk::new(FileSystem::Ext4, 64 << 20),
+        |disk, _| {
+            let open =
+                || RaftMachineStorage::open(disk.store(), Sizes::Small.options(4 << 20)).unwrap();
+            let (storage, mut lengths) = (open(), std::collections::BTreeSet::new());
+            for index in 1..=50 {
+                storage
+                    .append(&[entry(index, 1, vec![7; 16 << 10])])
+                    .unwrap();
+                lengths.insert(storage.store().disk_usage().unwrap().wal_bytes);
+            }
+            assert!(lengths.len() <= 6, "{lengths:?}");
+            drop(storage);
+            assert_eq!(open().log_range(), 1..51);
         },
     );
 }

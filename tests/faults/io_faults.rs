@@ -203,6 +203,16 @@ fn failure_at_any_io_point_loses_no_acknowledged_write_with_wal_dir() {
 /// The next open must not take the remains for foreign data or for damage.
 #[test]
 fn creation_that_stops_at_any_io_point_is_completed() {
+    every_point_of("creation", Task::Open, |case| case.fault.ends());
+}
+
+/// The run without a fault seals, moves and drops at least two segments.
+#[test]
+fn failure_at_any_io_point_of_moves_and_drops_loses_no_entry() {
+    every_point_of("segments", Task::Reclaim, |_| true);
+}
+
+fn every_point_of(name: &str, task: Task, is_wanted: impl Fn(&Case) -> bool) {
     let Some(shim) = shim() else { return };
     let setup = Setup {
         seed: seed(),
@@ -210,20 +220,22 @@ fn creation_that_stops_at_any_io_point_is_completed() {
         strict: false,
         has_wal_dir: false,
     };
-    let points = points_of(&run(&shim, &setup, Task::Open, None, None).places);
+    let counted = run(&shim, &setup, task, None, None);
+    counted.check_end(None).unwrap();
+    let points = points_of(&counted.places);
     let wanted = points_wanted(points.len());
     let chosen = sample(points, wanted, &mut fastrand::Rng::with_seed(setup.seed));
     let mut stops = cases(&chosen);
-    stops.retain(|case| case.fault.ends());
+    stops.retain(is_wanted);
     let seen = try_all(&stops, |case| {
-        let ran = run(&shim, &setup, Task::Open, None, Some(case));
+        let ran = run(&shim, &setup, task, None, Some(case));
         let check = |left| ran.check_store(&setup, left);
         let checked = ran.check_end(Some(case));
         let checked = checked.and_then(|()| Left::ALL.into_iter().try_for_each(check));
         checked.map_err(|wrong| format!("RAFT_ROCKS_SEED={} {case}: {wrong}", setup.seed))?;
         Ok(ran.places.happened())
     });
-    report("creation", chosen.len(), &seen);
+    report(name, chosen.len(), &seen);
 }
 
 /// A function that bypasses the shim would weaken all tests above.

@@ -3,7 +3,7 @@
 //! shut down without the rest, and mounted again. Every group must hold its acknowledged writes, and
 //! at most some pending ones. The child then continues there. The write-ahead logs may have a second image,
 //! which loses power with the first one, before it, or alone. One more thread writes batches of several groups,
-//! which must be whole.
+//! which must be whole. Another keeps the store sealing, moving and dropping segments.
 //!
 //! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (20), and `RAFT_ROCKS_SEED` repeats the random
 //! choices. `RAFT_ROCKS_CUT_FS` selects `ext4` (the default), `xfs` or `btrfs`.
@@ -18,10 +18,10 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 
-use crate::common;
 use crate::common::groups::{Group, Place};
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
+use crate::common::{self, churn};
 use crate::disk::{Disk, FileSystem};
 use crate::process::{test_name, test_process};
 use raft::eraftpb::HardState;
@@ -142,6 +142,7 @@ impl Setup {
     fn open(&self) -> Result<RaftStore> {
         let mut options = StoreOptions::default();
         options.memtable_bytes = self.memtable_bytes;
+        options.statistics = true;
         options.recycle_wal = self.recycle_wal;
         // An existing file needs little writeback.
         options.reserve_bytes = 1 << 20;
@@ -211,6 +212,15 @@ fn child(setup: &Setup) {
     std::thread::scope(|threads| {
         if setup.rewrites {
             threads.spawn(|| while delete_a_long_log(&store, setup.groups).is_ok() {});
+        }
+        if !setup.syncs.may_lose() {
+            threads.spawn(|| {
+                while churn::step(&store).is_ok() {
+                    (setup.groups + 1..)
+                        .zip(churn::counts(&store))
+                        .for_each(|(slot, count)| reports.record(slot, count));
+                }
+            });
         }
         if setup.batches {
             threads.spawn(|| while write_batch(setup, &store, &reports).is_ok() {});
@@ -395,6 +405,8 @@ struct Seen {
     under_way: u64,
     /// Stores with batches of several groups.
     batches: u64,
+    /// Segments that the children have sealed, moved and dropped.
+    segments: [u64; 3],
     /// Refused stores.
     refused: u64,
     /// Cuts that lost an acknowledged write.
@@ -642,6 +654,15 @@ impl Run {
                 }
             }
         }
+        for (sum, count) in self
+            .seen
+            .segments
+            .iter_mut()
+            .zip(acknowledged.iter().skip(groups.len() + 1))
+        {
+            *sum += count;
+        }
+        self.seen.wrong += u64::from(!churn::is_intact(store)?);
         match whole_batches(store)? {
             Some(found) => {
                 self.seen.batches += u64::from(found > 0);

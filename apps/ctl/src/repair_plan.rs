@@ -2,7 +2,7 @@
 
 mod group;
 
-use raft_rocks::rocksdb::DEFAULT_COLUMN_FAMILY_NAME;
+use raft_rocks::COLUMN_FAMILIES;
 use raft_rocks::tools::{Change, Current, View};
 use raft_rocks::{CorruptionKind, Error};
 
@@ -131,7 +131,9 @@ impl RepairPlan {
 
     /// Adds the remedy for a damaged table in a store whose groups are intact.
     pub fn replace_tables(&mut self, family: &str) {
-        if family == DEFAULT_COLUMN_FAMILY_NAME {
+        if self.store == StoreRepair::ReplaceTables && COLUMN_FAMILIES.contains(&family) {
+            // One step replaces the tables of all families.
+        } else if COLUMN_FAMILIES.contains(&family) {
             self.store = StoreRepair::ReplaceTables;
             self.exit = self.exit.max(Exit::Damaged);
             self.steps.push(Step {

@@ -234,7 +234,7 @@ fn repair_by_rocksdb_is_recognised() {
     {
         let store = open(&store);
         let db = store.raw_database();
-        for family in ["default", raft_rocks::STATE_COLUMN_FAMILY] {
+        for family in raft_rocks::COLUMN_FAMILIES {
             db.compact_range_cf(&db.cf_handle(family).unwrap(), None::<&[u8]>, None::<&[u8]>);
         }
         store.close().unwrap();
@@ -289,7 +289,7 @@ fn verify_finds_damage_in_every_table_block() {
     let sound = dir.path().join("sound");
     make_store(&sound);
     let opened = open(&sound);
-    for group in [0, 9] {
+    for group in [7, 9] {
         let storage = opened.group(group).unwrap();
         let next = storage.log_range().end;
         let entries = common::entries_of(next..next + 60, 4, 1000);
@@ -410,7 +410,7 @@ fn repair_replaces_a_table_whose_deleted_entries_are_damaged() {
         storage.compact(100).unwrap();
         // Without the last write, RocksDB would compact the table when the reader is dropped.
         storage.batch().put_metadata("last", "").write().unwrap();
-        store.raw_database().flush().unwrap();
+        store.seal_segment().unwrap();
     });
     let found = on(&store, &["verify", "--json"]);
     assert_eq!(

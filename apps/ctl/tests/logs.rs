@@ -28,8 +28,18 @@ fn open_without_flush(store: &Path, families: &[&str]) -> DB {
     let options = options
         .get_options_from_string("avoid_flush_during_recovery=true")
         .unwrap();
-    let families = families.iter().chain([&STATE_COLUMN_FAMILY]);
+    let families = families.iter().chain(&raft_rocks::COLUMN_FAMILIES[1..]);
     DB::open_cf(&options, store.join("db"), families).unwrap()
+}
+
+/// Gives each family an unflushed record. [`open_without_flush`] would record an empty one as flushed.
+fn write_to_all_families(db: &DB) {
+    let mut batch = WriteBatch::default();
+    for family in raft_rocks::COLUMN_FAMILIES {
+        batch.delete_cf(&db.cf_handle(family).unwrap(), "/no-such-key");
+    }
+    db.write(batch).unwrap();
+    db.flush_wal(true).unwrap();
 }
 
 fn append(db: &DB, index: u64) {
@@ -46,7 +56,11 @@ fn append(db: &DB, index: u64) {
         &mut value,
     )
     .unwrap();
-    batch.put(keys::entry(0, index), value);
+    batch.put_cf(
+        &db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap(),
+        keys::entry(0, index),
+        value,
+    );
     batch.put_cf(
         &states,
         keys::meta(0, Meta::LastIndex),
@@ -83,6 +97,7 @@ fn several_logs(store: &Path) -> Vec<PathBuf> {
         for index in next..next + PER_LOG {
             append(&db, index);
         }
+        write_to_all_families(&db);
         next += PER_LOG;
     }
     let mut logs = files(store, ".log");
@@ -160,10 +175,12 @@ fn families_flushed_apart(store: &Path) -> PathBuf {
     let machine = db.cf_handle("machine").unwrap();
     db.put_cf(&machine, "key", "never flushed").unwrap();
     (11..16).for_each(|index| append(&db, index));
-    db.flush().unwrap();
-    db.flush_cf(&db.cf_handle(STATE_COLUMN_FAMILY).unwrap())
-        .unwrap();
+    write_to_all_families(&db);
+    for family in raft_rocks::COLUMN_FAMILIES {
+        db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
+    }
     append(&db, 16);
+    write_to_all_families(&db);
     drop(db);
     let mut logs = files(store, ".log").into_iter();
     logs.find(|log| fs::metadata(log).unwrap().len() > 0)

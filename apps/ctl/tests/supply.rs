@@ -141,7 +141,9 @@ fn nodes_with_damage_of_their_own_complete_each_other() {
         let node = Peer::start(&store, HONEST);
         for index in damaged {
             let key = keys::entry(0, index);
-            node.store.raw_database().delete(key).unwrap();
+            raft_rocks_testkit::Records(node.store.raw_database())
+                .delete(key)
+                .unwrap();
         }
         node
     };

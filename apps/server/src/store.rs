@@ -115,7 +115,6 @@ fn recovery_options(settings: &Settings) -> RecoveryOptions {
     store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
     store.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
     store.column_families = vec![FAMILY.to_owned()];
-    store.is_for_group_zero = true;
     let mut options = RecoveryOptions::default();
     options.store = store;
     options.is_enabled = config.on_damage == OnDamage::Heal;

@@ -90,11 +90,15 @@ impl Program {
 
 /// Starts three nodes. Node 3 leads, and has the key `k10` in its tables.
 async fn start() -> (Cluster, Program) {
+    start_keeping(10).await
+}
+
+async fn start_keeping(entries: u64) -> (Cluster, Program) {
     let mut cluster = Cluster::default();
-    cluster.configure = Box::new(|settings| {
+    cluster.configure = Box::new(move |settings| {
         settings.store.memtable_bytes = MEMTABLE_BYTES;
         settings.config.snapshot_entries = 100;
-        settings.config.keep_entries = 10;
+        settings.config.keep_entries = entries;
         settings.config.scrub_kib = 0;
         settings.config.tick_ms = 60;
     });
@@ -134,9 +138,10 @@ async fn write(cluster: &Cluster, count: usize) {
     }
 }
 
-/// Damages a table of node 3 while node 2 is down, and writes through 30 flushes and a log compaction.
+/// Damages a table of node 3 while node 2 is down, and writes through 30 flushes and a log compaction. A damaged log
+/// is not compacted, because that would drop its table.
 async fn serve_with_damage(is_of_log: bool) -> (Cluster, Program) {
-    let (mut cluster, node) = start().await;
+    let (mut cluster, node) = start_keeping(if is_of_log { 1000 } else { 10 }).await;
     cluster.kill(2).await;
     node.damage(is_of_log);
     node.client().await.unwrap().scrub().await.unwrap();
@@ -145,7 +150,7 @@ async fn serve_with_damage(is_of_log: bool) -> (Cluster, Program) {
         .await;
     write(&cluster, 150).await;
     node.until("a log compaction", |own| {
-        own.first_index > before.last_index
+        is_of_log || own.first_index > before.last_index
     })
     .await;
     until("30 flushes", || async {
@@ -175,6 +180,34 @@ async fn node_with_damaged_log_serves_until_a_majority_is_intact() {
     let (mut cluster, node) = serve_with_damage(true).await;
     cluster.start(2).await;
     assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    node.halt().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn compaction_repairs_damaged_log_while_a_node_is_down() {
+    let (mut cluster, node) = start().await;
+    cluster.kill(2).await;
+    node.damage(true);
+    node.client().await.unwrap().scrub().await.unwrap();
+    let before = node
+        .until("the handover", |own| own.damaged && own.leader == 1)
+        .await;
+    write(&cluster, 150).await;
+    node.until("a log compaction", |own| {
+        own.first_index > before.last_index
+    })
+    .await;
+    until("the drop", || async {
+        node.tables(true, "cccccccc").is_empty().then_some(())
+    })
+    .await;
+    until("the end of the damage", || async {
+        let mut client = node.client().await?;
+        client.scrub().await.ok()?;
+        client.status().await.ok().filter(|own| !own.damaged)
+    })
+    .await;
     node.halt().await;
     cluster.shutdown().await;
 }

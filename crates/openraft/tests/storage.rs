@@ -307,7 +307,7 @@ async fn nothing_is_acknowledged_after_a_failed_write() {
     let read_only = DB::open_cf_for_read_only(
         &Options::default(),
         path,
-        [raft_rocks::STATE_COLUMN_FAMILY],
+        raft_rocks::COLUMN_FAMILIES,
         false,
     );
     let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", small_files()).unwrap();

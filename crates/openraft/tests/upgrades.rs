@@ -383,8 +383,7 @@ async fn old_votes_are_kept_but_not_purged_ids_of_destroyed_groups() {
         for id in [reused, unopened, damaged] {
             write_old_group(&store, id, &commands, None);
         }
-        store
-            .raw_database()
+        raft_rocks_testkit::Records(store.raw_database())
             .delete(keys::entry(damaged, 1))
             .unwrap();
         drop(store);

@@ -10,9 +10,9 @@
 use std::sync::Arc;
 
 use super::{Effect, INDEX_MAX, Staged, Sync, Write, is_conf_change};
-use crate::format::keys::{self, Meta};
+use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedLastIndex, LastIndex};
-use crate::format::write_batch::{BatchEncoder, PutKey};
+use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, PutKey};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::rocks::db::Db;
@@ -29,7 +29,7 @@ impl Keys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
         Keys {
             group,
-            entry: db.tables.put_key(&keys::entry_buf(group, 0)),
+            entry: db.tables.entry_key(group),
             last_index: db.tables.meta_key(group, Meta::LastIndex),
         }
     }
@@ -91,6 +91,10 @@ pub(crate) fn stage(
         let len = record::entry_len(entry, None);
         places.push(changes.put(&keys.entry, len, encode).ok()?);
     }
+    let op = EntryOp::Append {
+        key_end: keys.entry.key_end(),
+    };
+    changes.list_entries(group, kept_last + 1..end.last_index + 1, op, HEADER_LEN);
     let copy = |out: &mut Vec<u8>| {
         out.extend_from_slice(last_index);
         Ok(())
@@ -133,5 +137,6 @@ pub(crate) fn equals_general(
     };
     summary(staged) == summary(&general)
         && staged.changes.states().eq(general.changes.states())
+        && staged.changes.entries() == general.changes.entries()
         && effect.appended.as_slice() == [(staged.kept_last + 1, places.clone())]
 }

@@ -1,15 +1,45 @@
-//! A close that leaves nothing to replay.
+//! A close that leaves nothing to replay, and no damaged table of the states.
+
+use std::sync::atomic::Ordering;
 
 use rocksdb::properties;
 
 use super::Db;
+use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
 use crate::rocks::check::min_log_number;
-use crate::rocks::live_logs;
+use crate::rocks::{fifo, live_logs};
 
 impl Db {
+    /// Writes all states again from memory if a table of them is damaged, once. The store then opens without reading
+    /// that table, and a close deletes it.
+    ///
+    /// # Errors
+    /// As [`Db::write`].
+    pub(crate) fn replace_damaged_states(&self) -> Result<()> {
+        let is_damaged =
+            self.wal.own.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
+        if is_damaged && self.replaced_states.tables.get().is_none() {
+            let old = fifo::OldTables::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
+            self.write_states_again()?;
+            self.replaced_states.tables.get_or_init(|| old);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write_states_again(&self) -> Result<()> {
+        if self.tables.states.is_none() {
+            return Ok(());
+        }
+        let mut writer = self.wal.lock();
+        self.tables
+            .write(&mut writer, &[self.tables.copy_states()?.finish()])?;
+        drop(writer);
+        self.wal.sync()
+    }
+
     /// Writes the memtables of the store's own database to tables, unless that could wait for space or for
-    /// compactions. All writes are synced, and none may follow.
+    /// compactions. All writes are synced, and none may follow, not even one of the thread that reclaims space.
     ///
     /// # Errors
     /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Io`](crate::Error::Io): the logs keep their records.
@@ -17,15 +47,15 @@ impl Db {
         let Some(dir) = self.wal.logs_dir() else {
             return Ok(());
         };
-        // Before the lock: a rewrite that finds it taken is skipped, and a full disk needs the one at the close.
-        if self.space.is_nearly_full() || self.space.has_quota() || self.wal.would_any_flush_wait()
+        self.replace_damaged_states()?;
+        let is_cancelled = self.space.compactions.is_cancelled.load(Ordering::Relaxed);
+        if is_cancelled
+            || self.space.is_nearly_full()
+            || self.space.has_quota()
+            || self.wal.would_any_flush_wait()
         {
             return Ok(());
         }
-        // A rewrite may have promised the free space to its output.
-        let Some(_no_rewrite) = self.space.compactions.checkpoint.try_lock() else {
-            return Ok(());
-        };
         for family in self.families.names() {
             if let Some(handle) = self.families.rocks.cf_handle(family) {
                 let flushed = self.families.rocks.flush_cf(&handle);
@@ -45,6 +75,7 @@ impl Db {
         let newest = live_logs::list(dir)?.pop().map(|(number, _)| number);
         if self.families.names().iter().all(is_flushed) && newest == Some(first) {
             self.stale_logs.arm(dir, first);
+            self.replaced_states.arm(self.families.path(), dir);
         }
         Ok(())
     }

@@ -1,17 +1,18 @@
 //! The open database, and measurements of its column families.
 
-use std::ops::Range;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rocksdb::properties::{self, PropName};
 use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions};
 
 use super::claim::FamilyClaim;
-use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
+use crate::config::{
+    COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
+};
 use crate::error::{Error, Result, RocksOp};
 use crate::files::reserve;
-use crate::rocks::compatibility;
 use crate::rocks::options::database_error;
 
 /// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
@@ -36,7 +37,7 @@ pub(super) enum Ownership {
 /// The open database. None of these methods reads a record or changes anything.
 pub(crate) struct Families {
     pub(super) rocks: Arc<DB>,
-    /// The family of the entries, snapshots and metadata.
+    /// The family of the snapshots, the metadata and the entries outside the segments.
     pub(super) log: String,
     ownership: Ownership,
 }
@@ -48,7 +49,6 @@ pub(crate) struct TableStats {
     pub bytes: u64,
     /// The most tables that no compaction has read yet, in any family.
     pub new_tables: u64,
-    pub memtable_bytes: u64,
     /// Changes with each flush and compaction.
     pub version: u64,
     pub is_flushing: bool,
@@ -65,7 +65,7 @@ impl Families {
         })
     }
 
-    pub(super) fn is_borrowed(&self) -> bool {
+    pub(crate) fn is_borrowed(&self) -> bool {
         matches!(self.ownership, Ownership::Borrowed { .. })
     }
 
@@ -79,11 +79,11 @@ impl Families {
 
     /// Returns whether a family is reserved for raft records.
     pub(super) fn has_records(&self, family: &str) -> bool {
-        family == self.log || (family == STATE_COLUMN_FAMILY && !self.is_borrowed())
+        family == self.log || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())
     }
 
     /// Returns [`StoreOptions::memtable_bytes`], or its default for a caller's database.
-    pub(super) fn memtable_bytes_max(&self) -> u64 {
+    pub(crate) fn memtable_bytes_max(&self) -> u64 {
         match self.ownership {
             Ownership::Owned { memtable_bytes, .. } => memtable_bytes,
             Ownership::Borrowed { .. } | Ownership::ReadOnly => {
@@ -140,9 +140,11 @@ impl Families {
                 .filter_map(new_tables)
                 .max()
                 .unwrap_or(0),
-            memtable_bytes: get(properties::CUR_SIZE_ACTIVE_MEM_TABLE),
             version: get(properties::CURRENT_SUPER_VERSION_NUMBER),
-            is_flushing: get(properties::NUM_IMMUTABLE_MEM_TABLE) > 0,
+            is_flushing: self
+                .names()
+                .iter()
+                .any(|family| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0)),
             is_compacting: get(properties::NUM_RUNNING_COMPACTIONS) > 0,
         }
     }
@@ -161,16 +163,6 @@ impl Families {
         sizes.sum()
     }
 
-    /// Returns the size of the raft records in tables, deleted or not, in a range; exact to a block.
-    /// `None` if this version of `rocksdb` cannot measure it.
-    pub(crate) fn table_bytes_in(&self, keys: Range<Vec<u8>>) -> Option<u64> {
-        if keys.is_empty() {
-            return Some(0);
-        }
-        let handle = self.rocks.cf_handle(&self.log)?;
-        compatibility::range_bytes(&self.rocks, &handle, &keys.start, &keys.end)
-    }
-
     /// Returns the size of the raft families' table files and that of the application's, with replaced ones that
     /// a reader still holds.
     pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
@@ -183,9 +175,35 @@ impl Families {
         (sum(true), sum(false))
     }
 
-    pub(super) fn all_table_bytes(&self) -> u64 {
+    /// Returns the size of the tables that RocksDB merges, which are all but those of the segments.
+    pub(super) fn merged_table_bytes(&self) -> u64 {
         let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
-        self.names().iter().filter_map(size).sum()
+        self.names()
+            .iter()
+            .filter(|family| !has_segments(family))
+            .filter_map(size)
+            .sum()
+    }
+
+    /// Returns whether RocksDB would have to merge some tables of a family to move them all to one level.
+    pub(super) fn do_tables_overlap(&self, family: &str) -> bool {
+        let Ok(mut tables) = self.tables() else {
+            return true;
+        };
+        tables.retain(|table| table.column_family_name == family);
+        tables.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        !tables.is_sorted_by(|a, b| a.end_key < b.start_key)
+    }
+
+    pub(super) fn path_of(&self, table: &LiveFile) -> PathBuf {
+        self.path().join(table.name.trim_start_matches('/'))
+    }
+
+    /// Returns whether a backup on the same disk keeps a table by a hard link.
+    pub(super) fn is_linked(&self, table: &LiveFile) -> bool {
+        self.path_of(table)
+            .metadata()
+            .is_ok_and(|file| file.nlink() > 1)
     }
 
     pub(super) fn tables(&self) -> Result<Vec<LiveFile>> {
@@ -203,6 +221,11 @@ impl Families {
     pub(super) fn free_bytes(&self) -> u64 {
         reserve::free(self.rocks.path()).unwrap_or(u64::MAX)
     }
+}
+
+/// Returns whether a family holds segments.
+pub(super) fn has_segments(family: &str) -> bool {
+    [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY].contains(&family)
 }
 
 /// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a cached one

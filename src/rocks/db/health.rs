@@ -9,9 +9,11 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, RwLockWriteGuard};
 
-use super::families::Families;
+use super::families::{Families, has_segments};
 use super::suspensions::{Suspension, Suspensions};
-use crate::config::{DamageCallback, DamageReport};
+use crate::config::{
+    DamageCallback, DamageReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
+};
 use crate::error::{Error, Result, RocksOp};
 
 /// A column family with a damaged table; see [`RaftStore::damage`](crate::RaftStore::damage).
@@ -52,6 +54,10 @@ impl Health {
             findings: AtomicU64::new(0),
             states_scrubbed_at: Mutex::default(),
         })
+    }
+
+    pub(super) fn is_for_tools(&self) -> bool {
+        self.suspensions.is_none()
     }
 
     /// Makes the next open look for damage in all families.
@@ -155,6 +161,19 @@ impl Health {
         families.with_upgraded(|families| families.remove(family));
     }
 
+    /// Reads the damaged families of segments again, after a drop. Returns whether none is damaged any more.
+    pub(crate) fn recheck_segments(&self) -> bool {
+        let mut damaged = self.damage();
+        damaged.retain(|TableDamage { family, .. }| {
+            has_segments(family)
+                && self
+                    .scrub_family(family)
+                    .map(|()| self.record_intact(family, b"", None))
+                    .is_err()
+        });
+        damaged.is_empty()
+    }
+
     /// Starts the compactions of the intact families, in a database that was opened without any.
     pub(super) fn resume_intact(&self) -> Result<()> {
         for family in self.families.names() {
@@ -182,11 +201,15 @@ impl Health {
         }
     }
 
-    fn set_compactions(&self, family: &str, is_enabled: bool) {
+    pub(super) fn set_compactions(&self, family: &str, is_enabled: bool) {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };
-        let is_disabled = (!is_enabled || self.defers_compactions()).to_string();
+        // A move out of level 0 reads and copies nothing, and no table can be dropped before it. A later table of
+        // group 0 can overlap a damaged one.
+        let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
+            && !self.families.do_tables_overlap(family);
+        let is_disabled = (!only_moves && (!is_enabled || self.defers_compactions())).to_string();
         let option = [("disable_auto_compactions", is_disabled.as_str())];
         // The option takes effect even if RocksDB cannot write its OPTIONS file.
         if let Err(e) = self.families.rocks.set_options_cf(&handle, &option) {
@@ -195,7 +218,14 @@ impl Health {
     }
 
     pub(crate) fn are_logs_suspended(&self) -> bool {
-        self.is_compaction_suspended(&self.families.log)
+        let families = [
+            &self.families.log,
+            GROUP_ZERO_COLUMN_FAMILY,
+            SEGMENT_COLUMN_FAMILY,
+        ];
+        families
+            .iter()
+            .any(|family| self.is_compaction_suspended(family))
     }
 
     /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies of

@@ -8,11 +8,15 @@ use super::families::{Families, Ownership};
 use super::health::Health;
 use super::space::ample_bytes;
 use super::suspensions::Suspensions;
-use super::tables::Tables;
+use super::tables::{Tables, entries};
 use super::wal::{OwnWal, Wal};
+use super::wal_length::WalLength;
 use super::wal_switch::WalSwitch;
-use super::{Database, Db, Locks};
-use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
+use super::{Database, Db, Locks, lost_tables};
+use crate::config::{
+    COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
+    STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy,
+};
 use crate::error::{Error, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file,
@@ -25,8 +29,8 @@ use crate::format::record::{STORE_VERSION, StoreFormat};
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::{Check, check_absent, check_recovered};
 use crate::rocks::contents::IfMissing;
-use crate::rocks::options::{LevelZero, open, writable_options};
-use crate::rocks::{contents, foreign, format_record, manifest, rocksdb_version};
+use crate::rocks::options::{open, recover, writable_options};
+use crate::rocks::{compatibility, contents, foreign, format_record, manifest, rocksdb_version};
 
 /// The file that RocksDB keeps open and locked while it can write.
 const ROCKSDB_LOCK_FILE: &str = "LOCK";
@@ -108,16 +112,15 @@ impl Db {
             reserves.push(Reserve::make_room(&logs, 0, bytes)?);
         }
         let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
-        let (memtable_bytes, level_zero) =
-            (options.memtable_bytes as u64, LevelZero::of_log(options));
-        let ample = [tables_len, 0].map(|len| ample_bytes(len, memtable_bytes, level_zero));
+        let ample = [tables_len, 0].map(|len| ample_bytes(len, options.memtable_bytes as u64));
         let open = || {
             let is_nearly_full = reserves
                 .iter()
                 .zip(ample)
                 .any(|(reserve, ample)| reserve.lacks(ample));
             let opened = Db::open_database(dir, &path, &logs, options, is_nearly_full);
-            opened.map_err(|e| rocksdb_version::explain(&path, &logs, e))
+            let opened = opened.map_err(|e| rocksdb_version::explain(&path, &logs, e));
+            opened.map_err(|e| lost_tables::explain(&path, &logs, e))
         };
         let (wal, tables) = open_with_room(&reserves, &open)?;
         reserves.iter().for_each(Reserve::refill);
@@ -152,8 +155,8 @@ impl Db {
             remove_file(&path.join("CURRENT"))?;
             (Vec::new(), None)
         };
-        let states = [STATE_COLUMN_FAMILY.to_owned()];
-        let wanted = options.column_families.iter().chain(&states);
+        let [_, reserved @ ..] = COLUMN_FAMILIES.map(str::to_owned);
+        let wanted = options.column_families.iter().chain(&reserved);
         let wanted = wanted.filter(|name| !existing.contains(name));
         let families: Vec<&String> = existing.iter().chain(wanted).collect();
         let suspensions = options.compacts_tables.then(|| Suspensions::new(Some(dir)));
@@ -165,17 +168,16 @@ impl Db {
         // Makes errors of a log final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the log again
         // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
         rocks_options.set_manual_wal_flush(true);
-        let mut rocks = open(path, &rocks_options, options, families.iter().copied())?;
-        // RocksDB may have read other bytes than the check.
-        check_recovered(&rocks, logs, last_logged)?;
-        let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
         if families.len() > existing.len() || last_logged.is_some() {
-            // RocksDB has appended edits to the MANIFEST, one per family, for new families and for
+            // RocksDB appends edits to the MANIFEST, one per family, for new families and for
             // tables made of logs. A MANIFEST that loses its last edits would miss some of them.
-            // Another open writes a new MANIFEST, whose initial state is known to be complete.
-            drop(rocks);
-            rocks = open(path, &rocks_options, options, families.iter().copied())?;
+            // The second open writes a new MANIFEST, whose initial state is known to be complete.
+            let recovered = recover(path, &rocks_options, options, families.iter().copied())?;
+            // RocksDB may have read other bytes than the check.
+            check_recovered(&recovered, logs, last_logged)?;
         }
+        let rocks = open(path, &rocks_options, options, families.iter().copied())?;
+        let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
         let names = others()
             .map(|name| name.as_str())
             .chain([RAFT_COLUMN_FAMILY]);
@@ -190,12 +192,13 @@ impl Db {
             is_nearly_full,
             options.on_damage.clone(),
         );
-        let mut tables = Tables::new(
-            &families,
-            &health,
-            !options.is_for_group_zero,
-            options.compress_bytes_min,
-        )?;
+        let mut tables = Tables::new(&families, &health, true, options.compress_bytes_min)?;
+        for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
+            compatibility::complete_segment_options(&families.rocks, family);
+            if is_nearly_full && !was_damaged && !health.is_for_tools() {
+                health.set_compactions(family, true);
+            }
+        }
         if was_damaged {
             health.resume_intact()?;
         }
@@ -207,6 +210,7 @@ impl Db {
         let own = OwnWal {
             dir: logs.to_owned(),
             switch: WalSwitch::new(options),
+            length: WalLength::new(options, logs).into(),
             marker: open_marker(dir, marker, &format, options.sync_marker)?,
             statistics: options.statistics.then_some(rocks_options),
         };
@@ -218,13 +222,7 @@ impl Db {
             dir.join(LOCK_FILE),
             logs.to_owned(),
         ];
-        let wal = Wal::new(
-            families,
-            health,
-            LevelZero::of_log(options),
-            Presence::of(watched),
-            Some(own),
-        );
+        let wal = Wal::new(families, health, Presence::of(watched), Some(own));
         upgrade(&wal, &mut tables, format, may_move_states)?;
         Ok((wal, tables))
     }
@@ -234,13 +232,7 @@ impl Db {
         let families = Families::new(Arc::new(rocks), RAFT_COLUMN_FAMILY, Ownership::ReadOnly);
         let health = Health::new(&families, None, false, None);
         let tables = Tables::new(&families, &health, false, None)?;
-        let wal = Wal::new(
-            families,
-            health,
-            LevelZero::default(),
-            Presence::default(),
-            None,
-        );
+        let wal = Wal::new(families, health, Presence::default(), None);
         Ok(Db::new(wal, tables, Vec::new(), Locks::default()))
     }
 
@@ -274,13 +266,18 @@ impl Db {
         );
         let tables = Tables::new(&families, &health, false, options.compress_bytes_min)?;
         let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
-        let wal = Wal::new(families, health, LevelZero::default(), presence, None);
+        let wal = Wal::new(families, health, presence, None);
         let db = Db::new(wal, tables, Vec::new(), Locks::default());
         if db.tables.states.is_some() {
             // After a read-only open, the file of options still has the store's own memtable.
             let mut accepted = options.accepted_db_options.clone();
             accepted.push("memtable_factory".to_owned());
             foreign::check(db.families.path(), STATE_COLUMN_FAMILY, &accepted)?;
+        }
+        if db.tables.segments.is_some() {
+            for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
+                foreign::check(db.families.path(), family, &options.accepted_db_options)?;
+            }
         }
         let found = db.tables.format()?;
         if found.is_none() && if_missing == IfMissing::Refuse {
@@ -338,16 +335,25 @@ fn open_marker(
 
 /// Brings a store to the latest format, in one write.
 fn upgrade(wal: &Wal, tables: &mut Tables, old: StoreFormat, may_move_states: bool) -> Result<()> {
+    let map = match (!old.has_segments).then(|| entries::first_map(tables)) {
+        Some(Err(e)) if e.is_damage() => None,
+        map => map.transpose()?.flatten(),
+    };
     let mut changes = BatchEncoder::default();
+    let has_state_family =
+        tables.states.is_some() || (may_move_states && tables.move_states(&mut changes)?);
+    let map = map.filter(|_| has_state_family);
     let format = StoreFormat {
         version: STORE_VERSION,
         witness: true,
-        has_state_family: tables.states.is_some()
-            || (may_move_states && tables.move_states(&mut changes)?),
+        has_state_family,
+        has_segments: old.has_segments || map.is_some(),
         store_id: old.store_id.clone(),
     };
     if format == old {
         return Ok(());
     }
-    tables.write_format(wal, changes, &format)
+    map.iter().for_each(|map| changes.append(map.data()));
+    tables.write_format(wal, changes, &format)?;
+    tables.find_segments(tables.health.is_for_tools())
 }

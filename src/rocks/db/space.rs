@@ -3,12 +3,11 @@
 //! A manual compaction must not harm a store that was serving:
 //! 1. RocksDB begins it with a flush, for which the [`Wal`] has to be prepared.
 //! 2. RocksDB refuses all writes after a compaction has met damage, so the range is read first.
-//! 3. It starts only if the disk has room for its output, if necessary that of the reserve. Writes
-//!    that would take this room wait for its end.
+//! 3. It starts only if the disk has space for its output. Writes that would take this space wait for its end. It uses
+//!    the reserve only if it frees enough to create that again: writes would take the rest, which the next open needs.
 //! 4. If it may free nothing, it leaves the room for logs and flushes, too.
 //! 5. It never overlaps a checkpoint, during which RocksDB deletes no inputs.
 
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -16,15 +15,13 @@ use rocksdb::{
     BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompactOptions, properties,
 };
 
-use super::families::Families;
+use super::families::{Families, has_segments};
 use super::health::Health;
 use super::wal::Wal;
-use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::files::fs::sync_dir;
 use crate::files::reserve::{self, Reserve};
 use crate::rocks::compactions::Compactions;
-use crate::rocks::options::LevelZero;
 
 /// Unless that is switched off, RocksDB preallocates 1.1 times its table size of 64 MiB for the output of a compaction.
 const TABLE_PREALLOCATION_BYTES: u64 = 71 << 20;
@@ -32,17 +29,23 @@ const TABLE_PREALLOCATION_BYTES: u64 = 71 << 20;
 /// Room for the MANIFEST, the info log and indexes of tables.
 const METADATA_BYTES: u64 = 1 << 20;
 
+/// The most that a compaction writes before it deletes its inputs. RocksDB splits compactions after 1.6 GiB.
+const OUTPUT_BYTES_MAX: u64 = 2 << 30;
+
 const DELETION_TIMEOUT_US: u64 = 5_000_000;
 
 /// A table below this size is small: a sixteenth of RocksDB's target size.
 const SMALL_TABLE_BYTES: usize = 4 << 20;
 
+/// A segment below this size is small even if it has filled its memtable.
+const SMALL_SEGMENT_BYTES_MIN: u64 = 256 << 10;
+
 /// The number of adjacent small tables that are merged.
 const SMALL_TABLES_MIN: usize = 16;
 
 /// Returns the free space below which a disk is nearly full: that of a compaction, two logs and a flush.
-pub(super) fn ample_bytes(table_bytes: u64, memtable_bytes: u64, level_zero: LevelZero) -> u64 {
-    let output = table_bytes.min(level_zero.output_bytes_max());
+pub(super) fn ample_bytes(table_bytes: u64, memtable_bytes: u64) -> u64 {
+    let output = table_bytes.min(OUTPUT_BYTES_MAX);
     memtable_bytes.saturating_mul(4).saturating_add(output)
 }
 
@@ -54,12 +57,24 @@ pub(crate) struct Rewrite {
     live_bytes: u64,
 }
 
-/// The effect of a [`Rewrite`] on the disk.
+impl Rewrite {
+    /// Returns the rewrite of all tables of a family, of which `live_bytes` are not deleted.
+    pub(crate) fn of_family(family: &str, live_bytes: u64) -> Rewrite {
+        Rewrite {
+            family: family.to_owned(),
+            keys: None,
+            live_bytes,
+        }
+    }
+}
+
+/// The effect of a [`Rewrite`] or a move on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Estimate {
     /// The most that it adds at any time.
     pub(super) output_bytes: u64,
-    pub(super) frees_space: bool,
+    /// The space that returns in the end; `None` if the work may free nothing.
+    pub(super) freed_bytes: Option<u64>,
 }
 
 pub(super) fn size_of_tables<'a>(tables: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
@@ -99,7 +114,6 @@ pub(crate) struct Space {
     families: Arc<Families>,
     health: Arc<Health>,
     pub compactions: Arc<Compactions>,
-    level_zero: LevelZero,
     /// One for each device; none for a caller's database.
     reserves: Vec<Reserve>,
 }
@@ -115,7 +129,6 @@ impl Space {
             families: Arc::clone(families),
             health: Arc::clone(health),
             compactions: Arc::clone(&wal.compactions),
-            level_zero: wal.level_zero,
             reserves,
         }
     }
@@ -155,24 +168,20 @@ impl Space {
 
     pub(crate) fn is_nearly_full(&self) -> bool {
         let ample = ample_bytes(
-            self.families.all_table_bytes(),
+            self.families.merged_table_bytes(),
             self.families.memtable_bytes_max(),
-            self.level_zero,
         );
         self.lacks_reserve() || self.families.free_bytes() < ample
     }
 
     /// Returns the free space that writes need without any compaction.
     fn write_room(&self) -> u64 {
-        ample_bytes(0, self.families.memtable_bytes_max(), self.level_zero)
+        ample_bytes(0, self.families.memtable_bytes_max())
     }
 
     /// Starts deferred compactions if the disk has room for them, or if they are overdue.
     pub(crate) fn resume_compactions(&self, is_overdue: bool) {
-        let output = self
-            .families
-            .all_table_bytes()
-            .min(self.level_zero.output_bytes_max());
+        let output = self.families.merged_table_bytes().min(OUTPUT_BYTES_MAX);
         let has_room = self.families.free_bytes() >= 2 * output + METADATA_BYTES;
         // The free space says nothing about a quota, which may also be why the reserve is missing.
         let is_doubtful = self.lacks_reserve() || self.reserves.iter().any(Reserve::has_quota);
@@ -182,13 +191,22 @@ impl Space {
         }
     }
 
-    /// Returns the rewrite of all raft records, of which `live_bytes` are not deleted.
-    pub(crate) fn rewrite_of_logs(&self, live_bytes: u64) -> Rewrite {
-        Rewrite {
-            family: self.families.log.clone(),
-            keys: None,
-            live_bytes,
+    /// Returns the reserve if work that frees this much may use it, as in rule 3.
+    fn reserve_for(&self, freed_bytes: u64) -> Option<&Reserve> {
+        let free = self.families.free_bytes().saturating_add(freed_bytes);
+        self.reserves
+            .first()
+            .filter(|reserve| free >= reserve.present_bytes())
+    }
+
+    /// Returns whether drops that free this much may write to the MANIFEST, and deletes the reserve if they need it.
+    pub(super) fn admit_drops(&self, freed_bytes: u64) -> Result<bool> {
+        let reserved = self.reserves.first().map_or(0, Reserve::present_bytes);
+        if reserved == 0 || self.families.free_bytes() >= METADATA_BYTES {
+            return Ok(true);
         }
+        self.reserve_for(freed_bytes)
+            .map_or(Ok(false), |reserve| reserve.delete().map(|()| true))
     }
 
     /// Returns the runs of small tables in the store's own database. RocksDB moves a table that
@@ -212,8 +230,13 @@ impl Space {
             (&table.column_family_name, table.level)
         }
         tables.sort_by(|a, b| (level(a), &a.start_key).cmp(&(level(b), &b.start_key)));
-        let runs =
-            tables.chunk_by(|a, b| level(a) == level(b) && a.size.max(b.size) < SMALL_TABLE_BYTES);
+        // Full segments stay apart, so that each can be dropped alone.
+        let small_segment = (self.families.memtable_bytes_max() / 4).max(SMALL_SEGMENT_BYTES_MIN);
+        let is_small = |table: &LiveFile| {
+            table.size < SMALL_TABLE_BYTES
+                && (!has_segments(&table.column_family_name) || (table.size as u64) < small_segment)
+        };
+        let runs = tables.chunk_by(|a, b| level(a) == level(b) && is_small(a) && is_small(b));
         let runs = runs.filter(|run| run.len() >= SMALL_TABLES_MIN);
         Ok(runs.filter_map(|run| rewrite_of_run(run, &all)).collect())
     }
@@ -222,7 +245,7 @@ impl Space {
     pub(super) fn estimate(&self, rewrite: &Rewrite) -> Result<Option<Estimate>> {
         let frees_nothing = |output_bytes| Estimate {
             output_bytes,
-            frees_space: false,
+            freed_bytes: None,
         };
         if rewrite.keys.is_some() {
             return Ok(Some(frees_nothing(rewrite.live_bytes)));
@@ -230,14 +253,7 @@ impl Space {
         let mut tables = self.families.tables()?;
         tables.retain(|table| table.column_family_name == rewrite.family);
         let all = size_of_tables(&tables);
-        // A backup on the same disk keeps tables by hard links.
-        tables.retain(|table| {
-            let path = self
-                .families
-                .path()
-                .join(table.name.trim_start_matches('/'));
-            path.metadata().is_ok_and(|file| file.nlink() > 1)
-        });
+        tables.retain(|table| self.families.is_linked(table));
         let linked = size_of_tables(&tables);
         if linked > 0 && all - linked <= rewrite.live_bytes {
             return Ok(None);
@@ -254,11 +270,11 @@ impl Space {
         let part_max = if self.families.is_borrowed() {
             u64::MAX
         } else {
-            self.level_zero.output_bytes_max()
+            OUTPUT_BYTES_MAX
         };
         Ok(Some(Estimate {
             output_bytes: rewrite.live_bytes.min(part_max.saturating_add(linked)),
-            frees_space: true,
+            freed_bytes: Some((all - linked).saturating_sub(rewrite.live_bytes)),
         }))
     }
 
@@ -270,11 +286,16 @@ impl Space {
     }
 
     /// Compacts tables and waits for the end, unless that would harm the store. RocksDB's C interface
-    /// reports no result, so the caller measures it.
+    /// reports no result, so the caller measures it. `prepare` runs once the tables are known to be readable.
     ///
     /// # Errors
     /// A table cannot be read; as [`Wal::sync`].
-    pub(crate) fn rewrite(&self, wal: &Wal, rewrite: &Rewrite) -> Result<()> {
+    pub(crate) fn rewrite(
+        &self,
+        wal: &Wal,
+        rewrite: &Rewrite,
+        prepare: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         // After a wait, the measurements behind `rewrite` would be out of date.
         let Some(_no_checkpoint) = self.compactions.checkpoint.try_lock() else {
             return Ok(());
@@ -286,10 +307,19 @@ impl Space {
         let Some(estimate) = self.estimate(rewrite)? else {
             return Ok(());
         };
+        self.with_space(estimate, || self.verify_and_compact(wal, rewrite, prepare))
+    }
+
+    /// Runs `work` if the disk has space for it, as in rules 3 and 4. The caller holds the lock of checkpoints.
+    pub(super) fn with_space(
+        &self,
+        estimate: Estimate,
+        work: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let output = estimate.output_bytes;
         let needed = output + self.families.memtable_bytes() + METADATA_BYTES;
-        let (reserve, wanted) = if estimate.frees_space {
-            (self.reserves.first(), needed)
+        let (reserve, wanted) = if let Some(freed) = estimate.freed_bytes {
+            (self.reserve_for(freed), needed)
         } else {
             (None, needed.max(output.saturating_add(self.write_room())))
         };
@@ -317,7 +347,7 @@ impl Space {
         let released = reserve
             .filter(|_| lacking > 0)
             .map_or(Ok(()), Reserve::delete);
-        let compacted = released.and_then(|()| self.verify_and_compact(wal, rewrite));
+        let compacted = released.and_then(|()| work());
         if free_bytes_min.is_some() {
             self.wait_for_deletions();
         }
@@ -343,7 +373,7 @@ impl Space {
 
     /// Waits for the space of a compaction's inputs. RocksDB deletes them after it has reported the
     /// end, and the file system frees them with the next sync.
-    fn wait_for_deletions(&self) {
+    pub(crate) fn wait_for_deletions(&self) {
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(DELETION_TIMEOUT_US);
         // Other compactions may outlast the timeout.
@@ -370,7 +400,12 @@ impl Space {
         self.is_nearly_full().then_some(bytes)
     }
 
-    fn verify_and_compact(&self, wal: &Wal, rewrite: &Rewrite) -> Result<()> {
+    fn verify_and_compact(
+        &self,
+        wal: &Wal,
+        rewrite: &Rewrite,
+        prepare: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let family = &rewrite.family;
         let rows = self.health.scrub_rows(family, u64::MAX);
         let Some((handle, mut rows)) = self.families.rocks.cf_handle(family).zip(rows) else {
@@ -391,13 +426,12 @@ impl Space {
         if self.health.is_compaction_suspended(family) {
             return Ok(());
         }
-        if !self.families.is_borrowed() && self.families.has_records(family) {
-            // RocksDB flushes at most the rewritten family. The other would keep the write-ahead logs, and a
-            // repair needs both in tables of the same time.
-            wal.flush_beside_writes(STATE_COLUMN_FAMILY)?;
-            if rewrite.keys.is_some() {
-                wal.flush_beside_writes(&self.families.log)?;
-            }
+        prepare()?;
+        let is_sealed = has_segments(family) && rewrite.keys.is_some();
+        if self.families.has_records(family) && !is_sealed {
+            // RocksDB flushes at most the rewritten family. The others would keep the write-ahead logs, and a
+            // repair needs all in tables of the same time.
+            wal.seal()?;
         }
         wal.await_flush(family)?;
         let mut options = CompactOptions::default();

@@ -1,12 +1,10 @@
 //! The states in their own column family, and their copy in memory.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, Hasher};
-
 use parking_lot::Mutex;
 
 use crate::format::keys::Meta;
 use crate::format::write_batch::{EncodedBatch, PutTag};
+use crate::rocks::group_map::GroupMap;
 
 /// The states of a store whose format record has [`has_state_family`](crate::format::record::StoreFormat).
 ///
@@ -24,29 +22,9 @@ pub(super) struct States {
 
 /// The unverified records of each group that has any, in the order of [`Meta::STATES`].
 #[derive(Default)]
-pub(super) struct Records(HashMap<u64, GroupRecords, BuildHasherDefault<IdHasher>>);
+pub(super) struct Records(GroupMap<GroupRecords>);
 
 type GroupRecords = [Option<Vec<u8>>; Meta::STATES.len()];
-
-/// Fibonacci hashing of group ids. Each append looks one up, and the standard hash takes longer than a tree.
-#[derive(Default)]
-struct IdHasher(u64);
-
-impl Hasher for IdHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
-    }
-
-    fn write_u64(&mut self, id: u64) {
-        let product = u128::from(self.0 ^ id) * 0x9e37_79b9_7f4a_7c15;
-        // The table uses the lowest bits, in which ids such as `n << 32` are equal.
-        self.0 = (product >> 64) as u64 ^ product as u64;
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
-}
 
 // A kind is its own index.
 const _: () = assert!(Meta::Snapshot as usize == Meta::STATES.len());

@@ -1,12 +1,14 @@
 //! Reads of raft records, and their encoding for a write.
 //!
-//! The raft records are in one column family, except for the [`states`] of a store's own database.
+//! The raft records are in one column family, except for the [`states`] and the [`entries`] of a store's own
+//! database. Callers see neither: they name each record by its key in [`keys`].
 
 pub(crate) mod application;
+pub(super) mod entries;
 mod scan;
 mod states;
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use raft::eraftpb::Entry;
@@ -14,13 +16,15 @@ use rocksdb::{AsColumnFamilyRef, DB, WriteBatch};
 
 use super::families::Families;
 use super::health::Health;
+use super::segments::Segments;
 use super::state_family::States;
 use super::wal::Wal;
-use crate::config::STATE_COLUMN_FAMILY;
+use crate::config::COLUMN_FAMILIES;
 use crate::error::{Error, Result};
 use crate::files::sync_marker::slot;
+use crate::format::keys::{Key, Meta};
 use crate::format::record::{self, StoreFormat};
-use crate::format::write_batch::{BatchEncoder, PutKey, PutTag};
+use crate::format::write_batch::{BatchEncoder, EntryOp, PutKey, PutTag};
 use crate::format::{compression, keys};
 use crate::rocks::format_record;
 
@@ -31,6 +35,8 @@ pub(crate) struct Tables {
     put_tag: PutTag,
     /// `None` if the states are in the family of the log, too.
     pub(super) states: Option<States>,
+    /// `None` if all entries are in the family of the log, without a map.
+    pub(super) segments: Option<Segments>,
     /// Whether the log's family is known to have the prefixes of [`keys::filter_prefix`]. Otherwise each scan seeks in
     /// total order.
     has_filters: bool,
@@ -51,10 +57,12 @@ impl Tables {
             health: Health::new(families, None, false, None),
             put_tag: learn_put_tag(&families.rocks, &families.log)?,
             states: None,
+            segments: None,
             has_filters,
             compress_bytes_min,
         };
         tables.states = tables.find_states()?;
+        tables.find_segments(health.is_for_tools())?;
         tables.health = Arc::clone(health);
         Ok(tables)
     }
@@ -108,7 +116,7 @@ impl Tables {
         format: &StoreFormat,
     ) -> Result<()> {
         self.put(&mut changes, keys::FORMAT, &record::encode_format(format))?;
-        wal.write(&[changes.finish()], self.states.as_ref())?;
+        self.write(&mut wal.lock(), &[changes.finish()])?;
         wal.sync()
     }
 
@@ -118,17 +126,79 @@ impl Tables {
             out.extend_from_slice(value);
             Ok(())
         };
-        if let Some((group, meta)) = keys::state_of(key) {
-            return self.put_meta(changes, group, meta, value.len(), copy);
+        match keys::parse(key) {
+            Some(Key::Entry(group, index)) => {
+                return self.put_entries(changes, group, index, [value]);
+            }
+            Some(Key::Meta(group, meta)) => {
+                close_extent(changes, group, meta);
+                return self.put_meta(changes, group, meta, value.len(), copy);
+            }
+            _ => {}
         }
         check_len("record", value.len())?;
-        changes.put(&self.put_key(key), value.len(), copy).map(drop)
+        changes
+            .put(&self.put_tag.with_key(key), value.len(), copy)
+            .map(drop)
     }
 
-    /// Returns the start of a put of a raft record that is no [state](keys::state_of).
-    #[inline]
-    pub(crate) fn put_key(&self, key: &[u8]) -> PutKey {
-        self.put_tag.with_key(key)
+    /// Returns the start of a put of a group's entry. [`BatchEncoder::list_entries`] has to follow the puts.
+    pub(crate) fn entry_key(&self, group: u64) -> PutKey {
+        match &self.segments {
+            Some(segments) => segments.entry_key(group),
+            None => self.put_tag.with_key(&keys::entry_buf(group, 0)),
+        }
+    }
+
+    /// Adds encoded entries from index `first` on to `changes`.
+    pub(super) fn put_entries<'a>(
+        &self,
+        changes: &mut BatchEncoder,
+        group: u64,
+        first: u64,
+        records: impl IntoIterator<Item = &'a [u8]>,
+    ) -> Result<()> {
+        let (mut key, start, mut end) = (self.entry_key(group), changes.position(), first);
+        for record in records {
+            check_len("record", record.len())?;
+            key.set_index(end);
+            end = end.checked_add(1).ok_or(Error::Unavailable {
+                index: end,
+                last: u64::MAX - 1,
+            })?;
+            changes.put(&key, record.len(), |out| {
+                out.extend_from_slice(record);
+                Ok(())
+            })?;
+        }
+        changes.list_entries(
+            group,
+            first..end,
+            EntryOp::Put {
+                key_end: key.key_end(),
+            },
+            start,
+        );
+        Ok(())
+    }
+
+    /// Adds the deletion of entries to `changes`. Without segments, more than `one_by_one_max` get a range tombstone.
+    pub(crate) fn delete_entries(
+        &self,
+        changes: &mut BatchEncoder,
+        group: u64,
+        mut indexes: Range<u64>,
+        one_by_one_max: u64,
+    ) -> Result<()> {
+        let key = |index| keys::entry_buf(group, index);
+        if self.segments.is_some() {
+            changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
+            Ok(())
+        } else if indexes.end - indexes.start > one_by_one_max {
+            self.delete_range(changes, &key(indexes.start), &key(indexes.end))
+        } else {
+            indexes.try_for_each(|index| self.delete(changes, &key(index)))
+        }
     }
 
     /// Returns whether the options say to compress the data of an entry.
@@ -150,6 +220,10 @@ impl Tables {
         if let Some((group, meta)) = keys::state_of(key).filter(|_| self.states.is_some()) {
             return self.delete_state(changes, group, meta);
         }
+        if let Some(Key::Entry(group, index)) = keys::parse(key).filter(|_| self.segments.is_some())
+        {
+            return self.delete_entries(changes, group, index..index.saturating_add(1), 1);
+        }
         let mut batch = WriteBatch::default();
         batch.delete_cf(&self.families.handle(&self.families.log)?, key);
         changes.append_deletion(batch.data());
@@ -166,13 +240,16 @@ impl Tables {
         let mut batch = WriteBatch::default();
         batch.delete_range_cf(&self.families.handle(&self.families.log)?, low, high);
         changes.append_range_deletion(batch.data());
+        for (group, indexes) in self.entries_within(changes, low, high) {
+            self.delete_entries(changes, group, indexes, 0)?;
+        }
         self.delete_states_in(changes, low, high)
     }
 
     /// Returns whether a column family holds raft records.
     fn is_raft_family(&self, family: &str) -> bool {
         self.families.has_records(family)
-            || (self.states.is_some() && family == STATE_COLUMN_FAMILY)
+            || (self.states.is_some() && COLUMN_FAMILIES.contains(&family))
     }
 
     /// Returns the handle of an application's column family.
@@ -185,6 +262,13 @@ impl Tables {
         handle.ok_or_else(|| Error::ColumnFamily {
             family: family.to_owned(),
         })
+    }
+}
+
+/// Keeps the end of a log in the segment map, if its last index is about to change without its entries.
+fn close_extent(changes: &mut BatchEncoder, group: u64, meta: Meta) {
+    if meta == Meta::LastIndex {
+        changes.list_entries(group, 0..0, EntryOp::Close, changes.position());
     }
 }
 

@@ -9,14 +9,16 @@ use super::space::{Rewrite, rewrite_of_run, size_of_tables};
 use super::tables::{check_len, learn_put_tag};
 use super::wal::OwnWal;
 use super::wal_switch::WalSwitch;
-use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
+use crate::config::{
+    COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy,
+};
 use crate::error::{Error, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::write_batch::{self, BatchEncoder};
-use crate::rocks::compatibility;
-use crate::rocks::options::LevelZero;
+use crate::rocks::options::NEW_TABLES_MAX;
+use crate::rocks::segments::map::Span;
 
 #[test]
 fn check_len_refuses_lengths_that_rocksdb_drops() {
@@ -29,23 +31,40 @@ fn check_len_refuses_lengths_that_rocksdb_drops() {
     );
 }
 
+/// Returns a database with a family "rows" that RocksDB never compacts.
+fn lagging(dir: &std::path::Path) -> Db {
+    let options = StoreOptions::default()
+        .with_memtable_bytes(64 << 10)
+        .with_column_families(["rows"]);
+    let db = Db::open(dir, &options).unwrap();
+    let never = [("level0_file_num_compaction_trigger", "1000")];
+    db.families
+        .rocks
+        .set_options_cf(&db.families.handle("rows").unwrap(), &never)
+        .unwrap();
+    db
+}
+
+fn fill_memtables(db: &Db) {
+    for _ in 0..2 * NEW_TABLES_MAX {
+        let mut row = WriteBatch::default();
+        row.put_cf(&db.families.handle("rows").unwrap(), b"key", [7; 64 << 10]);
+        let mut changes = BatchEncoder::of(row.data());
+        db.tables
+            .put(&mut changes, keys::Meta::LastIndex.key(), b"")
+            .unwrap();
+        db.write(&[changes.finish()]).unwrap();
+    }
+}
+
 /// A flush waited for compactions that could not run on a full disk.
 #[test]
 fn log_is_not_switched_while_compactions_lag() {
     let dir = tempfile::tempdir().unwrap();
-    let mut options = StoreOptions::default();
-    options.memtable_bytes = 1 << 10;
-    let db = Db::open(dir.path(), &options).unwrap();
-    let never = [("level0_file_num_compaction_trigger", "1000")];
-    let handle = db.families.rocks.cf_handle(RAFT_COLUMN_FAMILY).unwrap();
-    db.families.rocks.set_options_cf(&handle, &never).unwrap();
-    let (sender, written) = mpsc::channel();
+    let (db, (sender, written)) = (lagging(dir.path()), mpsc::channel());
     thread::spawn(move || {
-        for _ in 0..2 * LevelZero::default().tables_max {
-            let mut changes = BatchEncoder::default();
-            db.tables.put(&mut changes, b"key", &[7; 2 << 10]).unwrap();
-            db.write(&[changes.finish()]).unwrap();
-        }
+        fill_memtables(&db);
+        drop(db);
         sender.send(()).unwrap();
     });
     let written = written.recv_timeout(Duration::from_secs(60));
@@ -55,18 +74,8 @@ fn log_is_not_switched_while_compactions_lag() {
 #[test]
 fn states_keep_no_old_logs_while_compactions_lag() {
     let dir = tempfile::tempdir().unwrap();
-    let options = StoreOptions::default().with_memtable_bytes(64 << 10);
-    let mut db = Db::open(dir.path(), &options).unwrap();
-    // As if the log had too many tables.
-    db.wal.level_zero.tables_max = 0;
-    for _ in 0..40 {
-        let mut changes = BatchEncoder::default();
-        db.tables.put(&mut changes, b"key", &[7; 64 << 10]).unwrap();
-        db.tables
-            .put(&mut changes, keys::Meta::LastIndex.key(), b"")
-            .unwrap();
-        db.write(&[changes.finish()]).unwrap();
-    }
+    let db = lagging(dir.path());
+    fill_memtables(&db);
     db.families
         .rocks
         .wait_for_compact(&Default::default())
@@ -157,7 +166,7 @@ fn failed_sync_is_not_recorded() {
     drop(Db::open(dir.path(), &StoreOptions::default()).unwrap());
     let path = dir.path().join(DATABASE_DIR);
     let read_only = rocksdb::Options::default();
-    let rocks = DB::open_cf_for_read_only(&read_only, path, [STATE_COLUMN_FAMILY], false);
+    let rocks = DB::open_cf_for_read_only(&read_only, path, COLUMN_FAMILIES, false);
     let mut db = Db::read_only(rocks.unwrap()).unwrap();
     let other = tempfile::tempdir().unwrap();
     let policy = SyncMarkerPolicy::Strict;
@@ -166,6 +175,7 @@ fn failed_sync_is_not_recorded() {
         switch: WalSwitch::new(&StoreOptions::default()),
         marker: SyncMarker::create(other.path(), [0; 16], policy).unwrap(),
         statistics: None,
+        length: Default::default(),
     });
     assert!(db.families.rocks.latest_sequence_number() > 0);
     assert!(matches!(
@@ -215,9 +225,7 @@ fn writes_follow_syncs_until_compaction_has_flushed() {
         assert!(!write_follows_sync(&db));
         db.wal.await_flush(RAFT_COLUMN_FAMILY).unwrap();
         if has_other_flush {
-            db.wal
-                .switch_wal(&db.wal.own.as_ref().unwrap().switch)
-                .unwrap();
+            db.wal.seal().unwrap();
         }
         assert!((0..3).all(|_| write_follows_sync(&db)));
         db.families.rocks.flush().unwrap();
@@ -263,7 +271,10 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
             .for_each(|key| db.families.rocks.put(key, "").unwrap());
         db.families.rocks.flush().unwrap();
     }
-    let (tables, rewrite) = (db.families.tables().unwrap(), db.space.rewrite_of_logs(10));
+    let (tables, rewrite) = (
+        db.families.tables().unwrap(),
+        Rewrite::of_family(RAFT_COLUMN_FAMILY, 10),
+    );
     for run in tables.chunks(1) {
         let keys = rewrite_of_run(run, &tables).unwrap().keys;
         assert_eq!(keys, Some((b"/a".to_vec(), b"d".to_vec())));
@@ -281,7 +292,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
 
 fn estimate(db: &Db, rewrite: &Rewrite) -> Option<(u64, bool)> {
     let found = db.space.estimate(rewrite).unwrap();
-    found.map(|found| (found.output_bytes, found.frees_space))
+    found.map(|found| (found.output_bytes, found.freed_bytes.is_some()))
 }
 
 /// Universal compaction copies all live records before it deletes a table.
@@ -290,8 +301,8 @@ fn only_the_own_database_is_rewritten_in_parts() {
     let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (options, live) = (StoreOptions::default(), 20 << 30);
     let db = Db::open(own.path(), &options).unwrap();
-    let rewrite = db.space.rewrite_of_logs(live);
-    assert_eq!(estimate(&db, &rewrite), Some((8 << 30, true)));
+    let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live);
+    assert_eq!(estimate(&db, &rewrite), Some((2 << 30, true)));
     let mut rocks = rocksdb::Options::default();
     rocks.create_if_missing(true);
     let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
@@ -306,7 +317,7 @@ fn only_the_own_database_is_rewritten_in_parts() {
 }
 
 #[test]
-fn tables_are_measured_by_range_or_by_a_scan() {
+fn records_outside_the_segments_are_measured_by_a_scan() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
     db.families.rocks.put("kept", vec![7; 100_000]).unwrap();
@@ -314,10 +325,6 @@ fn tables_are_measured_by_range_or_by_a_scan() {
     db.families.rocks.flush().unwrap();
     db.families.rocks.delete("lost").unwrap();
     assert_eq!(db.scan_live_bytes(b"", None).unwrap() / 1000, 100);
-    match db.families.table_bytes_in(b"lost".to_vec()..b"m".to_vec()) {
-        Some(bytes) => assert_eq!(bytes / 10_000, 20),
-        None => assert!(compatibility::VERSION.starts_with("10.")),
-    }
 }
 
 #[test]
@@ -326,7 +333,78 @@ fn rewrite_syncs_the_log() {
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
     write_follows_sync(&db);
     db.space
-        .rewrite(&db.wal, &db.space.rewrite_of_logs(0))
+        .rewrite(&db.wal, &Rewrite::of_family(RAFT_COLUMN_FAMILY, 0), || {
+            Ok(())
+        })
         .unwrap();
     assert!(write_follows_sync(&db));
+}
+
+/// Writes `count` entries with this record, or deletes them.
+fn change_entries(db: &Db, group: u64, first: u64, count: u64, record: Option<&[u8]>) {
+    let mut changes = BatchEncoder::default();
+    match record {
+        Some(record) => db
+            .tables
+            .put_entries(&mut changes, group, first, (0..count).map(|_| record))
+            .unwrap(),
+        None => db
+            .tables
+            .delete_entries(&mut changes, group, first..first + count, 0)
+            .unwrap(),
+    }
+    db.write(&[changes.finish()]).unwrap();
+}
+
+/// Returns a database whose only table of entries has those from 1 to 9 of a group.
+fn with_sealed_entries(dir: &std::path::Path, group: u64) -> Db {
+    let db = Db::open(dir, &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+    change_entries(&db, group, 1, 9, Some(b"old"));
+    db.wal.seal().unwrap();
+    db.families
+        .rocks
+        .wait_for_compact(&Default::default())
+        .unwrap();
+    db
+}
+
+#[test]
+fn table_is_dropped_only_after_its_last_deletion_is_durable() {
+    for group in [0, 1] {
+        let dir = tempfile::tempdir().unwrap();
+        let db = with_sealed_entries(dir.path(), group);
+        let table = db.entry_tables().unwrap().remove(0);
+        change_entries(&db, group, 1, 8, None);
+        assert!(!db.drop_table(&table).unwrap());
+        change_entries(&db, group, 9, 1, None);
+        assert!(db.drop_table(&table).unwrap());
+        assert!(write_follows_sync(&db));
+    }
+}
+
+#[test]
+fn move_leaves_out_entries_that_have_changed_since_their_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = with_sealed_entries(dir.path(), 1);
+    let extents = db
+        .tables
+        .segments
+        .as_ref()
+        .unwrap()
+        .map
+        .lock()
+        .live_in(&Span::Segments(1..=1));
+    let step = db.read_moved(&mut extents.into_iter()).unwrap();
+    change_entries(&db, 1, 1, 2, None);
+    change_entries(&db, 1, 5, 5, None);
+    change_entries(&db, 1, 5, 2, Some(b"new"));
+    db.write_moved(&step).unwrap();
+    assert!(db.drop_table(&db.entry_tables().unwrap()[0]).unwrap());
+    let records = (1..10).map(|index| {
+        db.tables
+            .get(&keys::entry(1, index))
+            .unwrap()
+            .unwrap_or(b"-".to_vec())
+    });
+    assert_eq!(records.flatten().collect::<Vec<_>>(), b"--oldoldnewnew---");
 }

@@ -2,11 +2,11 @@
 
 use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::Ticker;
 use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
@@ -14,18 +14,19 @@ use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
 use super::claim;
 use super::families::Families;
 use super::health::Health;
+use super::segments::Segments;
 use super::state_family::States;
+use super::wal_length::WalLength;
 use super::wal_switch::WalSwitch;
-use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Error, Result, RocksOp};
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
-use crate::format::write_batch::{self, EncodedBatch};
+use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
 use crate::rocks::check::min_log_number;
 use crate::rocks::compactions::Compactions;
 use crate::rocks::live_logs;
-use crate::rocks::options::LevelZero;
+use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
 
 /// The most memory that is kept for joining batches: twice what the group commit merges.
 const JOIN_CAPACITY_MAX: usize = 2 << 20;
@@ -40,12 +41,18 @@ pub struct Counters {
     pub wal_bytes: u64,
     /// Syncs of the sync marker.
     pub sync_marker_syncs: u64,
+    /// Segments that were sealed, each with a new write-ahead log.
+    pub segments_sealed: u64,
+    /// Tables whose last live entries were moved to a newer segment.
+    pub segments_moved: u64,
+    /// Tables that were dropped because they had no live entry.
+    pub segments_dropped: u64,
 }
 
 /// The write-ahead log. Only this type writes and syncs.
 ///
 /// Invariants:
-/// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Wal::write`] alone.
+/// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Writer::write`] alone.
 /// 2. Syncs are explicit, and [`Wal::sync`] alone runs them.
 /// 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
 ///    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
@@ -60,11 +67,11 @@ pub(crate) struct Wal {
     families: Arc<Families>,
     health: Arc<Health>,
     pub(super) compactions: Arc<Compactions>,
-    /// The limits of the log's family.
-    pub(super) level_zero: LevelZero,
     write_options: WriteOptions,
-    /// The buffer in which the writer joins batches.
+    /// The buffer in which the writer joins batches. Its lock is that of the [`Writer`].
     joined: Mutex<Vec<u8>>,
+    /// The bytes written since the open.
+    written_bytes: AtomicU64,
     poison: Poison,
     presence: Presence,
     pub(super) own: Option<OwnWal>,
@@ -74,6 +81,8 @@ pub(crate) struct Wal {
 pub(super) struct OwnWal {
     pub dir: PathBuf,
     pub switch: WalSwitch,
+    /// Only the writer locks it.
+    pub length: Mutex<WalLength>,
     pub marker: SyncMarker,
     pub statistics: Option<rocksdb::Options>,
 }
@@ -99,11 +108,92 @@ impl Poison {
     }
 }
 
+/// The exclusive right to write, to switch the log, and to drop a table.
+pub(crate) struct Writer<'a> {
+    wal: &'a Wal,
+    buffer: MutexGuard<'a, Vec<u8>>,
+}
+
+impl Writer<'_> {
+    /// Writes all `batches` in order, atomically and without a sync. Applies them to the copy of the `states` and to
+    /// the map of the `segments`.
+    ///
+    /// # Errors
+    /// [`Error::Rocks`]: whether the changes reached the disk is unknown; the handle is
+    /// poisoned. [`Error::Poisoned`]: nothing was written.
+    pub(super) fn write(
+        &mut self,
+        batches: &[impl Borrow<EncodedBatch>],
+        states: Option<&States>,
+        segments: Option<&Segments>,
+    ) -> Result<()> {
+        let (wal, batches) = (self.wal, batches.iter().map(Borrow::<EncodedBatch>::borrow));
+        wal.poison.check()?;
+        if let Some(own) = wal.own.as_ref().filter(|own| own.switch.is_due()) {
+            wal.switch_wal(own, false)?;
+        }
+        if wal.compactions.is_running() {
+            wal.sync_before_awaited_flush()?;
+        }
+        let mut joined = Joined::new(&mut self.buffer);
+        match segments {
+            Some(segments) => segments
+                .translate(batches.clone(), wal.switches(), &mut joined)
+                .map_err(|e| wal.fail(e))?,
+            None => batches.clone().for_each(|batch| {
+                let all = joined.begin(batch);
+                joined.finish(all);
+            }),
+        }
+        let (batch, len) = (
+            WriteBatch::from_data(joined.bytes()),
+            joined.bytes().len() as u64,
+        );
+        let Joined {
+            range_deletions,
+            deletes_entries,
+            deletes_records,
+            ..
+        } = joined;
+        if self.buffer.capacity() > JOIN_CAPACITY_MAX {
+            *self.buffer = Vec::new();
+        }
+        if len == HEADER_LEN as u64 {
+            return Ok(());
+        }
+        wal.written_bytes.fetch_add(len, Ordering::Relaxed);
+        if let Some(memory) = wal
+            .own
+            .as_ref()
+            .and_then(|own| own.switch.add(&batch, range_deletions))
+        {
+            memory.record(wal.families.memtable_bytes());
+        }
+        let written = wal.families.rocks.write_opt(batch, &wal.write_options);
+        if let (Ok(()), Some(states)) = (&written, states) {
+            states.update(batches);
+        }
+        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
+        // database has this option, and a caller's may have it.
+        let written = written.and_then(|()| wal.families.rocks.flush_wal(false));
+        if let Some(own) = wal.own.as_ref().filter(|_| written.is_ok()) {
+            own.length.lock().add(&own.dir, wal.switches(), len);
+        }
+        if deletes_entries || deletes_records {
+            wal.compactions.update_events(|events| {
+                events.deleted_entries |= deletes_entries;
+                events.deleted_records |= deletes_records;
+            });
+        }
+        // A write fails after a compaction in the background has found a damaged table.
+        written.map_err(|e| wal.fail(wal.families.failed(RocksOp::Write)(e)))
+    }
+}
+
 impl Wal {
     pub(super) fn new(
         families: Arc<Families>,
         health: Arc<Health>,
-        level_zero: LevelZero,
         presence: Presence,
         own: Option<OwnWal>,
     ) -> Self {
@@ -111,9 +201,9 @@ impl Wal {
             compactions: Arc::new(Compactions::new(health.defers_compactions())),
             families,
             health,
-            level_zero,
             write_options: WriteOptions::default(),
             joined: Mutex::default(),
+            written_bytes: AtomicU64::new(0),
             poison: Poison::default(),
             presence,
             own,
@@ -135,6 +225,9 @@ impl Wal {
             wal_syncs: options.get_ticker_count(Ticker::WalFileSynced),
             wal_bytes: options.get_ticker_count(Ticker::WalFileBytes),
             sync_marker_syncs: own.marker.syncs(),
+            segments_sealed: self.switches(),
+            segments_moved: self.compactions.moves.load(Ordering::Relaxed),
+            segments_dropped: self.compactions.drops.load(Ordering::Relaxed),
         })
     }
 
@@ -152,63 +245,45 @@ impl Wal {
         Ok(own.marker.last())
     }
 
-    /// Writes all `batches` in order, atomically and without a sync, and applies them to the copy of the `states`.
-    ///
-    /// # Errors
-    /// [`Error::Rocks`]: whether the changes reached the disk is unknown; the handle is
-    /// poisoned. [`Error::Poisoned`]: nothing was written.
-    pub(super) fn write(
-        &self,
-        batches: &[impl Borrow<EncodedBatch>],
-        states: Option<&States>,
-    ) -> Result<()> {
-        self.poison.check()?;
-        let batch = match batches {
-            [only] => WriteBatch::from_data(only.borrow().bytes()),
-            all => {
-                let mut joined = self.joined.lock();
-                write_batch::join_bytes(all, &mut joined);
-                let batch = WriteBatch::from_data(&joined);
-                if joined.capacity() > JOIN_CAPACITY_MAX {
-                    *joined = Vec::new();
-                }
-                batch
-            }
-        };
-        let mut batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
-        if let Some(OwnWal { switch, .. }) = &self.own {
-            if switch.is_due() {
-                // A flush needs space, too.
-                self.yield_to_compaction()?;
-                self.switch_wal(switch)?;
-            }
-            let range_deletions = batches.clone().map(|batch| batch.range_deletions).sum();
-            if let Some(memory) = switch.add(&batch, range_deletions) {
-                memory.record(self.families.memtable_bytes());
-            }
+    pub(super) fn lock(&self) -> Writer<'_> {
+        Writer {
+            wal: self,
+            buffer: self.joined.lock(),
         }
+    }
+
+    /// Returns the writer once a write cannot take the space that a rewrite or a move needs.
+    pub(super) fn lock_with_space(&self) -> Writer<'_> {
         if self.compactions.is_running() {
-            self.yield_to_compaction()?;
+            let mut restraint = self.compactions.restraint.lock();
+            while restraint
+                .free_bytes_min
+                .is_some_and(|min| self.families.free_bytes() < min)
+            {
+                // Each finished part of the compaction frees space.
+                self.compactions
+                    .ended
+                    .wait_for(&mut restraint, Duration::from_millis(100));
+            }
         }
-        let written = self.families.rocks.write_opt(batch, &self.write_options);
-        if let (Ok(()), Some(states)) = (&written, states) {
-            states.update(batches.clone());
-        }
-        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
-        // database has this option, and a caller's may have it.
-        let written = written.and_then(|()| self.families.rocks.flush_wal(false));
-        if batches.any(|batch| batch.has_deletions) {
-            self.compactions
-                .update_events(|events| events.deleted = true);
-        }
-        // A write fails after a compaction in the background has found a damaged table.
-        written.map_err(|e| self.fail(self.families.failed(RocksOp::Write)(e)))
+        self.lock()
+    }
+
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of segments that were sealed since the open.
+    pub(super) fn switches(&self) -> u64 {
+        self.own
+            .as_ref()
+            .map_or(0, |own| own.switch.count.load(Ordering::Relaxed))
     }
 
     /// Makes all earlier writes durable and records the sync in the sync marker.
     ///
     /// # Errors
-    /// As [`Wal::write`]; [`Error::SyncMarker`].
+    /// As [`Writer::write`]; [`Error::SyncMarker`].
     pub(crate) fn sync(&self) -> Result<()> {
         self.poison.check()?;
         // Read before the sync, which may miss concurrent writes.
@@ -238,36 +313,69 @@ impl Wal {
         }
     }
 
-    /// Starts a new write-ahead log after syncing the old one; the caller is the only writer.
-    /// Memtables are flushed in the background, so that RocksDB can recycle the old log.
-    ///
-    /// While RocksDB has fallen behind, the next write waits for it, and RocksDB may switch by itself: all earlier
-    /// writes are synced. Only the states are flushed then, because they would keep all logs until they fill a memtable.
-    pub(super) fn switch_wal(&self, switch: &WalSwitch) -> Result<()> {
-        self.sync()?;
-        self.compactions.with_other_flush(|| self.flush_all(switch))
+    /// Seals the newest segment before it is full, and waits until all memtables are in tables. Does nothing in a
+    /// caller's database.
+    pub(crate) fn seal(&self) -> Result<()> {
+        let Some(own) = &self.own else { return Ok(()) };
+        // The switch waits for an earlier flush and for a sync, and writes would wait with it.
+        self.wait_for_flush();
+        self.sync_if_needed()?;
+        let writer = self.lock();
+        self.switch_wal(own, true)?;
+        drop(writer);
+        self.wait_for_flush();
+        Ok(())
     }
 
-    fn flush_all(&self, switch: &WalSwitch) -> Result<()> {
-        if self.would_any_flush_wait() {
-            let bytes = switch.bytes.load(Ordering::Relaxed);
-            let flushed = switch.bytes_at_state_flush.load(Ordering::Relaxed);
-            if bytes.saturating_sub(flushed) >= switch.limit()
-                && !self.would_flush_wait(STATE_COLUMN_FAMILY)
-                && self.start_flush(STATE_COLUMN_FAMILY)?
-            {
-                switch.bytes_at_state_flush.store(bytes, Ordering::Relaxed);
-            }
+    /// Waits for the running flushes, but not for later ones.
+    fn wait_for_flush(&self) {
+        let switches = self.switches();
+        self.wait_while(|| self.families.table_stats().is_flushing && self.switches() == switches);
+    }
+
+    /// Waits for background work, unless some has failed: on a full disk it would never end.
+    fn wait_while(&self, is_working: impl Fn() -> bool) {
+        while is_working()
+            && self.poison.check().is_ok()
+            && !self.compactions.is_closed()
+            && self
+                .families
+                .property(&self.families.log, properties::BACKGROUND_ERRORS)
+                == Some(0)
+        {
+            self.compactions.pause();
+        }
+    }
+
+    /// Starts a new write-ahead log and a new segment after syncing the old log; the caller has the [`Writer`].
+    /// Memtables are flushed in the background, so that RocksDB can recycle the old log.
+    ///
+    /// A family whose compactions have fallen behind is left out, and RocksDB may then switch by itself. The switch
+    /// therefore stays due, so that each write syncs the earlier ones. With a memory budget, the write waits instead.
+    fn switch_wal(&self, own: &OwnWal, is_forced: bool) -> Result<()> {
+        let switch = &own.switch;
+        self.sync()?;
+        self.wait_while(|| switch.has_budget() && self.would_any_flush_wait());
+        let (bytes, is_partial) = (
+            switch.bytes.load(Ordering::Relaxed),
+            self.would_any_flush_wait(),
+        );
+        let unflushed = bytes - switch.bytes_at_partial_flush.load(Ordering::Relaxed);
+        if is_partial && !is_forced && unflushed < switch.limit() {
             return Ok(());
         }
+        switch.count.fetch_add(1, Ordering::Relaxed);
+        let mut is_complete = true;
         for family in self.families.names() {
             // Only the first flush starts a log, as the new one is empty.
-            if !self.start_flush(family)? {
-                return Ok(());
-            }
+            is_complete &= !self.would_flush_wait(family)
+                && self
+                    .compactions
+                    .with_other_flush(|| self.start_flush(family))?;
         }
-        switch.bytes.store(0, Ordering::Relaxed);
-        switch.bytes_at_state_flush.store(0, Ordering::Relaxed);
+        let left = if is_complete { 0 } else { bytes };
+        switch.bytes.store(left, Ordering::Relaxed);
+        switch.bytes_at_partial_flush.store(left, Ordering::Relaxed);
         self.compactions
             .update_events(|events| events.flushed = true);
         Ok(())
@@ -283,14 +391,16 @@ impl Wal {
         match self.families.rocks.flush_cf_opt(&handle, &flush) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == rocksdb::ErrorKind::TryAgain => Ok(false),
+            Err(_) if self.compactions.is_cancelled.load(Ordering::Relaxed) => Ok(false),
             Err(e) => Err(self.fail(self.families.failed(RocksOp::SwitchLog)(e))),
         }
     }
 
     pub(super) fn would_any_flush_wait(&self) -> bool {
-        let families = self.families.names().iter();
-        let mut families = families.filter(|family| !self.health.is_compaction_suspended(family));
-        !self.health.defers_compactions() && families.any(|family| self.would_flush_wait(family))
+        self.families
+            .names()
+            .iter()
+            .any(|family| self.would_flush_wait(family))
     }
 
     /// Returns whether a flush would wait for compactions. On a full disk that wait has no end:
@@ -300,24 +410,15 @@ impl Wal {
         // A memtable becomes a file: counted in this order, none is missed.
         let memtables = count(properties::NUM_IMMUTABLE_MEM_TABLE);
         let files = count(&properties::num_files_at_level(0));
-        let limits = match family {
-            _ if family == self.families.log => self.level_zero,
-            STATE_COLUMN_FAMILY => LevelZero::of_states(),
-            _ => LevelZero::default(),
-        };
-        memtables + files + 1 >= limits.tables_max
-    }
-
-    /// Flushes a family as in invariant 6, and waits for the end.
-    pub(super) fn flush_beside_writes(&self, family: &str) -> Result<()> {
-        self.await_flush(family)?;
-        let flushed = self.families.rocks.flush_cf(&self.families.handle(family)?);
-        // As after the compaction.
-        self.sync_if_needed()?;
-        match flushed {
-            Err(_) if self.compactions.is_cancelled.load(Ordering::Relaxed) => Ok(()),
-            flushed => flushed.map_err(self.families.failed(RocksOp::SwitchLog)),
-        }
+        let is_raft = self.own.is_some() && self.families.has_records(family);
+        memtables + files + 1
+            >= if is_raft {
+                NEW_RAFT_TABLES_MAX
+            } else {
+                NEW_TABLES_MAX
+            }
+            && !self.health.defers_compactions()
+            && !self.health.is_compaction_suspended(family)
     }
 
     /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that is
@@ -344,17 +445,8 @@ impl Wal {
 
     /// Prepares a write during a manual compaction.
     #[cold]
-    fn yield_to_compaction(&self) -> Result<()> {
+    fn sync_before_awaited_flush(&self) -> Result<()> {
         let mut restraint = self.compactions.restraint.lock();
-        while restraint
-            .free_bytes_min
-            .is_some_and(|min| self.families.free_bytes() < min)
-        {
-            // Each finished part of the compaction frees space.
-            self.compactions
-                .ended
-                .wait_for(&mut restraint, Duration::from_millis(100));
-        }
         let Some((family, before)) = &restraint.awaited_flush else {
             return Ok(());
         };
@@ -388,7 +480,7 @@ impl Wal {
         }
     }
 
-    fn fail(&self, error: Error) -> Error {
+    pub(super) fn fail(&self, error: Error) -> Error {
         self.poison_with(error.to_string().into());
         if error.is_damage() {
             // A compaction has found it, in an unknown family.

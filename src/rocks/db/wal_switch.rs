@@ -12,8 +12,10 @@ pub(super) struct WalSwitch {
     bytes_max: u64,
     /// An upper bound of the bytes added to memtables since the last switch.
     pub(super) bytes: AtomicU64,
-    /// Their number at the last flush of the states alone, or 0.
-    pub(super) bytes_at_state_flush: AtomicU64,
+    /// Their number at the last flush that left out a family, or 0.
+    pub(super) bytes_at_partial_flush: AtomicU64,
+    /// The number of segments that were sealed since the open.
+    pub(super) count: AtomicU64,
     memory: Option<MemoryShare>,
 }
 
@@ -31,14 +33,20 @@ impl WalSwitch {
             memory: options.memory.as_ref().map(MemoryBudget::add),
             bytes_max: options.memtable_bytes as u64,
             bytes: AtomicU64::new(0),
-            bytes_at_state_flush: AtomicU64::new(0),
+            bytes_at_partial_flush: AtomicU64::new(0),
+            count: AtomicU64::new(0),
         }
     }
 
     pub(super) fn limit(&self) -> u64 {
         let memory = self.memory.as_ref();
+        // The rest of the share is for the last write, for filters and for unfilled blocks.
         self.bytes_max
-            .min(memory.map_or(u64::MAX, MemoryShare::memtable_bytes))
+            .min(memory.map_or(u64::MAX, |share| share.memtable_bytes() / 8 * 7))
+    }
+
+    pub(super) fn has_budget(&self) -> bool {
+        self.memory.is_some()
     }
 
     pub(super) fn is_due(&self) -> bool {

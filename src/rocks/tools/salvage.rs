@@ -69,7 +69,7 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let db = Db::read_only(rocks)?;
     let mut format = format_record::generate()?;
     format.witness = true;
-    format.has_state_family = db.tables.has_state_family();
+    db.tables.describe_layout(&mut format);
     db.tables
         .write_format(&db.wal, BatchEncoder::default(), &format)?;
     let sequence = db.families.rocks().latest_sequence_number();

@@ -25,7 +25,7 @@ pub use local::{Faults, LocalNetwork, Traffic};
 pub use memory_log::{MemoryLog, MemorySnapshot, MemoryStaged};
 pub use nodes::{Member, Nodes};
 pub use process::{Process, Signal, command};
-pub use records::{Records, tamper};
+pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
 pub use scratch::{scratch, small_files};
 pub use servers::{Server, Servers};
 pub use wait::{DEADLINE, TimedOut, try_until, until, until_blocking};

@@ -1,58 +1,143 @@
 //! Direct access to the raft records of a store's own database.
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
+use std::ops::{Deref, Range};
 use std::path::Path;
 
-use raft_rocks::rocksdb::{AsColumnFamilyRef, DB, Error, IteratorMode, Options};
-use raft_rocks::{Row, STATE_COLUMN_FAMILY, keys};
+use raft_rocks::keys::{self, Key};
+use raft_rocks::record::{self, ExtentRecord};
+use raft_rocks::rocksdb::{DB, Direction, Error, IteratorMode, Options};
+use raft_rocks::{COLUMN_FAMILIES, Row, STATE_COLUMN_FAMILY};
 
-/// Reads and changes records without the engine's checks, each in its column family. An open store does not notice
-/// a changed state.
+/// The family of the entries of group 0.
+pub const GROUP_ZERO_FAMILY: &str = COLUMN_FAMILIES[2];
+
+/// The family of the entries of all other groups.
+pub const SEGMENT_FAMILY: &str = COLUMN_FAMILIES[3];
+
+/// Reads and changes records without the engine's checks, each in its column family and segment. An open store does not
+/// notice a changed state or a new entry.
 pub struct Records<'a>(pub &'a DB);
 
+/// A column family, and a key in it.
+type Place = (&'static str, Vec<u8>);
+
+fn place_of(segment: u64, group: u64, index: u64) -> Place {
+    let family = match (segment, group) {
+        (0, _) => "default",
+        (_, 0) => GROUP_ZERO_FAMILY,
+        _ => SEGMENT_FAMILY,
+    };
+    (family, keys::entry_in_segment(segment, group, index))
+}
+
 #[expect(missing_docs, reason = "the methods of `DB`")]
+#[expect(clippy::unwrap_used, reason = "a test may panic")]
 impl Records<'_> {
-    fn states(&self) -> Option<impl AsColumnFamilyRef> {
-        self.0.cf_handle(STATE_COLUMN_FAMILY)
+    /// Returns the rows of a family in `[low, high)`.
+    fn rows(&self, family: &str, low: &[u8], high: &[u8]) -> Result<Vec<Row>, Error> {
+        let mut options = raft_rocks::rocksdb::ReadOptions::default();
+        options.set_total_order_seek(true);
+        options.set_iterate_upper_bound(high);
+        let mode = IteratorMode::From(low, Direction::Forward);
+        match self.0.cf_handle(family) {
+            Some(family) => self.0.iterator_cf_opt(&family, options, mode).collect(),
+            None if family == "default" => self.0.iterator_opt(mode, options).collect(),
+            None => Ok(Vec::new()),
+        }
     }
 
-    fn states_for(&self, key: &[u8]) -> Option<impl AsColumnFamilyRef + use<'_>> {
-        keys::state_of(key).and(self.0.cf_handle(STATE_COLUMN_FAMILY))
+    /// Returns group, indexes and segment of each stored extent. An open one has no end.
+    pub fn extents(&self) -> Result<Vec<(u64, Range<u64>, u64)>, Error> {
+        let rows = self.rows(STATE_COLUMN_FAMILY, keys::EXTENTS.start, keys::EXTENTS.end)?;
+        let decode = |(key, value): &Row| {
+            let (group, first) = keys::parse_extent(key).unwrap();
+            let extent = record::decode_extent(group, first, value).unwrap();
+            (
+                group,
+                first..if extent.is_open { u64::MAX } else { extent.end },
+                extent.segment,
+            )
+        };
+        Ok(rows.iter().map(decode).collect())
+    }
+
+    /// Returns `None` for a key that is neither a state nor in the segment map.
+    fn place(&self, key: &[u8]) -> Result<Option<Place>, Error> {
+        let Some(Key::Entry(group, index)) = keys::parse(key) else {
+            let is_state =
+                keys::state_of(key).is_some() && self.0.cf_handle(STATE_COLUMN_FAMILY).is_some();
+            return Ok(is_state.then(|| (STATE_COLUMN_FAMILY, key.to_vec())));
+        };
+        let extent = self
+            .extents()?
+            .into_iter()
+            .find(|(of, indexes, _)| *of == group && indexes.contains(&index));
+        Ok(extent.map(|(_, _, segment)| place_of(segment, group, index)))
     }
 
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        match self.states_for(key.as_ref()) {
-            Some(states) => self.0.get_cf(&states, key),
+        match self.place(key.as_ref())? {
+            Some((family, key)) => self.0.get_cf(&self.0.cf_handle(family).unwrap(), key),
             None => self.0.get(key),
         }
     }
 
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
-        match self.states_for(key.as_ref()) {
-            Some(states) => self.0.put_cf(&states, key, value),
-            None => self.0.put(key, value),
+        if let Some((family, key)) = self.place(key.as_ref())? {
+            return self
+                .0
+                .put_cf(&self.0.cf_handle(family).unwrap(), key, value);
         }
+        let states = self
+            .0
+            .cf_handle(SEGMENT_FAMILY)
+            .and(self.0.cf_handle(STATE_COLUMN_FAMILY));
+        if let Some((Key::Entry(group, index), states)) = keys::parse(key.as_ref()).zip(states) {
+            let extent = ExtentRecord {
+                end: index + 1,
+                ..ExtentRecord::default()
+            };
+            self.0.put_cf(
+                &states,
+                keys::extent(group, index),
+                record::encode_extent(group, index, &extent),
+            )?;
+        }
+        self.0.put(key, value)
     }
 
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        match self.states_for(key.as_ref()) {
-            Some(states) => self.0.delete_cf(&states, key),
+        match self.place(key.as_ref())? {
+            Some((family, key)) => self.0.delete_cf(&self.0.cf_handle(family).unwrap(), key),
             None => self.0.delete(key),
         }
     }
 
-    /// Returns all records in the order of their keys.
+    /// Returns the entries of a group that the stored segment map makes live, with the keys that callers use.
+    pub fn entries(&self, group: u64) -> Result<Vec<Row>, Error> {
+        let mut found = Vec::new();
+        for (_, indexes, segment) in self.extents()?.into_iter().filter(|(of, ..)| *of == group) {
+            let [(family, low), (_, high)] =
+                [indexes.start, indexes.end].map(|index| place_of(segment, group, index));
+            for (key, value) in self.rows(family, &low, &high)? {
+                found.push((
+                    keys::entry(group, u64::from_be_bytes(*key.last_chunk().unwrap())).into(),
+                    value,
+                ));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns all records but those of the segment map, in the order of their keys.
     pub fn all(&self) -> Result<Vec<Row>, Error> {
-        let states = self.states();
-        let states = states
-            .iter()
-            .flat_map(|of| self.0.iterator_cf(of, IteratorMode::Start));
-        let all = self.0.iterator(IteratorMode::Start).chain(states);
-        Ok(all
-            .collect::<Result<BTreeMap<_, _>, _>>()?
-            .into_iter()
-            .collect())
+        let mut all = BTreeMap::from_iter(self.rows("default", b"", b"\xff")?);
+        all.extend(self.rows(STATE_COLUMN_FAMILY, keys::EXTENTS.end, b"\xff")?);
+        for (group, ..) in self.extents()? {
+            all.extend(self.entries(group)?);
+        }
+        Ok(all.into_iter().collect())
     }
 }
 

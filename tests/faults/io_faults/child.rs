@@ -10,8 +10,8 @@ use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions, Syn
 
 use super::vote::vote;
 use crate::common::groups::Group;
-use crate::common::hard_state;
 use crate::common::workload::{Op, Workload};
+use crate::common::{churn, hard_state};
 
 /// The name of the directory of the logs, if they are not in the store.
 const WAL_DIR: &str = "logs";
@@ -33,9 +33,17 @@ pub enum Task {
     Vote,
     /// A submitted vote.
     SubmitVote,
+    /// Writes after which segments are moved and dropped.
+    Reclaim,
 }
 
-const TASKS: [Task; 4] = [Task::Write, Task::Open, Task::Vote, Task::SubmitVote];
+const TASKS: [Task; 5] = [
+    Task::Write,
+    Task::Open,
+    Task::Vote,
+    Task::SubmitVote,
+    Task::Reclaim,
+];
 
 /// The store's settings, passed to the process as text.
 #[derive(Clone, Debug)]
@@ -130,6 +138,7 @@ impl Job {
                 .unwrap(),
         };
         let mut options = self.setup.options(&self.root);
+        options.statistics = self.task == Task::Reclaim;
         if self.task == Task::Open && self.setup.has_wal_dir {
             // Moves the logs of an earlier task.
             options.wal_dir = Some(self.root.join("moved-logs"));
@@ -148,6 +157,18 @@ impl Job {
     fn use_store(&self, store: &RaftStore, report: &mut Report) {
         let ended = match self.task {
             Task::Write => Writer::new(self, store, report).and_then(Writer::run),
+            Task::Reclaim => {
+                // A failed write ends the task.
+                if (0..20).all(|_| churn::step(store).is_ok()) {
+                    let has_ended = || {
+                        churn::counts(store).iter().all(|count| *count >= 2) || self.mark.exists()
+                    };
+                    raft_rocks_testkit::until_blocking("moves and drops", || {
+                        has_ended().then_some(())
+                    });
+                }
+                Ok(())
+            }
             Task::Open => (0..GROUPS).try_for_each(|id| store.group(id).map(drop)),
             Task::Vote | Task::SubmitVote => vote(store, self.task == Task::SubmitVote)
                 .map(|lines| lines.iter().for_each(|line| report.line(line))),

@@ -225,6 +225,9 @@ impl Ran {
             for (mut group, acknowledged) in setup.groups().into_iter().zip(self.acknowledged()) {
                 check_group(&mut group, &store, acknowledged, left)?;
             }
+            if !crate::common::churn::is_intact(&store).map_err(|e| format!("refused: {e}"))? {
+                return Err("a moved log has other entries".to_owned());
+            }
             store.close().map_err(|e| format!("close: {e}"))
         })
         .map_err(|wrong| format!("after a {}: {wrong}", left.name()))

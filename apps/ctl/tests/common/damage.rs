@@ -79,10 +79,10 @@ damages! {
         |store| fs::remove_file(newest_log(store)).unwrap();
     newest_log_cut: 3 "acknowledged-writes-lost" "write-ahead log" Lossy(after(11, 59)),
         |store| shorten(&newest_log(store));
-    bit_flip_in_log: 3 "log-damaged" ".log" Lossy(after(11, 42)),
+    bit_flip_in_log: 3 "log-damaged" ".log" Lossy(after(11, 41)),
         |store| flip_bit(&newest_log(store), 1500);
     bit_flip_in_table: 3 "database-damaged" "/db" Impossible,
-        |store| flip_bit(&files(store, ".sst")[0], 200);
+        |store| flip_bit(&files(store, ".sst")[0], 20);
     table_missing: 3 "database-damaged" "/db" Impossible,
         |store| fs::remove_file(&files(store, ".sst")[0]).unwrap();
     manifest_damaged: 3 "database-damaged" "/db" Impossible,
@@ -195,6 +195,7 @@ fn newer_format(db: &Records) {
         store_id: vec![7; 16],
         witness: true,
         has_state_family: true,
+        has_segments: true,
     };
     db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
 }

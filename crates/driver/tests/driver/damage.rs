@@ -41,7 +41,9 @@ async fn restart(
 
 fn lose_entry(store: &RaftMachineStorage, index: u64) {
     let database = store.store().raw_database();
-    database.delete(keys::entry(0, index)).unwrap();
+    raft_rocks_testkit::Records(database)
+        .delete(keys::entry(0, index))
+        .unwrap();
 }
 
 fn damage_snapshots(cluster: &Cluster, id: u64) {

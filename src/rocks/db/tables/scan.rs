@@ -19,6 +19,11 @@ use crate::rocks::db::families::scan_options;
 impl Tables {
     /// Returns the value of a raft record.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        if let Some((entries, keys::Key::Entry(group, index))) =
+            self.entries().zip(keys::parse(key))
+        {
+            return entries.get(group, index);
+        }
         match self.states.as_ref().zip(keys::state_of(key)) {
             Some((states, (group, meta))) => self.get_state(states, group, meta),
             None => self.get_in(&self.families.log, key),
@@ -52,8 +57,24 @@ impl Tables {
         count: u64,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let family = &self.families.log;
-        self.scan_in(family, scan_options(count), low, high, visit)
+        match self.entries() {
+            Some(entries) => entries.scan_with_records(low, high, visit),
+            None => self.scan_unsegmented(low, high, count, visit),
+        }
+    }
+
+    /// Runs a [`Tables::scan_counted`] without the entries in segments.
+    pub(in crate::rocks::db) fn scan_unsegmented(
+        &self,
+        low: &[u8],
+        high: Option<&[u8]>,
+        count: u64,
+        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<()> {
+        if high.is_some_and(|high| high <= low) {
+            return Ok(());
+        }
+        self.scan_in(&self.families.log, scan_options(count), low, high, visit)
     }
 
     /// Visits a range of the metadata records of one group. Reads only tables that have some.
@@ -62,7 +83,9 @@ impl Tables {
         keys: &Range<Vec<u8>>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let (family, options) = (&self.families.log, self.prefix_options(0));
+        let (family, mut options) = (&self.families.log, scan_options(0));
+        options.set_total_order_seek(!self.has_filters);
+        options.set_prefix_same_as_start(self.has_filters);
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
     }
 
@@ -91,42 +114,45 @@ impl Tables {
             .map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks. Reads only tables
-    /// that have entries of the group near these indexes.
+    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks.
     pub(crate) fn scan_entries(
         &self,
         group: u64,
         indexes: Range<u64>,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let (family, first) = (&self.families.log, indexes.start);
-        let mut options = self.prefix_options(indexes.end.saturating_sub(first));
-        options.set_iterate_upper_bound(keys::entry(group, indexes.end));
-        let handle = self.families.handle(family)?;
-        let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
-        let mut key = keys::entry_buf(group, first);
-        for index in indexes {
-            keys::set_index(&mut key, index);
-            let leaves_prefix = self.has_filters && index.is_multiple_of(keys::ENTRIES_PER_PREFIX);
-            if index == first || leaves_prefix {
-                iterator.seek(&*key);
+        let mut expected = indexes.clone();
+        let mut visit_next = |index: u64, value: &[u8]| {
+            let goes_on = expected.next() == Some(index)
+                && visit(index, value)?.is_continue()
+                && !expected.is_empty();
+            Ok(if goes_on {
+                ControlFlow::Continue(())
             } else {
-                iterator.next();
-            }
-            let Some((_, value)) = iterator.item().filter(|(found, _)| *found == &*key) else {
-                break;
-            };
-            if visit(index, value)?.is_break() {
-                return Ok(());
-            }
+                ControlFlow::Break(())
+            })
+        };
+        if let Some(entries) = self.entries() {
+            return entries.scan(group, indexes, visit_next).map(drop);
         }
-        iterator
-            .status()
-            .map_err(|e| self.health.read_failed(family, e))
+        let (low, high) = (
+            keys::entry_buf(group, indexes.start),
+            keys::entry_buf(group, indexes.end),
+        );
+        let count = indexes.end.saturating_sub(indexes.start);
+        self.scan_unsegmented(&low, Some(&high), count, |key, value| {
+            match keys::parse(key) {
+                Some(keys::Key::Entry(_, index)) => visit_next(index, value),
+                _ => Ok(ControlFlow::Break(())),
+            }
+        })
     }
 
     /// Adds the groups that have keys of a [`Tables::scan`], up to an error. Reads a block of most tables for each.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
+        if let Some(segments) = &self.segments {
+            groups.extend(segments.map.lock().groups());
+        }
         let family = &self.families.log;
         let (handle, options) = (self.families.handle(family)?, scan_options(0));
         let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
@@ -144,15 +170,5 @@ impl Tables {
         iterator
             .status()
             .map_err(|e| self.health.read_failed(family, e))
-    }
-
-    /// Returns the options of a scan of the raft family that seeks again for each prefix.
-    fn prefix_options(&self, count: u64) -> ReadOptions {
-        let mut options = scan_options(count);
-        if self.has_filters {
-            options.set_total_order_seek(false);
-            options.set_prefix_same_as_start(true);
-        }
-        options
     }
 }

@@ -10,12 +10,13 @@ use std::ops::{ControlFlow, Range};
 use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
-use super::{Tables, check_len, learn_put_tag};
+use super::{Tables, check_len, close_extent, learn_put_tag};
 use crate::config::{RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
 use crate::rocks::db::families::scan_options;
+use crate::rocks::db::segments::put_extent;
 use crate::rocks::db::state_family::{Records, States};
 use crate::rocks::format_record;
 
@@ -45,9 +46,37 @@ impl Tables {
         learn_put_tag(&self.families.rocks, STATE_COLUMN_FAMILY).map(States::new)
     }
 
+    /// Notes in a format record where the states and the entries are.
     #[cfg(feature = "tools")]
-    pub(in crate::rocks) fn has_state_family(&self) -> bool {
-        self.states.is_some()
+    pub(in crate::rocks) fn describe_layout(
+        &self,
+        format: &mut crate::format::record::StoreFormat,
+    ) {
+        (format.has_state_family, format.has_segments) =
+            (self.states.is_some(), self.segments.is_some());
+    }
+
+    /// Returns a batch that replaces the whole family of the states by its records, so that no read needs an older
+    /// table. The caller holds the lock of the writer.
+    pub(in crate::rocks::db) fn copy_states(&self) -> Result<BatchEncoder> {
+        let (mut batch, family) = (
+            WriteBatch::default(),
+            self.families.handle(STATE_COLUMN_FAMILY)?,
+        );
+        batch.delete_range_cf(&family, "/", "0");
+        for group in self.groups()? {
+            for key in Meta::STATES.map(|meta| keys::meta(group, meta)) {
+                self.get(&key)?
+                    .into_iter()
+                    .for_each(|record| batch.put_cf(&family, &key, record));
+            }
+        }
+        if let Some(segments) = &self.segments {
+            for (group, extent) in segments.map.lock().all() {
+                put_extent(&self.families, &mut batch, group, &extent)?;
+            }
+        }
+        Ok(BatchEncoder::of(batch.data()))
     }
 
     /// Adds the move of all states into their family to `changes`, which the caller has to write next. Returns false
@@ -88,15 +117,21 @@ impl Tables {
         Ok(())
     }
 
-    fn read_states(&self) -> Result<Records> {
+    pub(super) fn read_states(&self) -> Result<Records> {
         let mut records = Records::default();
         let options = scan_options(u64::MAX);
-        self.scan_in(STATE_COLUMN_FAMILY, options, b"", None, |key, record| {
-            if let Some((group, meta)) = keys::state_of(key) {
-                records.put(group, meta, record);
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
+        self.scan_in(
+            STATE_COLUMN_FAMILY,
+            options,
+            keys::EXTENTS.end,
+            None,
+            |key, record| {
+                if let Some((group, meta)) = keys::state_of(key) {
+                    records.put(group, meta, record);
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )?;
         Ok(records)
     }
 
@@ -149,6 +184,7 @@ impl Tables {
                 states.push((key.to_vec(), record.to_vec()));
                 Ok(ControlFlow::Continue(()))
             };
+            let low = low.max(keys::EXTENTS.end);
             self.scan_in(STATE_COLUMN_FAMILY, scan_options(0), low, Some(high), keep)?;
         }
         let (mut from, mut flow) = (low, ControlFlow::Continue(()));
@@ -209,6 +245,7 @@ impl Tables {
         group: u64,
         meta: Meta,
     ) -> Result<()> {
+        close_extent(changes, group, meta);
         let (mut batch, place) = (WriteBatch::default(), None);
         let key = keys::meta_buf(group, meta);
         batch.delete_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, &*key);
@@ -227,9 +264,13 @@ impl Tables {
         let Some(states) = &self.states else {
             return Ok(());
         };
-        let contains_all = |group: &u64| *high <= *keys::group_range(*group).end;
-        let Some(group) = keys::group_of(low).filter(contains_all) else {
+        let Some(group) = keys::only_group_in(low, high) else {
             debug_assert!(states.loaded.is_none(), "only tools delete across groups");
+            // Only the first group can lose its last index and keep entries.
+            keys::group_of(low)
+                .into_iter()
+                .for_each(|group| close_extent(changes, group, Meta::LastIndex));
+            let [low, high] = [low, high].map(|key| key.max(keys::EXTENTS.end));
             let mut batch = WriteBatch::default();
             batch.delete_range_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, low, high);
             changes.append_deletion(batch.data());

@@ -11,6 +11,7 @@ use super::database::FAMILY;
 use super::group::{Group, Refusal};
 use super::harness::{Checked, Play};
 use super::resolve::{NAMES, show_conf_state, show_entries, show_hard_state, show_snapshot};
+use crate::records::Records;
 use raft_rocks::{RaftMachineStorage, RaftMessage, SnapshotReference, keys};
 
 /// The keys that a script may write, and one more.
@@ -75,7 +76,11 @@ impl Play {
         let database = self.store()?.database();
         let rows = self.must("the keys", database.scan(self.log_family(), low..high))?;
         let mut found = Vec::new();
-        for row in rows {
+        let in_segments = self.must(
+            "the segments",
+            Records(self.store()?.raw_database()).entries(id),
+        )?;
+        for row in rows.chain(in_segments.into_iter().map(Ok)) {
             let (key, _) = self.must("the keys of entries", row)?;
             match keys::parse(&key) {
                 Some(keys::Key::Entry(_, index)) => found.push(index),

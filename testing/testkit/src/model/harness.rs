@@ -194,7 +194,9 @@ impl Play {
         match (stop, self.store.take()) {
             (Stop::Close, Some(store)) => self.must("close", store.close())?,
             (Stop::Kill, store) => {
+                let paused = store.as_ref().map(RaftStore::pause_reclaiming);
                 let files = self.must("reading the files", Files::read(&self.dir))?;
+                drop(paused);
                 drop(store);
                 self.must("restoring the files", files.restore(&self.dir))?;
             }
@@ -230,6 +232,9 @@ impl Play {
     fn flush(&mut self, compact: bool) -> Checked {
         self.log(format!("flush, compact {compact}"));
         let db = self.store()?.raw_database();
+        if self.settings.database.is_none() && !self.number().is_multiple_of(4) {
+            self.must("seal", self.store()?.seal_segment())?;
+        }
         // The application's family is not flushed, so the write-ahead log stays.
         let Some(family) = db.cf_handle(self.log_family()) else {
             return self.differ("the log's family", "open", "missing");

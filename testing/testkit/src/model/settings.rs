@@ -63,7 +63,7 @@ options! { |dir|
         names(&["wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
     ],
     // Private fields.
-    ; excused: is_for_group_zero, compacts_tables
+    ; excused: compacts_tables
 }
 
 /// Draws all options of a store in `dir/store` from random bytes.

@@ -1,0 +1,100 @@
+//! The length that a new write-ahead log gets ahead of its records.
+
+use std::fs::File;
+use std::path::Path;
+
+use crate::config::StoreOptions;
+use crate::files::reserve;
+use crate::rocks::live_logs;
+
+/// The header of a record in a log, and the size of the blocks that each need another one.
+const HEADER_LEN: u64 = 11;
+const BLOCK_LEN: u64 = 32 << 10;
+
+/// A sync that changes the length of a file has to write its inode too, and a log is recycled only after two flushes.
+/// The newest log is therefore lengthened in steps, through a second descriptor.
+///
+/// Invariants:
+/// 1. A step writes no byte and never shortens a file, so it cannot race with RocksDB, and its failure is harmless.
+/// 2. Only logs that may be recycled are lengthened. Their readers expect other bytes after the last record.
+#[derive(Default)]
+pub(super) struct WalLength {
+    /// 0 if logs are not lengthened.
+    step_max: u64,
+    /// The number of switches before the log that the other fields describe.
+    switches: u64,
+    written: u64,
+    allocated: u64,
+}
+
+impl WalLength {
+    pub(super) fn new(options: &StoreOptions, dir: &Path) -> Self {
+        let is_useful = options.recycle_wal && options.compacts_tables && system::is_on_disk(dir);
+        let step_max = if is_useful {
+            (options.memtable_bytes as u64 / 16).min(4 << 20)
+        } else {
+            0
+        };
+        WalLength {
+            step_max,
+            ..WalLength::default()
+        }
+    }
+
+    /// Counts a record of `len` bytes that was written to the newest log in `dir`.
+    #[inline]
+    pub(super) fn add(&mut self, dir: &Path, switches: u64, len: u64) {
+        if switches != self.switches {
+            (self.switches, self.written, self.allocated) = (switches, 0, 0);
+        }
+        self.written += len + HEADER_LEN * (1 + len / BLOCK_LEN);
+        if self.written > self.allocated.max(BLOCK_LEN) && self.step_max > 0 {
+            // An open after a crash reads the unused part, so that grows with the log.
+            self.allocated = self.written + (4 * self.written).min(self.step_max);
+            self.lengthen(dir);
+        }
+    }
+
+    #[cold]
+    fn lengthen(&mut self, dir: &Path) -> Option<()> {
+        let (_, newest) = live_logs::list(dir).ok()?.pop()?;
+        let len = newest.metadata().ok()?.len();
+        self.allocated = self.allocated.max(len);
+        if len < self.allocated && reserve::free(dir).ok()? >= 64 * self.step_max {
+            system::allocate(
+                &File::options().write(true).open(newest).ok()?,
+                self.allocated,
+            )?;
+        }
+        Some(())
+    }
+}
+
+#[cfg(target_os = "linux")]
+mod system {
+    use std::fs::File;
+    use std::path::Path;
+
+    use nix::fcntl::{FallocateFlags, fallocate};
+    use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+
+    pub(super) fn is_on_disk(dir: &Path) -> bool {
+        statfs(dir).is_ok_and(|system| system.filesystem_type() != TMPFS_MAGIC)
+    }
+
+    /// Unlike `posix_fallocate`, this never falls back to writes of zeros.
+    pub(super) fn allocate(file: &File, len: u64) -> Option<()> {
+        fallocate(file, FallocateFlags::empty(), 0, len.try_into().ok()?).ok()
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod system {
+    pub(super) fn is_on_disk(_: &std::path::Path) -> bool {
+        false
+    }
+
+    pub(super) fn allocate(_: &std::fs::File, _len: u64) -> Option<()> {
+        None
+    }
+}

@@ -1,0 +1,125 @@
+//! Replaces the tables of a column family, of which one is damaged.
+//!
+//! A damaged table must not just be dropped: overwritten and deleted records of older tables would
+//! return. Therefore all records are written to new tables first. Then the old tables are deleted from
+//! the oldest to the newest, so that a crash leaves no older record without its successor. RocksDB does
+//! this without reading them when a column family with FIFO compaction exceeds its size.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use rocksdb::{ColumnFamilyDescriptor, DB, DBCompactionStyle, WaitForCompactOptions};
+
+use crate::config::StoreOptions;
+use crate::error::{CorruptionKind, Error, Result, RocksOp};
+use crate::rocks::check::list_families;
+use crate::rocks::options::{database_error, database_options, rocks_options};
+
+/// The tables that a family had before its records were written again.
+pub(crate) struct OldTables {
+    family: &'static str,
+    names: BTreeSet<String>,
+}
+
+impl OldTables {
+    pub(super) fn of(rocks: &DB, family: &'static str) -> Result<Self> {
+        let mut old = OldTables {
+            family,
+            names: BTreeSet::new(),
+        };
+        old.names = old
+            .sizes(rocks, false)?
+            .into_iter()
+            .map(|(name, _)| name)
+            .collect();
+        Ok(old)
+    }
+
+    /// Returns names and sizes of the old tables that are left, or of the family's other tables.
+    pub(super) fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
+        let mut files = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
+        files.retain(|file| {
+            file.column_family_name == self.family && self.names.contains(&file.name) == are_old
+        });
+        Ok(files
+            .into_iter()
+            .map(|file| (file.name, file.size))
+            .collect())
+    }
+
+    /// Deletes these tables from the closed database at `path`. All their records are in newer tables.
+    ///
+    /// # Errors
+    /// [`Error::Corruption`], [`Error::Rocks`]: some of them may be left. The store is sound except for
+    /// the damaged one.
+    pub(super) fn delete(&self, path: &Path, logs: &Path) -> Result<()> {
+        let rocks = open_fifo(path, logs, self.family)?;
+        let new = self.sizes(&rocks, false)?;
+        delete_oldest(&rocks, self.family, new.iter().map(|(_, size)| size).sum())?;
+        let Some((name, _)) = self.sizes(&rocks, true)?.pop() else {
+            return Ok(());
+        };
+        let (kind, key) = (CorruptionKind::Database, path.display().to_string());
+        let found = format!("{name}, which may be damaged");
+        Err(Error::corruption(kind, key, "new tables only", found))
+    }
+}
+
+/// Deletes old tables once their database is closed, if it was armed after the last flush.
+#[derive(Default)]
+pub(super) struct ReplacedTables {
+    pub tables: OnceLock<OldTables>,
+    /// The directories of the database and of its logs.
+    dirs: OnceLock<(PathBuf, PathBuf)>,
+}
+
+impl ReplacedTables {
+    pub(super) fn arm(&self, path: &Path, logs: &Path) {
+        self.dirs.get_or_init(|| (path.to_owned(), logs.to_owned()));
+    }
+}
+
+impl Drop for ReplacedTables {
+    fn drop(&mut self) {
+        if let Some((tables, (path, logs))) = self.tables.get().zip(self.dirs.get())
+            && let Err(e) = tables.delete(path, logs)
+        {
+            log::warn!("a damaged table remains, although its records are in newer ones: {e}");
+        }
+    }
+}
+
+/// Opens the database at `path`, with its logs in `logs`, so that [`delete_oldest`] can delete tables.
+pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
+    let options = StoreOptions::default().for_tools();
+    let descriptors = list_families(path)?.into_iter().map(|name| {
+        let mut rocks = rocks_options(&options);
+        if name == family {
+            rocks.set_compaction_style(DBCompactionStyle::Fifo);
+        }
+        ColumnFamilyDescriptor::new(name, rocks)
+    });
+    let mut rocks = database_options(&options, logs);
+    // Otherwise a damaged index or footer of a table prevents the open.
+    rocks.set_paranoid_checks(false);
+    DB::open_cf_descriptors(&rocks, path, descriptors).map_err(database_error(RocksOp::Open, path))
+}
+
+/// Deletes the oldest tables of a family until the others have at most `bytes_max` bytes.
+pub(super) fn delete_oldest(rocks: &DB, family: &str, bytes_max: usize) -> Result<()> {
+    let Some(family) = rocks.cf_handle(family) else {
+        return Ok(());
+    };
+    let limit = format!("{{max_table_files_size={bytes_max}}}");
+    let limit = [
+        ("compaction_options_fifo", &*limit),
+        // By default, FIFO compaction also deletes tables after 30 days.
+        ("ttl", "0"),
+        ("disable_auto_compactions", "false"),
+    ];
+    rocks
+        .set_options_cf(&family, &limit)
+        .and_then(|()| rocks.wait_for_compact(&WaitForCompactOptions::default()))
+        .map_err(database_error(RocksOp::Write, rocks.path()))
+}

@@ -1,0 +1,437 @@
+//! The segment map: the ranges of indexes that each group has in each segment. Pure.
+
+use std::collections::BTreeMap;
+use std::ops::{Range, RangeInclusive};
+
+use crate::format::record::ExtentRecord;
+use crate::rocks::group_map::GroupMap;
+
+/// The segment of the entries among the other raft records: those from before format 6, and those that a caller of
+/// `with_db` has appended. They are deleted and compacted like any record.
+pub(crate) const UNSEGMENTED: u64 = 0;
+
+/// The size of an extent with several entries at most. It bounds a step of a move, and the error of [`Extent::part`].
+pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
+
+/// The bytes that an entry takes in a table besides its record: lengths, the end of its key, a sequence number.
+pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 16;
+
+/// The rest of the first key of an extent.
+const EXTENT_OVERHEAD_BYTES: u64 = 40;
+
+/// Consecutive entries of one group in one segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Extent {
+    pub first: u64,
+    /// The index after the last entry.
+    pub end: u64,
+    pub segment: u64,
+    /// The size of the entries in a table.
+    pub bytes: u64,
+    /// Whether appends may lengthen the extent without a new record of it.
+    pub is_open: bool,
+}
+
+impl Extent {
+    pub(crate) fn record(&self) -> ExtentRecord {
+        ExtentRecord {
+            end: self.end,
+            segment: self.segment,
+            bytes: self.bytes,
+            is_open: self.is_open,
+        }
+    }
+
+    /// Returns `None` if the record has no entry.
+    pub(crate) fn of_record(first: u64, record: &ExtentRecord) -> Option<Extent> {
+        let ExtentRecord {
+            end,
+            segment,
+            bytes,
+            is_open,
+        } = *record;
+        (first < end).then(|| {
+            Extent {
+                first,
+                end,
+                segment,
+                bytes,
+                is_open,
+            }
+            .resized(first..end)
+        })
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.end - self.first
+    }
+
+    /// Returns an extent of other indexes, whose entries have the same mean size.
+    pub(crate) fn resized(&self, indexes: Range<u64>) -> Extent {
+        let bytes = u128::from(self.bytes) * u128::from(indexes.end - indexes.start)
+            / u128::from(self.len());
+        // No entry is larger, and sums of such sizes cannot overflow.
+        let bytes = bytes.clamp(1, u32::MAX.into()) as u64;
+        Extent {
+            first: indexes.start,
+            end: indexes.end,
+            bytes,
+            ..*self
+        }
+    }
+
+    /// Returns the entries within `indexes`, if there are any.
+    pub(crate) fn part(&self, indexes: &Range<u64>) -> Option<Extent> {
+        let (first, end) = (self.first.max(indexes.start), self.end.min(indexes.end));
+        (first < end).then(|| Extent {
+            is_open: self.is_open && end == self.end,
+            ..self.resized(first..end)
+        })
+    }
+}
+
+/// A consequence of a change of the map, which the same atomic write has to store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Edit {
+    /// The record of this extent is new or has changed.
+    Put(Extent),
+    /// No extent begins at this index any more.
+    Delete(u64),
+    /// These entries are no longer live.
+    Dead(Extent),
+}
+
+/// The entries that lie between the first and the last key of a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Span {
+    /// Those of all groups but 0 in these segments.
+    Segments(RangeInclusive<u64>),
+    /// Those of group 0 with these indexes.
+    GroupZero(Range<u64>),
+}
+
+#[derive(Default)]
+struct Log {
+    extents: Vec<Extent>,
+    /// The mean size of an entry in the record of the open extent, from which a restart computes its size.
+    recorded_entry_bytes: u64,
+}
+
+/// The places of all live entries. The map alone decides what is live: an older segment keeps replaced and compacted
+/// entries without a tombstone.
+///
+/// Invariants:
+/// 1. The extents of a group are not empty, ascend and do not overlap.
+/// 2. Only the last one can be open. It then ends with the group's last index, and its segment has no later key of
+///    the group. Its record may have a lower end, so that most appends write none.
+/// 3. The records of all other extents are exact, once the [`Edit`]s are written.
+#[derive(Default)]
+pub(crate) struct SegmentMap {
+    logs: GroupMap<Log>,
+    live: LiveBytes,
+    /// No dead key of group 0 has this index or a higher one.
+    pub zero_dead_end: u64,
+}
+
+/// The bytes of the groups other than 0 in each segment that has any.
+#[derive(Default)]
+struct LiveBytes(BTreeMap<u64, u64>);
+
+impl LiveBytes {
+    #[inline]
+    fn add(&mut self, group: u64, segment: u64, bytes: u64) {
+        match self.0.last_entry() {
+            _ if group == 0 => {}
+            Some(newest) if *newest.key() == segment => *newest.into_mut() += bytes,
+            _ => *self.0.entry(segment).or_default() += bytes,
+        }
+    }
+
+    fn add_extent(&mut self, group: u64, extent: &Extent) {
+        self.add(group, extent.segment, extent.bytes + EXTENT_OVERHEAD_BYTES);
+    }
+
+    fn remove_extent(&mut self, group: u64, extent: &Extent) {
+        if let Some(bytes) = self.0.get_mut(&extent.segment).filter(|_| group != 0) {
+            *bytes -= extent.bytes + EXTENT_OVERHEAD_BYTES;
+            if *bytes == 0 {
+                self.0.remove(&extent.segment);
+            }
+        }
+    }
+}
+
+/// Returns the positions of the extents that have entries within `indexes`.
+fn positions(extents: &[Extent], indexes: &Range<u64>) -> Range<usize> {
+    let from = extents.partition_point(|extent| extent.end <= indexes.start);
+    let to = extents.partition_point(|extent| extent.first < indexes.end);
+    from..if indexes.is_empty() { from } else { to }
+}
+
+impl SegmentMap {
+    /// Adds a stored extent after the earlier ones of its group. Returns false if it violates an invariant.
+    pub(crate) fn load(&mut self, group: u64, extent: Extent) -> bool {
+        let log = self.logs.entry(group).or_default();
+        if log
+            .extents
+            .last()
+            .is_some_and(|last| last.is_open || last.end > extent.first)
+        {
+            return false;
+        }
+        log.extents.push(extent);
+        self.live.add_extent(group, &extent);
+        true
+    }
+
+    /// Adds entries, which replace those with the same indexes. `new.is_open` says that the same write stores the
+    /// last index of the log.
+    #[inline]
+    pub(crate) fn insert(&mut self, group: u64, mut new: Extent, edits: &mut Vec<Edit>) {
+        let mut log = self.logs.entry(group).or_default();
+        let mut at = log.extents.len();
+        if log.extents.last().is_some_and(|last| last.end > new.first) {
+            self.remove(group, &(new.first..new.end), edits);
+            log = self.logs.entry(group).or_default();
+            at = log
+                .extents
+                .partition_point(|extent| extent.end <= new.first);
+        }
+        new.is_open &= at == log.extents.len() && (group != 0 || new.end >= self.zero_dead_end);
+        let previous = at.checked_sub(1).and_then(|at| log.extents.get_mut(at));
+        let recorded = match previous {
+            Some(previous)
+                if (previous.end, previous.segment) == (new.first, new.segment)
+                    && previous.bytes + new.bytes <= EXTENT_BYTES_MAX =>
+            {
+                let was_open = std::mem::replace(&mut previous.is_open, new.is_open);
+                (previous.end, previous.bytes) = (new.end, previous.bytes + new.bytes);
+                self.live.add(group, new.segment, new.bytes);
+                let error = previous
+                    .bytes
+                    .abs_diff(previous.len().saturating_mul(log.recorded_entry_bytes));
+                if was_open && new.is_open && error <= previous.bytes / 8 + 1024 {
+                    return;
+                }
+                *previous
+            }
+            previous => {
+                close(previous, edits);
+                log.extents.insert(at, new);
+                self.live.add_extent(group, &new);
+                new
+            }
+        };
+        if recorded.is_open {
+            log.recorded_entry_bytes = recorded.bytes / recorded.len();
+        }
+        edits.push(Edit::Put(recorded));
+    }
+
+    /// Removes the entries within `indexes`.
+    pub(crate) fn remove(&mut self, group: u64, indexes: &Range<u64>, edits: &mut Vec<Edit>) {
+        let Some(Log { extents, .. }) = self.logs.get_mut(&group) else {
+            return;
+        };
+        let (removed, mut kept) = (positions(extents, indexes), Vec::new());
+        for extent in extents.get(removed.clone()).unwrap_or_default() {
+            self.live.remove_extent(group, extent);
+            match extent.part(&(0..indexes.start)) {
+                Some(before) => kept.push(before),
+                None => edits.push(Edit::Delete(extent.first)),
+            }
+            kept.extend(extent.part(&(indexes.end..u64::MAX)));
+            edits.extend(extent.part(indexes).map(Edit::Dead));
+            if group == 0 {
+                self.zero_dead_end = self.zero_dead_end.max(extent.end.min(indexes.end));
+            }
+        }
+        for extent in &kept {
+            self.live.add_extent(group, extent);
+            edits.push(Edit::Put(*extent));
+        }
+        extents.splice(removed, kept);
+        if extents.is_empty() {
+            self.logs.remove(&group);
+        }
+    }
+
+    /// Makes the extents of a group independent of its last index, which a tool is about to change.
+    pub(crate) fn close(&mut self, group: u64, edits: &mut Vec<Edit>) {
+        close(
+            self.logs
+                .get_mut(&group)
+                .and_then(|log| log.extents.last_mut()),
+            edits,
+        );
+    }
+
+    /// Returns the groups that have entries, in any order.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
+        self.logs.keys().copied()
+    }
+
+    pub(crate) fn extents(&self, group: u64) -> &[Extent] {
+        self.logs.get(&group).map_or(&[], |log| &log.extents)
+    }
+
+    /// Returns the parts of a group's extents within `indexes`.
+    pub(crate) fn parts(&self, group: u64, indexes: Range<u64>) -> impl Iterator<Item = Extent> {
+        let extents = self.extents(group);
+        let within = extents
+            .get(positions(extents, &indexes))
+            .unwrap_or_default();
+        within
+            .iter()
+            .filter_map(move |extent| extent.part(&indexes))
+    }
+
+    /// Returns the first entries within `indexes` that are consecutive in one segment.
+    pub(crate) fn locate(&self, group: u64, indexes: Range<u64>) -> Option<Extent> {
+        let mut parts = self.parts(group, indexes);
+        let mut found = parts.next()?;
+        for next in parts {
+            if (next.first, next.segment) != (found.end, found.segment) {
+                break;
+            }
+            found = Extent {
+                first: found.first,
+                bytes: found.bytes + next.bytes,
+                ..next
+            };
+        }
+        Some(found)
+    }
+
+    /// Returns the size of the live entries in a span, which is 0 only if there are none.
+    pub(crate) fn live_bytes(&self, span: &Span) -> u64 {
+        match span {
+            Span::Segments(segments) => self
+                .live
+                .0
+                .range(segments.clone())
+                .map(|(_, bytes)| bytes)
+                .sum(),
+            Span::GroupZero(_) => self
+                .live_in(span)
+                .iter()
+                .map(|(_, extent)| extent.bytes)
+                .sum(),
+        }
+    }
+
+    /// Returns the live entries in a span with their groups, in ascending order.
+    pub(crate) fn live_in(&self, span: &Span) -> Vec<(u64, Extent)> {
+        let mut found: Vec<_> = match span {
+            Span::GroupZero(indexes) => self
+                .parts(0, indexes.clone())
+                .map(|extent| (0, extent))
+                .collect(),
+            Span::Segments(segments) => self
+                .all()
+                .filter(|(group, extent)| *group != 0 && segments.contains(&extent.segment))
+                .collect(),
+        };
+        found.retain(|(_, extent)| extent.segment != UNSEGMENTED);
+        found.sort_unstable_by_key(|(group, extent)| (*group, extent.first));
+        found
+    }
+
+    /// Returns all extents with their groups, in any order.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (u64, Extent)> {
+        self.logs
+            .iter()
+            .flat_map(|(group, log)| log.extents.iter().map(|extent| (*group, *extent)))
+    }
+}
+
+fn close(extent: Option<&mut Extent>, edits: &mut Vec<Edit>) {
+    if let Some(extent) = extent.filter(|extent| extent.is_open) {
+        extent.is_open = false;
+        edits.push(Edit::Put(*extent));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn appended(indexes: Range<u64>, segment: u64, entry_bytes: u64) -> Extent {
+        let (first, end) = (indexes.start, indexes.end);
+        Extent {
+            first,
+            end,
+            segment,
+            bytes: (end - first) * entry_bytes,
+            is_open: true,
+        }
+    }
+
+    #[test]
+    fn appends_write_a_record_only_if_the_size_of_their_entries_changes() {
+        let (mut map, mut edits) = (SegmentMap::default(), Vec::new());
+        (1..100).for_each(|index| map.insert(1, appended(index..index + 1, 1, 100), &mut edits));
+        assert_eq!(edits.len(), 1);
+        map.insert(1, appended(100..101, 1, 10_000), &mut edits);
+        assert_eq!(edits.len(), 2);
+    }
+
+    #[test]
+    fn extent_of_group_zero_stays_closed_below_a_dead_tail() {
+        let (mut map, edits) = (SegmentMap::default(), &mut Vec::new());
+        map.insert(0, appended(1..10, 1, 100), edits);
+        map.remove(0, &(5..10), edits);
+        for index in 5..12 {
+            map.insert(0, appended(index..index + 1, 2, 100), edits);
+            assert_eq!(map.extents(0).last().unwrap().is_open, index >= 9);
+        }
+    }
+
+    #[test]
+    fn map_and_its_records_equal_a_model() {
+        let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
+        let (mut map, mut model, mut records) =
+            (SegmentMap::default(), BTreeMap::new(), BTreeMap::new());
+        for step in 0..5_000 {
+            let (segment, mut edits) = (1 + step / 20, Vec::new());
+            let end = model.keys().next_back().map_or(1, |last| last + 1);
+            let first = if random.bool() {
+                end % 60
+            } else {
+                random.u64(..60)
+            };
+            let indexes = first..first + random.u64(1..8);
+            if random.u8(..3) == 0 {
+                map.remove(1, &indexes, &mut edits);
+                model.retain(|index, _| !indexes.contains(index));
+            } else {
+                map.insert(1, appended(indexes.clone(), segment, 100_000), &mut edits);
+                model.extend(indexes.map(|index| (index, segment)));
+            }
+            for edit in edits {
+                match edit {
+                    Edit::Put(extent) => drop(records.insert(extent.first, extent)),
+                    Edit::Delete(first) => assert!(records.remove(&first).is_some()),
+                    Edit::Dead(_) => {}
+                }
+            }
+            let mut loaded = SegmentMap::default();
+            for record in records.values() {
+                let end = if record.is_open {
+                    model.keys().next_back().unwrap() + 1
+                } else {
+                    record.end
+                };
+                assert!(loaded.load(1, record.resized(record.first..end)));
+            }
+            assert_eq!(
+                (loaded.extents(1), &loaded.live.0),
+                (map.extents(1), &map.live.0)
+            );
+            let places = map
+                .all()
+                .flat_map(|(_, of)| (of.first..of.end).map(move |index| (index, of.segment)));
+            assert_eq!(places.collect::<BTreeMap<_, _>>(), model);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Writes that make a store with small memtables seal, move and drop segments.
+
+use raft::eraftpb::Entry;
+use raft_rocks::{RaftStore, Result};
+
+use super::{conf_state, entry};
+
+/// This group keeps its small entries, which therefore have to move.
+pub const KEPT: u64 = 500;
+/// This group keeps only its last entries.
+pub const SLIDING: u64 = 501;
+
+pub fn entry_of(group: u64, index: u64) -> Entry {
+    let mut data = vec![0; if group == KEPT { 100 } else { 24 << 10 }];
+    fastrand::Rng::with_seed(index).fill(&mut data);
+    entry(index, 1, data)
+}
+
+/// Appends an entry to both groups at once, and compacts the sliding one without a sync.
+pub fn step(store: &RaftStore) -> Result<()> {
+    let (kept, sliding, mut batch) = (store.group(KEPT)?, store.group(SLIDING)?, store.batch());
+    let index = kept.log_range().end;
+    batch.push(kept.batch().entries(&[entry_of(KEPT, index)]));
+    batch.push(sliding.batch().entries(&[entry_of(SLIDING, index)]));
+    batch.write()?;
+    if index.is_multiple_of(4) {
+        sliding.create_snapshot(index, &conf_state(&[1]), b"")?;
+        sliding.compact(index - 3)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the groups have exactly the entries of some number of steps.
+pub fn is_intact(store: &RaftStore) -> Result<bool> {
+    let end = store.group(KEPT)?.log_range().end;
+    for (id, first) in [
+        (KEPT, 1),
+        (SLIDING, store.group(SLIDING)?.log_range().start),
+    ] {
+        let (group, expected) = (
+            store.group(id)?,
+            (first..end).map(|index| entry_of(id, index)),
+        );
+        if !group
+            .read_entries(group.log_range(), None)?
+            .into_iter()
+            .eq(expected)
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns the segments that a store with statistics has sealed, moved and dropped.
+pub fn counts(store: &RaftStore) -> [u64; 3] {
+    let counters = store.counters().unwrap();
+    [
+        counters.segments_sealed,
+        counters.segments_moved,
+        counters.segments_dropped,
+    ]
+}

@@ -1,0 +1,459 @@
+//! Space returns by drops of segments, and damage to one stays local.
+
+use std::path::{Path, PathBuf};
+
+use crate::common::{
+    self, append_mib, churn, compact_keeping, conf_state, copy_live, database_dir, entries, entry,
+    hard_state, snapshot, table_bytes, tamper, unsynced,
+};
+use raft_rocks::{
+    MemoryBudget, RaftStore, STATE_COLUMN_FAMILY, ScrubPosition, StoreOptions, VerifyOnOpen, keys,
+};
+use raft_rocks_testkit::{GROUP_ZERO_FAMILY, SEGMENT_FAMILY, scratch, settle, until_blocking};
+
+const MIB: u64 = 1 << 20;
+
+fn options() -> StoreOptions {
+    unsynced().with_statistics(true).with_entry_cache_bytes(0)
+}
+
+fn seal(store: &RaftStore) {
+    store.seal_segment().unwrap();
+    settle(store);
+}
+
+/// Returns the tables of a family, oldest first.
+fn tables_of(store: &RaftStore, family: &str) -> Vec<PathBuf> {
+    let mut files = store.raw_database().live_files().unwrap();
+    files.retain(|file| file.column_family_name == family);
+    files.sort_by_key(|file| file.name.clone());
+    files
+        .iter()
+        .map(|file| store.database().path().join(&file.name[1..]))
+        .collect()
+}
+
+/// Changes the bit at this distance from the start of a file, or from its end if that is negative.
+fn flip(path: &Path, offset: isize) {
+    let mut bytes = std::fs::read(path).unwrap();
+    let at = offset.rem_euclid(bytes.len() as isize) as usize;
+    bytes[at] ^= 1;
+    std::fs::write(path, bytes).unwrap();
+}
+
+/// Returns the number of compactions that have copied tables of entries since the open.
+fn copies(dir: &Path) -> usize {
+    let events = std::fs::read_to_string(database_dir(dir).join("LOG")).unwrap();
+    let is_of_entries = |line: &&str| {
+        [GROUP_ZERO_FAMILY, SEGMENT_FAMILY]
+            .iter()
+            .any(|of| line.contains(of))
+    };
+    events
+        .lines()
+        .filter(is_of_entries)
+        .filter(|line| line.contains("] Compacting "))
+        .count()
+}
+
+/// Opens a store that lacks its reserve, and so returns all space that it can before its close ends.
+fn reclaim_all(dir: &Path) {
+    RaftStore::open(dir, options().with_reserve_bytes(1 << 60))
+        .unwrap()
+        .close()
+        .unwrap();
+}
+
+#[test]
+fn sliding_logs_return_their_space_without_a_copy() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
+    for round in 0..16 {
+        for group in [0, 1].map(|id| store.group(id).unwrap()) {
+            append_mib(&group, 1);
+            compact_keeping(&group, 64 * (round + 1).min(4));
+        }
+        // The release of a snapshot used to make RocksDB rewrite the last level.
+        drop(store.database().pinned());
+    }
+    until_blocking("the drops", || {
+        (churn::counts(&store) == [16, 0, 24]).then_some(())
+    });
+    store.close().unwrap();
+    assert_eq!(
+        (
+            table_bytes(&database_dir(dir.path())) / MIB,
+            copies(dir.path())
+        ),
+        (8, 0)
+    );
+}
+
+#[test]
+fn short_logs_reach_no_table() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options()).unwrap();
+    for group in [0, 1].map(|id| store.group(id).unwrap()) {
+        append_mib(&group, 1);
+        compact_keeping(&group, 1);
+    }
+    seal(&store);
+    assert!(table_bytes(&database_dir(dir.path())) < 64 << 10);
+}
+
+/// The terms are equal, so that only the segment map tells the entries apart.
+#[test]
+fn replaced_entries_are_not_read_from_an_older_segment() {
+    for id in [0, 1] {
+        let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+        let store = RaftStore::open(&dir, options()).unwrap();
+        let group = store.group(id).unwrap();
+        group.append(&entries(1..20, 1)).unwrap();
+        seal(&store);
+        let new: Vec<_> = (5..9).map(|index| entry(index, 1, "new")).collect();
+        group
+            .batch()
+            .truncate(5)
+            .entries(&new[..2])
+            .write()
+            .unwrap();
+        group.append(&new[2..]).unwrap();
+        copy_live(&store, dir.path(), killed.path());
+        for group in [
+            group,
+            RaftStore::open(&killed, options())
+                .unwrap()
+                .group(id)
+                .unwrap(),
+        ] {
+            let read = group.read_entries(group.log_range(), None).unwrap();
+            assert_eq!(read, [entries(1..5, 1), new.clone()].concat());
+        }
+    }
+}
+
+#[test]
+fn reads_find_entries_while_they_move() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options().with_memtable_bytes(64 << 10)).unwrap();
+    let kept = store.group(churn::KEPT).unwrap();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            until_blocking("many moves", || {
+                (0..8).for_each(|_| churn::step(&store).unwrap());
+                (churn::counts(&store)[1] >= 20).then_some(())
+            });
+        });
+        while !writer.is_finished() {
+            kept.read_entries(kept.log_range(), None).unwrap();
+        }
+    });
+    drop((kept, store));
+    assert!(churn::is_intact(&RaftStore::open(&dir, options()).unwrap()).unwrap());
+}
+
+#[test]
+fn idle_log_moves_once() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options()).unwrap();
+    append_mib(&store.group(1).unwrap(), 1);
+    for turn in 1..=3 {
+        append_mib(&store.group(2).unwrap(), 2);
+        seal(&store);
+        store.destroy_group(2).unwrap();
+        until_blocking("a drop", || {
+            (churn::counts(&store)[2] == turn).then_some(())
+        });
+    }
+    assert_eq!(churn::counts(&store)[1], 1);
+    assert_eq!(
+        store
+            .group(1)
+            .unwrap()
+            .read_entries(1..65, None)
+            .unwrap()
+            .len(),
+        64
+    );
+}
+
+/// Estimates of ranges counted the blocks between groups as dead, and the store rewrote itself after each start.
+#[test]
+fn store_of_many_idle_groups_is_not_rewritten() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options()).unwrap();
+    for (index, id) in (1..=3).flat_map(|index| (0..1_500).map(move |id| (index, id))) {
+        let group = store.group(id).unwrap();
+        group.append(&[entry(index, 1, vec![7; 4 << 10])]).unwrap();
+        if index == 3 && id < 500 {
+            group
+                .create_snapshot(1, &conf_state(&[1]), &[7; 32 << 10])
+                .unwrap();
+        }
+    }
+    seal(&store);
+    store.close().unwrap();
+    let before = common::tables(&database_dir(dir.path()));
+    reclaim_all(dir.path());
+    assert!(before.iter().all(|(path, _)| path.exists()));
+}
+
+#[test]
+fn size_of_a_log_with_one_large_entry_is_known() {
+    let dir = scratch().unwrap();
+    for is_new in [true, false] {
+        let store = RaftStore::open(&dir, options()).unwrap();
+        if is_new {
+            let group = store.group(1).unwrap();
+            group
+                .append(&[entries(1..500, 1), vec![entry(500, 1, vec![7; 3 << 20])]].concat())
+                .unwrap();
+            compact_keeping(&group, 1);
+        }
+        assert_eq!(
+            store.largest_groups(1).unwrap()[0].table_bytes >> 10,
+            3 << 10
+        );
+    }
+}
+
+/// No group opened again, although the store had all states in memory.
+#[test]
+fn running_store_replaces_a_damaged_table_of_the_states() {
+    for is_closed in [true, false] {
+        let dir = scratch().unwrap();
+        let store = RaftStore::open(&dir, options()).unwrap();
+        (0..9).for_each(|_| churn::step(&store).unwrap());
+        store
+            .group(2)
+            .unwrap()
+            .set_hard_state(&hard_state(7, 3, 0))
+            .unwrap();
+        seal(&store);
+        let table = tables_of(&store, STATE_COLUMN_FAMILY).remove(0);
+        flip(&table, 100);
+        assert!(store.scrub(&ScrubPosition::default(), u64::MAX).is_err());
+        churn::step(&store).unwrap();
+        if is_closed {
+            store.close().unwrap();
+        } else {
+            drop(store);
+        }
+        let store = RaftStore::open(&dir, options()).unwrap();
+        assert_eq!(store.damage().is_empty(), is_closed);
+        store.close().unwrap();
+        let store = RaftStore::open(&dir, options()).unwrap();
+        assert!(churn::is_intact(&store).unwrap() && store.damage().is_empty() && !table.exists());
+        assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
+    }
+}
+
+/// Returns the table that has the entries of group 100 alone.
+fn make_hundred_groups(dir: &Path) -> PathBuf {
+    let store = RaftStore::open(dir, options()).unwrap();
+    for id in 1..=100 {
+        store.group(id).unwrap().append(&entries(1..9, 1)).unwrap();
+        if id >= 99 {
+            seal(&store);
+        }
+    }
+    tables_of(&store, SEGMENT_FAMILY).remove(1)
+}
+
+#[test]
+fn damaged_segment_refuses_only_its_groups_and_ends_with_them() {
+    let dir = scratch().unwrap();
+    let table = make_hundred_groups(dir.path());
+    flip(&table, 100);
+    let store = RaftStore::open(&dir, options()).unwrap();
+    let error = store.group(100).unwrap_err();
+    assert!(
+        error.is_damage() && error.to_string().contains("of group 100"),
+        "{error}"
+    );
+    (1..100).for_each(|id| assert_eq!(store.group(id).unwrap().log_range(), 1..9));
+    store.destroy_group(100).unwrap();
+    until_blocking("the damage ends", || {
+        (!table.exists() && store.damage().is_empty()).then_some(())
+    });
+}
+
+#[test]
+fn lost_segment_is_reported_with_its_groups_and_indexes() {
+    let losses: [fn(&Path); 2] = [
+        |table| std::fs::remove_file(table).unwrap(),
+        |table| flip(table, -3),
+    ];
+    for lose in losses {
+        let dir = scratch().unwrap();
+        lose(&make_hundred_groups(dir.path()));
+        let error = RaftStore::open(&dir, options()).unwrap_err();
+        assert!(
+            error.is_damage() && error.to_string().contains("1..9 of group 100"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn damaged_record_of_the_map_is_refused() {
+    let dir = scratch().unwrap();
+    let table = make_hundred_groups(dir.path());
+    tamper(dir.path(), |db| {
+        let states = db.cf_handle(STATE_COLUMN_FAMILY).unwrap();
+        let other = db.get_cf(&states, keys::extent(99, 1)).unwrap().unwrap();
+        db.put_cf(&states, keys::extent(100, 1), other).unwrap();
+    });
+    let error = RaftStore::open(&dir, options()).unwrap_err();
+    assert!(
+        error.is_damage() && error.to_string().contains("/extent/100/1") && table.exists(),
+        "{error}"
+    );
+}
+
+#[test]
+fn damaged_live_entry_keeps_only_its_own_segment() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options()).unwrap();
+    for id in [1, 2] {
+        store.group(id).unwrap().append(&entries(1..9, 1)).unwrap();
+        append_mib(&store.group(3).unwrap(), 2);
+        seal(&store);
+    }
+    let tables = tables_of(&store, SEGMENT_FAMILY);
+    flip(&tables[0], 100);
+    // Only dead entries are damaged here.
+    flip(&tables[1], 1 << 20);
+    store.destroy_group(3).unwrap();
+    until_blocking("the other moves", || {
+        (!tables[1].exists() && !store.damage().is_empty()).then_some(())
+    });
+    assert!(tables[0].exists());
+    assert_eq!(
+        store.group(2).unwrap().read_entries(1..9, None).unwrap(),
+        entries(1..9, 1)
+    );
+    append_mib(&store.group(3).unwrap(), 1);
+}
+
+/// The memtable of the application grew to 96 MiB while its compactions lagged.
+#[test]
+fn writes_wait_for_compactions_within_a_memory_budget() {
+    let (dir, budget) = (scratch().unwrap(), MemoryBudget::new(MIB, 1 << 20));
+    let mut options = options()
+        .with_memtable_bytes(64 << 20)
+        .with_column_families(["rows"]);
+    options.memory = Some(budget.clone());
+    let store = RaftStore::open(&dir, options).unwrap();
+    let db = store.raw_database();
+    // Compactions begin only when a flush would wait for them.
+    db.set_options_cf(
+        &db.cf_handle("rows").unwrap(),
+        &[("level0_file_num_compaction_trigger", "19")],
+    )
+    .unwrap();
+    for number in 0..3_000u64 {
+        let (group, entries) = (
+            store.group(number % 16).unwrap(),
+            entries(number / 16 + 1..number / 16 + 2, 1),
+        );
+        group
+            .batch()
+            .entries(&entries)
+            .put("rows", number.to_le_bytes(), [7; 16 << 10])
+            .write()
+            .unwrap();
+        let used = budget.usage().memtable_bytes;
+        assert!(used <= 2 * MIB, "{used} bytes after {number} writes");
+    }
+}
+
+/// Each open of a group read a block of every table.
+#[cfg(target_os = "linux")]
+#[test]
+fn quick_open_of_many_groups_reads_little() {
+    let (dir, mut ids) = (scratch().unwrap(), Vec::from_iter(0..600));
+    let store = RaftStore::open(&dir, options().with_memtable_bytes(1 << 20)).unwrap();
+    for index in 1..=12 {
+        for group in ids.iter().map(|id| store.group(*id).unwrap()) {
+            let entries = [entry(index, 1, vec![7; 1 << 10])];
+            group
+                .batch()
+                .entries(&entries)
+                .applied_index(index.min(6))
+                .write()
+                .unwrap();
+        }
+    }
+    store.close().unwrap();
+    fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed()).shuffle(&mut ids);
+    let before = common::bytes_read();
+    let store = RaftStore::open(&dir, options().with_verify(VerifyOnOpen::Quick)).unwrap();
+    ids.iter()
+        .for_each(|id| assert_eq!(store.group(*id).unwrap().log_range(), 1..13));
+    let (read, size) = (
+        common::bytes_read() - before,
+        table_bytes(&database_dir(dir.path())),
+    );
+    assert!(read <= 3 * size, "{read} of {size} bytes");
+}
+
+/// The tombstones of all installations overlapped, and their fragments took memory that grew with the square of their
+/// number. A reader's snapshot keeps all fragments in the table.
+#[test]
+fn installations_between_compactions_leave_few_tombstones() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
+    let (group, mut readers) = (store.group(1).unwrap(), Vec::new());
+    for index in (1..=100).map(|round| round * 100) {
+        group.apply_snapshot(&snapshot(index, 1, &[1], "")).unwrap();
+        group.append(&entries(index + 1..index + 30, 1)).unwrap();
+        compact_keeping(&group, 10);
+        readers.push(store.database().pinned());
+    }
+    seal(&store);
+    let tables = store.raw_database().live_files().unwrap();
+    let of_log = tables
+        .iter()
+        .filter(|table| table.column_family_name != STATE_COLUMN_FAMILY);
+    let tombstones: u64 = of_log.map(|table| table.num_deletions).sum();
+    assert!((100..=200).contains(&tombstones), "{tombstones}");
+}
+
+#[test]
+fn entries_from_before_the_segments_return_their_space() {
+    use raft_rocks::rocksdb::{DB, Options};
+    let dir = scratch().unwrap();
+    common::copy_store(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-5"),
+        dir.path(),
+    );
+    // A caller's database gets no segments.
+    let families = ["default", STATE_COLUMN_FAMILY, "kv"].map(|name| {
+        let mut options = Options::default();
+        options.set_compression_type(raft_rocks::rocksdb::DBCompressionType::None);
+        (name, options)
+    });
+    let db =
+        DB::open_cf_with_opts(&Options::default(), database_dir(dir.path()), families).unwrap();
+    append_mib(
+        &RaftStore::with_db(db.into(), "default", options())
+            .unwrap()
+            .group(3)
+            .unwrap(),
+        8,
+    );
+    let store = RaftStore::open(&dir, options()).unwrap();
+    let group = store.group(3).unwrap();
+    assert_eq!(store.largest_groups(1).unwrap()[0].table_bytes / MIB, 8);
+    group.append(&entries(510..520, 2)).unwrap();
+    compact_keeping(&group, 20);
+    until_blocking("the space returns", || {
+        (table_bytes(&database_dir(dir.path())) < MIB).then_some(())
+    });
+    assert_eq!(
+        group.read_entries(500..520, None).unwrap()[10..],
+        entries(510..520, 2)
+    );
+    assert_eq!(tables_of(&store, SEGMENT_FAMILY).len(), 1);
+}
