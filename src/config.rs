@@ -159,8 +159,8 @@ pub struct StoreOptions {
 
     /// Size of the unacknowledged writes of all groups, in bytes, at which
     /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block.
-    /// Waiting writes get room in order, and a larger one when the earlier ones are acknowledged. A write waits again
-    /// if another thread then has its group locked, or has made it larger; the ninth time it keeps the group locked.
+    /// Waiting writes enter the queue in order, and a larger one when the earlier ones are acknowledged. A write counts
+    /// with its uncompressed size, and is checked only after its wait.
     /// Writes of [`submit_unbounded`](crate::Batch::submit_unbounded) take room from later writes, but never wait.
     /// Default: 64 MiB. Minimum: 64 KiB.
     pub write_queue_bytes: usize,

@@ -145,6 +145,41 @@ impl<'a> Write<'a> {
         }
     }
 
+    /// Returns the size of the encoded write without compression. It leaves out the few small records that depend on
+    /// the group's state, so that it is known before the group is locked.
+    #[inline]
+    pub(crate) fn estimated_len(&self) -> usize {
+        let of_run = |run: &Cow<'_, [Entry]>| -> usize {
+            run.iter()
+                .map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES)
+                .sum()
+        };
+        let of_rest = |rest: &Rest<'_>| {
+            let snapshots = rest
+                .install
+                .iter()
+                .chain(&rest.create)
+                .map(|snapshot| snapshot.record.data.len());
+            let metadata = rest
+                .metadata
+                .iter()
+                .map(|(name, value)| name.len() + value.as_ref().map_or(0, Vec::len));
+            let records = snapshots
+                .chain(metadata)
+                .map(|len| len + PUT_OVERHEAD_BYTES);
+            let application = rest.application.iter().map(ApplicationPut::len_max);
+            rest.runs
+                .iter()
+                .map(of_run)
+                .chain(records)
+                .chain(application)
+                .sum()
+        };
+        let changes_states = self.hard_state.is_some() || self.commit.is_some();
+        let states = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
+        of_run(&self.entries) + states + self.rest.as_deref().map_or(0, of_rest)
+    }
+
     /// Makes the write fail if `ready`, which has no entries, needs some.
     pub(crate) fn expect(&mut self, ready: &raft::Ready) {
         if let Some(expected) = Expectations::of(ready) {
@@ -254,8 +289,8 @@ pub(crate) struct Replacement {
 impl Staged {
     /// Returns the changes, unless there is nothing to commit.
     #[inline]
-    pub(crate) fn to_commit(&self) -> Option<&EncodedBatch> {
-        (!self.is_empty).then_some(&self.changes)
+    pub(crate) fn to_commit(&self) -> Option<Arc<EncodedBatch>> {
+        (!self.is_empty).then(|| Arc::clone(&self.changes))
     }
 
     /// Returns the last index after the write.
@@ -288,19 +323,12 @@ impl Staged {
 pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) -> Result<Staged> {
     let no_rest = Rest::default();
     let rest = write.rest.as_deref().unwrap_or(&no_rest);
-    let entries = write
-        .entries
-        .iter()
-        .chain(rest.runs.iter().flat_map(|run| &**run));
-    let bytes = entries.map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES);
-    let changes_states = write.hard_state.is_some() || write.commit.is_some();
-    let metas = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
-    let application: usize = rest.application.iter().map(ApplicationPut::len_max).sum();
+    let estimated_len = write.estimated_len();
     let mut draft = Draft {
         db,
         group,
         next: state.clone(),
-        changes: BatchEncoder::with_capacity(bytes.sum::<usize>() + metas + application),
+        changes: BatchEncoder::with_capacity(estimated_len),
         appended: SmallVec::new(),
         installed: false,
         kept_last: state.last_index(),
@@ -336,8 +364,8 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
         draft.put_metas(state)?;
     }
     let sync = sync_needed(state, &draft, must_sync);
-    if draft.has_compressed {
-        // The cache keeps the bytes, whose memory was reserved for uncompressed data.
+    if draft.has_compressed || draft.changes.position() > estimated_len {
+        // The queue and the cache keep the buffer, which was allocated for uncompressed data or has doubled.
         draft.changes.shrink_to_fit();
     }
     let effect = Replacement {

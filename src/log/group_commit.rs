@@ -206,47 +206,27 @@ impl GroupCommit {
         self.queue.stats()
     }
 
-    /// Writes `changes` atomically and waits until they are acknowledged, and durable if `sync`
-    /// requires it.
-    ///
-    /// # Errors
-    /// - [`Error::Rocks`]: the write or its sync failed. Whether the changes are on disk is
-    ///   unknown; the store is poisoned.
-    /// - [`Error::Poisoned`]: another write or sync failed. Nothing was written if it failed before
-    ///   this call; otherwise the outcome is unknown.
-    /// - [`Error::CalledFromCallback`]: nothing was written.
-    pub(crate) fn commit(&self, changes: Arc<EncodedBatch>, sync: Sync) -> Result<Committed> {
-        self.check_thread()?;
-        let durable = self.needs_sync(sync);
-        let ticket = self.queue.commit(request(Some(changes), durable))?;
-        Ok(Committed { ticket, durable })
-    }
-
     /// Waits until everything submitted so far is acknowledged, and durable if `sync` requires it.
     ///
     /// # Errors
-    /// As [`GroupCommit::commit`].
+    /// As [`GroupCommit::reserve`] and [`Reserved::commit`].
     pub(crate) fn barrier(&self, sync: Sync) -> Result<()> {
         self.check_thread()?;
-        let durable = self.needs_sync(sync);
-        self.queue.commit(request(None, durable)).map(|_| ())
+        barrier(&self.queue, self.needs_sync(sync))
     }
 
-    /// Reserves room for `changes` as [`Queue::reserve`] does; [`Reserved::submit`] then queues them.
+    /// Reserves capacity for changes of this size. This is the first step of every write, before it locks a group.
     ///
     /// # Errors
-    /// [`Error::Poisoned`]: nothing was or will be written.
-    pub(crate) fn reserve(
-        &self,
-        changes: Option<&EncodedBatch>,
-        submission: Submission,
-        before_wait: impl FnOnce(),
-    ) -> Result<Reserved<'_>> {
+    /// [`Error::Poisoned`], [`Error::CalledFromCallback`]: nothing was or will be written.
+    #[inline]
+    pub(crate) fn reserve(&self, bytes: usize, submission: Submission) -> Result<Reserved<'_>> {
+        self.check_thread()?;
         let size = Size {
-            bytes: queued_bytes(changes),
+            bytes: bytes + WRITE_OVERHEAD_BYTES,
             is_bounded: submission != Submission::Unbounded,
         };
-        self.queue.reserve(size, before_wait)?;
+        self.queue.reserve(size)?;
         Ok(Reserved {
             commits: self,
             size,
@@ -307,8 +287,37 @@ impl Drop for Reserved<'_> {
 }
 
 impl Reserved<'_> {
-    pub(crate) fn suffices_for(&self, changes: Option<&EncodedBatch>) -> bool {
-        queued_bytes(changes) <= self.size.bytes
+    #[inline]
+    fn into_request(
+        self,
+        changes: Option<Arc<EncodedBatch>>,
+        sync: Sync,
+    ) -> Request<DatabaseJournal> {
+        let reserved = ManuallyDrop::new(self);
+        Request {
+            changes,
+            size: reserved.size,
+            sync: reserved.commits.needs_sync(sync),
+            caller_writes: reserved.caller_writes,
+        }
+    }
+
+    /// Writes `changes` atomically and waits until they are acknowledged, and durable if `sync`
+    /// requires it. Without changes, it waits for the earlier writes.
+    ///
+    /// # Errors
+    /// - [`Error::Rocks`]: the write or its sync failed. Whether the changes are on disk is
+    ///   unknown; the store is poisoned.
+    /// - [`Error::Poisoned`]: another write or sync failed. Nothing was written if it failed before
+    ///   this call; otherwise the outcome is unknown.
+    pub(crate) fn commit(
+        self,
+        changes: Option<Arc<EncodedBatch>>,
+        sync: Sync,
+    ) -> Result<Committed> {
+        let (queue, durable) = (&self.commits.queue, self.commits.needs_sync(sync));
+        let ticket = queue.commit(self.into_request(changes, sync))?;
+        Ok(Committed { ticket, durable })
     }
 
     /// Submits the write and returns its ticket. `on_durable` gets the result, after the
@@ -328,14 +337,8 @@ impl Reserved<'_> {
                 log::error!("an on_durable callback panicked; its acknowledgement is lost");
             }
         });
-        let room = ManuallyDrop::new(self);
-        let request = Request {
-            changes,
-            size: room.size,
-            sync: room.commits.needs_sync(sync),
-            caller_writes: room.caller_writes,
-        };
-        room.commits.queue.enqueue(request, done)
+        let queue = &self.commits.queue;
+        queue.enqueue(self.into_request(changes, sync), done)
     }
 }
 
@@ -350,20 +353,20 @@ pub(crate) enum Submission {
     CallerWrites,
 }
 
-fn queued_bytes(changes: Option<&EncodedBatch>) -> usize {
-    changes.map_or(0, EncodedBatch::capacity) + WRITE_OVERHEAD_BYTES
-}
-
-fn request(changes: Option<Arc<EncodedBatch>>, sync: bool) -> Request<DatabaseJournal> {
-    let bytes = queued_bytes(changes.as_deref());
+fn barrier(queue: &Queue<DatabaseJournal>, sync: bool) -> Result<()> {
     // A barrier has no data, and a late sync would widen the loss of `FsyncPolicy::Interval`.
-    let is_bounded = changes.is_some();
-    Request {
-        changes,
-        size: Size { bytes, is_bounded },
+    let size = Size {
+        bytes: WRITE_OVERHEAD_BYTES,
+        is_bounded: false,
+    };
+    queue.reserve(size)?;
+    let request = Request {
+        changes: None,
+        size,
         sync,
         caller_writes: false,
-    }
+    };
+    queue.commit(request).map(drop)
 }
 
 fn is_current(thread: &Option<thread::JoinHandle<()>>) -> bool {
@@ -424,7 +427,7 @@ fn sync_every(
         // Release the lock first: `stop` must not wait for a sync.
         drop(stopped);
         let Some(queue) = queue.upgrade() else { return };
-        if queue.is_dirty() && queue.commit(request(None, true)).is_err() {
+        if queue.is_dirty() && barrier(&queue, true).is_err() {
             // The store is poisoned, and the next write returns the error.
             return;
         }
@@ -496,7 +499,7 @@ mod tests {
         request: Request<SteppedJournal>,
         done: OnDone<Infallible>,
     ) -> u64 {
-        queue.reserve(request.size, || ()).unwrap();
+        queue.reserve(request.size).unwrap();
         let accepted = queue.enqueue(request, done);
         accepted.map_err(|(never, _)| never).unwrap()
     }

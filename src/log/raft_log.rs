@@ -9,8 +9,9 @@
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
 //!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
 //!    the disk before it reaches `memory`.
-//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`,
-//!    and a write that has lost its room [`UNLOCKED_WAITS_MAX`] times.
+//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`.
+//! 5. Every write takes the same steps: it reserves queue capacity, locks its groups, is staged, enters the queue and is
+//!    published. No write waits for capacity with a locked group, so a full queue delays no unbounded submission.
 
 pub(crate) mod damage;
 pub(crate) mod multi_group;
@@ -41,10 +42,6 @@ use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
 use crate::rocks::db::Db;
-
-/// After this many waits in vain a write keeps its group locked. A Ready takes the lock at the wrong moment only by
-/// chance, but a loop of blocking writes does so every time.
-const UNLOCKED_WAITS_MAX: u32 = 8;
 
 /// The log and the states of one group.
 pub(crate) struct RaftLog {
@@ -325,19 +322,14 @@ impl RaftLog {
     ///
     /// # Errors
     /// A refused write changes nothing. For [`Error::Rocks`] and [`Error::Poisoned`], see
-    /// [`GroupCommit::commit`].
+    /// [`Reserved::commit`].
     pub(crate) fn write(&self, write: Write<'_>) -> Result<()> {
-        self.commits.check_thread()?;
-        let mut writer = self.writer.lock();
-        let staged = self.stage(&mut writer, &write)?;
-        write.keep_files();
-        if staged.is_empty {
-            // The write repeats the current state, which may be submitted but not durable yet.
-            return self.commits.barrier(staged.sync);
+        let (reserved, _writer, staged) = self.begin(write, Submission::Bounded)?;
+        // An empty write repeats the current state, which may be submitted but not durable yet.
+        let committed = reserved.commit(staged.to_commit(), staged.sync)?;
+        if !staged.is_empty {
+            self.publish_committed(staged, committed);
         }
-        let changes = Arc::clone(&staged.changes);
-        let committed = self.commits.commit(changes, staged.sync)?;
-        self.publish_committed(staged, committed);
         Ok(())
     }
 
@@ -412,36 +404,20 @@ impl RaftLog {
         Ok((ticket, outcome))
     }
 
-    /// Locks the group, stages a write and reserves room for it. The group is unlocked during a wait for room, so
-    /// the write is staged again after one.
-    #[inline]
-    fn stage_with_room(
+    /// Reserves queue capacity, locks the group and stages a write.
+    #[inline(always)]
+    fn begin(
         &self,
-        write: &Write<'_>,
+        write: Write<'_>,
         submission: Submission,
-    ) -> Result<(MutexGuard<'_, Keys>, Staged, Reserved<'_>)> {
-        let mut waits = 0;
-        loop {
-            let mut writer = self.writer.lock();
-            let staged = self.stage(&mut writer, write)?;
-            let mut writer = Some(writer);
-            let unlock = || drop(writer.take_if(|_| waits < UNLOCKED_WAITS_MAX));
-            let reserved = self
-                .commits
-                .reserve(staged.to_commit(), submission, unlock)?;
-            if let Some(writer) = writer {
-                return Ok((writer, staged, reserved));
-            }
-            drop(staged);
-            waits += 1;
-            // Another writer may hold the lock while it waits for this room.
-            if let Some(mut writer) = self.writer.try_lock() {
-                let staged = self.stage(&mut writer, write)?;
-                if reserved.suffices_for(staged.to_commit()) {
-                    return Ok((writer, staged, reserved));
-                }
-            }
-        }
+    ) -> Result<(Reserved<'_>, MutexGuard<'_, Keys>, Staged)> {
+        let reserved = self.commits.reserve(write.estimated_len(), submission)?;
+        let mut writer = self.writer.lock();
+        self.check_alive()?;
+        self.db.wal.check_poison()?;
+        let staged = self.stage_first(&mut writer, &write)?;
+        write.keep_files();
+        Ok((reserved, writer, staged))
     }
 
     /// Publishes one write in memory, queues it and returns its ticket.
@@ -451,10 +427,8 @@ impl RaftLog {
         submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<u64> {
-        self.commits.check_thread()?;
-        let (writer, staged, reserved) = self.stage_with_room(&write, submission)?;
-        write.keep_files();
-        let changes = (!staged.is_empty).then(|| Arc::clone(&staged.changes));
+        let (reserved, writer, staged) = self.begin(write, submission)?;
+        let changes = staged.to_commit();
 
         // Locked until the state is published: the acknowledgement may run at any time after
         // `submit`, and needs the new state.
@@ -498,14 +472,6 @@ impl RaftLog {
         if let Some(file) = self.publish(memory, staged, committed) {
             memory.pending.replaced.push_back((number, file));
         }
-    }
-
-    /// Validates and encodes a write, unless the group or the store refuses all writes.
-    #[inline]
-    fn stage(&self, keys: &mut Keys, write: &Write<'_>) -> Result<Staged> {
-        self.check_alive()?;
-        self.db.wal.check_poison()?;
-        self.stage_first(keys, write)
     }
 
     /// Validates and encodes a write that follows the state in memory.

@@ -286,8 +286,7 @@ impl<'a> Batch<'a> {
     /// store can fill the queue at any time.
     ///
     /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
-    /// for a [`StoreBatch`](crate::StoreBatch) with the group, and for a write of the group that has
-    /// [lost its room](crate::StoreOptions::write_queue_bytes) eight times.
+    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).

@@ -1,7 +1,6 @@
 //! The limit of the write queue: who waits for room, and what may happen meanwhile.
 
-use std::collections::VecDeque;
-use std::sync::{Barrier, mpsc};
+use std::sync::mpsc;
 use std::thread;
 
 use crate::common::{entries, entry, unsynced};
@@ -81,7 +80,13 @@ fn write_in_full_queue(
 /// Each of these writers locked its group while it waited for the disk, and so blocked the thread of raft.
 #[test]
 fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
-    let writers: [fn(&RaftMachineStorage) -> Result<()>; 8] = [
+    let writers: [fn(&RaftMachineStorage) -> Result<()>; 10] = [
+        |storage| storage.set_applied(2),
+        |storage| {
+            let mut batch = storage.store().batch();
+            batch.push(storage.batch().applied_index(2));
+            batch.submit(drop)
+        },
         |storage| storage.batch().put("data", "key", "value").write(),
         |storage| storage.batch().put("data", "", "").must_sync(true).write(),
         |storage| storage.batch().put_metadata("name", "value").write(),
@@ -149,14 +154,19 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open(dir.path(), small_queue()).unwrap();
     let refused = thread::scope(|scope| {
-        write_in_full_queue(
-            &store.group(1).unwrap(),
-            |storage| storage.batch().entries(&entries(4..5, 1)).submit(drop),
-            || {
-                scope.spawn(|| store.destroy_group(1).unwrap());
-                until_stalls(&store, 2);
-            },
-        )
+        let storage = store.group(1).unwrap();
+        storage.append(&entries(1..4, 1)).unwrap();
+        let release = hold_up(&storage);
+        let large = storage.batch().put("data", "large", vec![7; 100 << 10]);
+        large.submit(drop).unwrap();
+        scope.spawn(|| store.destroy_group(1).unwrap());
+        until_stalls(&store, 1);
+        // It is too large to enter the queue together with the destruction.
+        let append = [entry(4, 1, vec![7; 100 << 10])];
+        let writer = scope.spawn(move || storage.batch().entries(&append).submit(drop));
+        until_stalls(&store, 2);
+        drop(release);
+        writer.join().unwrap()
     });
     assert!(matches!(refused, Err(Error::GroupDestroyed { .. })));
     assert_eq!(store.backlog().bytes, 0);
@@ -236,9 +246,9 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
     assert_eq!(Vec::from_iter(acknowledged.iter().take(3)), [1, 100_000, 2]);
 }
 
-/// The waiting write needs the lock that these writers hold, and they wait for its room.
+/// If these writers locked the group before their wait, the first write could not use its capacity.
 #[test]
-fn waiting_write_yields_its_room_to_a_writer_that_locks_its_group() {
+fn waiting_writes_of_one_group_do_not_deadlock() {
     let writers: [fn(&RaftMachineStorage) -> Result<()>; 2] = [
         |storage| storage.append(&entries(1..2, 1)),
         |storage| {
@@ -271,45 +281,24 @@ fn waiting_write_yields_its_room_to_a_writer_that_locks_its_group() {
 }
 
 #[test]
-fn large_write_stops_yielding_to_the_writers_of_its_group() {
-    // No event shows that the last writer waits for the lock, so it may come too late to take it.
-    (0..20).for_each(|_| lock_the_group_during_nine_waits());
-}
-
-fn lock_the_group_during_nine_waits() {
+fn large_write_precedes_later_writers_of_its_group() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
-    let (store, started) = (storage.store(), &Barrier::new(2));
     thread::scope(|scope| {
-        // Its callback holds up the next write, so the queue is never empty for long.
-        let start_locking_write = || {
-            let (release, released) = mpsc::channel::<()>();
-            let mut batch = store.batch();
-            batch.push(storage.batch().put("data", "small", ""));
-            scope.spawn(move || {
-                started.wait();
-                batch
-                    .submit(move |_| released.recv().unwrap_or_default())
-                    .unwrap();
-            });
-            started.wait();
-            release
-        };
-        let mut held = VecDeque::from([hold_up(&storage), start_locking_write()]);
-        until_queued(store, 1);
-        let large = storage.batch().put("data", "large", vec![7; 100_000]);
-        let large = scope.spawn(|| large.submit(drop).unwrap());
-        until_stalls(store, 1);
-        for round in 1..=8 {
-            held.push_back(start_locking_write());
-            until_stalls(store, 2 * round);
-            held.pop_front();
-            until_stalls(store, 2 * round + 1);
-        }
-        held.push_back(start_locking_write());
-        held.pop_front();
-        until_blocking("room", || large.is_finished().then_some(()));
+        let _release = hold_up(&storage);
+        storage.batch().submit(drop).unwrap();
+        scope.spawn(|| {
+            storage
+                .batch()
+                .entries(&[entry(1, 1, vec![7; 100_000])])
+                .submit(drop)
+                .unwrap()
+        });
+        until_stalls(storage.store(), 1);
+        scope.spawn(|| storage.append(&entries(2..3, 1)).unwrap());
+        until_stalls(storage.store(), 2);
     });
+    assert_eq!(storage.store().commit_stats().stalls, 2);
 }
 
 fn until_queued(store: &RaftStore, writes: usize) {

@@ -256,22 +256,6 @@ fn run(scripts: &Scripts, fails_at: usize) {
     );
 }
 
-/// Locks a group and reserves room, as `RaftLog::stage_with_room` does in its first waits.
-fn lock_with_room<'a>(
-    queue: &Queue<Arc<Memory>>,
-    group: &'a sync::Mutex<()>,
-    size: Size,
-) -> Result<sync::MutexGuard<'a, ()>, Failure> {
-    loop {
-        let mut locked = Some(group.lock());
-        queue.reserve(size, || locked = None)?;
-        match locked.or_else(|| group.try_lock()) {
-            Some(locked) => return Ok(locked),
-            None => queue.release(size),
-        }
-    }
-}
-
 fn play(
     queue: &Queue<Arc<Memory>>,
     memory: &Arc<Memory>,
@@ -303,17 +287,17 @@ fn play(
     } else {
         &own
     };
+    // The order of `RaftLog::begin`.
+    if let Err(refused) = queue.reserve(size) {
+        return drop(answered(Err(refused)));
+    }
+    let locked = group.lock();
     match write.way {
         Way::Commit => {
-            let _locked = group.lock();
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
         Way::Submit | Way::Unbounded | Way::Release | Way::Attend => {
-            let _locked = match lock_with_room(queue, group, size) {
-                Ok(locked) => locked,
-                Err(refused) => return drop(answered(Err(refused))),
-            };
             let all = Arc::clone(answers);
             let (told, refused) = (answered.clone(), answered);
             let callback = move |result| {
@@ -330,7 +314,8 @@ fn play(
                 }
                 Err((refusal, _)) => drop(refused(Err(refusal))),
             }
-            if matches!(write.way, Way::Release) && queue.reserve(size, || ()).is_ok() {
+            drop(locked);
+            if matches!(write.way, Way::Release) && queue.reserve(size).is_ok() {
                 queue.release(size);
             }
         }

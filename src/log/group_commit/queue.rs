@@ -345,18 +345,18 @@ impl<J: Journal> Queue<J> {
         self.state.lock().sync_is_due
     }
 
-    /// Writes a request, waits until it is acknowledged and returns its ticket. Writes and syncs on
-    /// the calling thread if the queue is idle.
+    /// Writes a request with reserved capacity, waits until it is acknowledged and returns its ticket. Writes and syncs
+    /// on the calling thread if the queue is idle.
     pub(crate) fn commit(&self, request: Request<J>) -> Result<u64, J::Error>
     where
         J::Error: Send + 'static,
     {
         let mut state = self.state.lock();
-        self.check(&state)?;
-        if state.is_quiet() && state.queued.is_empty() {
+        if state.failed || (state.is_quiet() && state.queued.is_empty()) {
+            self.release_in(&mut state, request.size);
+            self.check(&state)?;
             return self.commit_inline(state, request);
         }
-        self.take_room(&mut state, request.size, || ())?;
         let completion = Arc::new(Completion::new());
         let completed = Arc::clone(&completion);
         let done = Box::new(move |result| completed.set(result));
@@ -365,17 +365,32 @@ impl<J: Journal> Queue<J> {
         completion.wait().map(|()| ticket)
     }
 
-    /// Reserves room for the [`Queue::enqueue`] or [`Queue::release`] that has to follow, without a wait for a lock in
-    /// between: its holder may need the room. `before_wait` may release locks, and must not use the queue.
-    pub(crate) fn reserve(&self, size: Size, before_wait: impl FnOnce()) -> Result<(), J::Error> {
+    /// Reserves capacity for the [`Queue::commit`], [`Queue::enqueue`] or [`Queue::release`] that has to follow. The
+    /// caller must hold no lock that another caller takes between these calls.
+    pub(crate) fn reserve(&self, size: Size) -> Result<(), J::Error> {
         let mut state = self.state.lock();
         self.check(&state)?;
-        self.take_room(&mut state, size, before_wait)
+        if !self.fits(&state, state.waiters.last_place(size)) {
+            state.stats.stalls += 1;
+            self.journal.stalled();
+            let place = state.waiters.add(size);
+            while !self.fits(&state, place) && !state.failed {
+                self.room.wait(&mut state);
+            }
+            state.waiters.remove(place);
+            self.check(&state)?;
+        }
+        state.backlog.bytes += size.bytes;
+        state.waiters.count_accepted(size);
+        Ok(())
     }
 
-    /// Returns reserved room that no request will use.
+    /// Returns reserved capacity that no request will use.
     pub(crate) fn release(&self, size: Size) {
-        let mut state = self.state.lock();
+        self.release_in(&mut self.state.lock(), size);
+    }
+
+    fn release_in(&self, state: &mut State<J>, size: Size) {
         state.return_room(size);
         self.journal.backlog_is(state.backlog);
         self.room.notify_all();
@@ -572,28 +587,6 @@ impl<J: Journal> Queue<J> {
 
     fn fits(&self, state: &State<J>, place: Place) -> bool {
         (state.waiters).admits(place, state.backlog.bytes, self.limits.bytes_max)
-    }
-
-    fn take_room(
-        &self,
-        state: &mut MutexGuard<'_, State<J>>,
-        size: Size,
-        before_wait: impl FnOnce(),
-    ) -> Result<(), J::Error> {
-        if !self.fits(state, state.waiters.last_place(size)) {
-            state.stats.stalls += 1;
-            self.journal.stalled();
-            before_wait();
-            let place = state.waiters.add(size);
-            while !self.fits(state, place) && !state.failed {
-                self.room.wait(state);
-            }
-            state.waiters.remove(place);
-            self.check(state)?;
-        }
-        state.backlog.bytes += size.bytes;
-        state.waiters.count_accepted(size);
-        Ok(())
     }
 
     /// Wakes the threads that have work, and no others: a wake-up costs more than a write.

@@ -22,7 +22,7 @@ pub(crate) struct Place {
 /// Invariants:
 /// 1. Later requests cannot starve a waiting one. Bounded requests leave room for it, and unbounded ones do not
 ///    count against it: they would also have been accepted after it.
-/// 2. A request waits for nothing but room while it is here: later ones may hold any lock.
+/// 2. A request holds no lock of a group while it is here: an earlier one may need it to use its capacity.
 /// 3. Only returned room lowers the bytes ahead of a request, so no other event has to wake it.
 #[derive(Default)]
 pub(crate) struct Waiters {

@@ -19,8 +19,11 @@ use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::extension::Keys;
 use crate::log::batch::{self, Staged, Sync, Write};
-use crate::log::group_commit::{GroupCommit, Submission};
+use crate::log::group_commit::{GroupCommit, Reserved, Submission};
 use crate::rocks::db::Db;
+
+/// The estimated size of the deletions that destroy a group.
+const DESTROY_BYTES: usize = 512;
 
 /// The change of one group.
 pub(crate) enum Part<'a> {
@@ -33,7 +36,7 @@ pub(crate) enum Part<'a> {
 
 /// A validated and encoded write of several groups, which are locked.
 pub(crate) struct MultiGroupWrite<'a> {
-    commits: &'a GroupCommit,
+    reserved: Reserved<'a>,
     snapshots: &'a Arc<SnapshotDir>,
     members: Vec<Member<'a>>,
     /// The parts that change a group, each with the number of its member.
@@ -58,7 +61,7 @@ fn rank(log: &RaftLog) -> (u64, usize) {
 }
 
 impl<'a> MultiGroupWrite<'a> {
-    /// Locks the groups, and validates and encodes all parts.
+    /// Reserves queue capacity, locks the groups, and validates and encodes all parts.
     ///
     /// # Errors
     /// [`Error::BatchRefused`], [`Error::Poisoned`]: nothing was changed, and the staged snapshot files of all
@@ -69,6 +72,11 @@ impl<'a> MultiGroupWrite<'a> {
         snapshots: &'a Arc<SnapshotDir>,
         parts: Vec<Part<'a>>,
     ) -> Result<Self> {
+        let sizes = parts.iter().map(|part| match part {
+            Part::Write(_, write) => write.estimated_len(),
+            Part::Destroy(..) => DESTROY_BYTES,
+        });
+        let reserved = commits.reserve(sizes.sum(), Submission::Bounded)?;
         let logs = parts.iter().filter_map(|part| match part {
             Part::Write(log, _) => Some(*log),
             Part::Destroy(_, log) => *log,
@@ -83,7 +91,7 @@ impl<'a> MultiGroupWrite<'a> {
             is_destroyed: false,
         };
         let mut write = MultiGroupWrite {
-            commits,
+            reserved,
             snapshots,
             members: logs.into_iter().map(lock).collect(),
             staged: Vec::with_capacity(parts.len()),
@@ -161,12 +169,10 @@ impl<'a> MultiGroupWrite<'a> {
     /// Commits the write, then publishes the new states in memory.
     ///
     /// # Errors
-    /// As [`GroupCommit::commit`].
+    /// As [`Reserved::commit`].
     pub(crate) fn write(self) -> Result<()> {
-        let Some(changes) = self.joined() else {
-            return self.commits.barrier(self.sync);
-        };
-        let committed = self.commits.commit(changes, self.sync)?;
+        let changes = self.joined();
+        let committed = self.reserved.commit(changes, self.sync)?;
         for (number, staged) in self.staged {
             if let Some(member) = self.members.get(number) {
                 member.log.publish_committed(staged, committed);
@@ -184,8 +190,7 @@ impl<'a> MultiGroupWrite<'a> {
     /// # Errors
     /// As there. `on_durable` is then dropped while the groups are locked.
     pub(crate) fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        let (commits, changes) = (self.commits, self.joined());
-        let reserved = commits.reserve(changes.as_deref(), Submission::Bounded, || ())?;
+        let (changes, reserved) = (self.joined(), self.reserved);
         let (members, destroyed) = (self.members, self.destroyed);
         let changed = self.staged.iter().filter_map(|(at, _)| members.get(*at));
         let changed: Vec<_> = changed.map(|of| Arc::clone(&of.log.shared)).collect();
