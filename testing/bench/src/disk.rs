@@ -199,6 +199,19 @@ pub fn bytes_used(dir: &Path) -> u64 {
         .sum()
 }
 
+/// Returns the allocated size of the deleted files of a directory that this process still has open.
+pub fn bytes_held(dir: &Path) -> u64 {
+    let dir = dir.canonicalize().unwrap_or_default();
+    let open = fs::read_dir("/proc/self/fd")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|link| link.path());
+    let own = open.filter(|link| link.read_link().is_ok_and(|file| file.starts_with(&dir)));
+    let deleted = own.flat_map(fs::metadata).filter(|file| file.nlink() == 0);
+    deleted.map(|file| file.blocks() * 512).sum()
+}
+
 /// Returns the bytes that this process has read, also from the page cache.
 pub fn bytes_read() -> Result<u64> {
     io_counter("rchar:")

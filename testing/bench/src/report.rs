@@ -117,18 +117,21 @@ impl Report {
 
 /// Compares raft-rocks with the best way to use each peer, by median time or by the scenario's value.
 fn summary(results: &[Outcome]) -> Vec<Ratios> {
-    const ROWS: [(&str, &str); 11] = [
+    const ROWS: [(&str, &str); 14] = [
         ("append_sync_1x256_g1", "synced append, 256 B"),
         ("append_sync_64x256_g1", "synced append, 64 x 256 B"),
         ("append_sync_1x256_g8", "synced appends of 8 groups"),
         ("append_sync_1x256_g32", "synced appends of 32 groups"),
         ("append_sync_1x256_g128", "synced appends of 128 groups"),
+        ("steady_first_writes", "first synced appends after an open"),
+        ("steady_p99", "p99 of appends at 25 MiB/s"),
         ("append_cpu_1x256", "append in RAM, 256 B"),
         ("append_cpu_64x256", "append in RAM, 64 x 256 B"),
         ("read_cold_1000x256", "read of 1,000 cold entries"),
         ("open_1m_256", "open with a million entries"),
         ("compact_1m", "call to compact a million entries"),
         ("write_amp_keep100k", "bytes written, 100,000 entries kept"),
+        ("steady_disk_use", "peak disk use, 1 GiB kept"),
     ];
     let row = |(scenario, label)| {
         let best = |is_system: fn(&str) -> bool| {

@@ -9,6 +9,7 @@ mod read;
 mod run;
 mod skewed;
 mod stall;
+mod steady;
 
 use std::fs;
 use std::path::Path;
@@ -87,6 +88,7 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
             Kind::Budget => bytes::budget(run, scenario),
             Kind::Written(keep) => bytes::written(run, scenario, keep),
             Kind::Stall => stall::stall(run, scenario),
+            Kind::Steady(load, figure, unit) => steady::steady(run, scenario, load, figure, unit),
         };
         result.with_context(|| format!("scenario {}", scenario.name))?;
     }

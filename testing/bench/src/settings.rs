@@ -57,6 +57,8 @@ pub struct Settings {
     /// Duration of the search for the longest append.
     #[serde(serialize_with = "seconds")]
     pub stall: Duration,
+    /// Runs per contender under each steady load.
+    pub steady_rounds: u32,
     /// Size of reused and preallocated files.
     pub file_bytes: u64,
 }
@@ -74,6 +76,7 @@ impl Settings {
         if let Some(rounds) = args.rounds {
             settings.rounds = rounds;
             settings.long_rounds = settings.long_rounds.min(rounds);
+            settings.steady_rounds = settings.steady_rounds.min(rounds);
         }
         settings
     }
@@ -101,6 +104,7 @@ impl Settings {
             budget_entries: 1_000_000,
             budget_bytes: 128 << 20,
             stall: Duration::from_secs(60),
+            steady_rounds: 5,
             file_bytes: 64 << 20,
         }
     }
@@ -120,6 +124,7 @@ impl Settings {
             budget_entries: 300_000,
             budget_bytes: 64 << 20,
             stall: Duration::from_secs(10),
+            steady_rounds: 1,
             ..Settings::full(args)
         }
     }
@@ -144,6 +149,7 @@ impl Settings {
             budget_entries: 2_000,
             budget_bytes: 512 << 10,
             stall: Duration::from_millis(50),
+            steady_rounds: 1,
             file_bytes: 1 << 20,
             ..Settings::full(args)
         }

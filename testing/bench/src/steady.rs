@@ -12,12 +12,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clap::{Args, Subcommand};
+use clap::{Args, Parser};
 use serde::{Deserialize, Serialize};
 
 use self::figures::Figures;
 use crate::contenders::System;
-use crate::harness::{idle, take_turns};
+use crate::harness::{idle, percentile, take_turns};
+use crate::settings::Settings;
 
 /// Arguments of `steady`.
 #[derive(Args)]
@@ -57,7 +58,7 @@ pub struct SteadyArgs {
     pause_ms: u64,
 }
 
-#[derive(Subcommand, Serialize, Deserialize)]
+#[derive(Parser, Serialize, Deserialize)]
 enum Load {
     /// Latency of synced appends at a fixed rate, through flushes and deletions
     Paced(sliding::Paced),
@@ -111,6 +112,42 @@ impl Entrant {
 
 /// Runs all contenders in turns, and prints a table.
 pub fn compare(args: &SteadyArgs) -> Result<()> {
+    print!("{}", figures::table(&measure(args)?));
+    Ok(())
+}
+
+/// Returns the median of one figure for each system, under the load of this name.
+pub fn medians(
+    settings: &Settings,
+    systems: &[System],
+    load: &str,
+    figure: &str,
+) -> Result<Vec<f64>> {
+    if systems.is_empty() {
+        return Ok(Vec::new());
+    }
+    let minimal = if load == "first-writes" {
+        "--appends=3"
+    } else {
+        "--live-mib=1"
+    };
+    let size = (settings.scale == "smoke").then_some(minimal);
+    let columns = measure(&SteadyArgs {
+        load: Load::try_parse_from(["steady", load].into_iter().chain(size))?,
+        dir: settings.dir.clone(),
+        system: systems.to_vec(),
+        other_build: Vec::new(),
+        runs: settings.steady_rounds,
+        pause_ms: settings.settle.as_millis().try_into()?,
+    })?;
+    Ok(columns
+        .iter()
+        .map(|(_, runs)| percentile(&figures::sorted(figure, runs), 50))
+        .collect())
+}
+
+/// Returns the name and the runs of each contender.
+fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
     let this = std::env::current_exe().context("finding this program")?;
     let first = *args.system.first().context("--system names no contender")?;
     let own = args
@@ -138,12 +175,10 @@ pub fn compare(args: &SteadyArgs) -> Result<()> {
             .push(figures.with_context(|| format!("running {}", entrant.name))?);
         Ok(())
     })?;
-    let columns: Vec<_> = entrants
+    Ok(entrants
         .into_iter()
         .map(|entrant| (entrant.name, entrant.runs))
-        .collect();
-    print!("{}", figures::table(&columns));
-    Ok(())
+        .collect())
 }
 
 /// Runs one contender once, and prints its figures as JSON.

@@ -39,7 +39,7 @@ const SUBMITTERS: [&str; 3] = ["raft-rocks", "raft-rocks-batch", "raft-engine-wr
 const IN_MEMORY: [&str; 2] = ["raft-rocks", "mem-storage"];
 
 /// The scenarios with their systems, and whether a machine may be unable to run them.
-const SCENARIOS: [(&str, &[&str], bool); 28] = [
+const SCENARIOS: [(&str, &[&str], bool); 31] = [
     ("append_sync_1x256_g1", &APPENDERS, false),
     ("append_sync_64x256_g1", &APPENDERS, false),
     ("append_sync_1x4096_g1", &APPENDERS, false),
@@ -68,6 +68,9 @@ const SCENARIOS: [(&str, &[&str], bool); 28] = [
     ("write_amp_keep10k", &STORES, true),
     ("write_amp_keep100k", &STORES, true),
     ("stall_max", &STORES, true),
+    ("steady_first_writes", &OPENERS, false),
+    ("steady_p99", &OPENERS, false),
+    ("steady_disk_use", &OPENERS, false),
 ];
 
 fn compare(dir: &Path, more: &[&str]) -> Output {

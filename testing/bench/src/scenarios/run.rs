@@ -47,6 +47,8 @@ pub enum Kind {
     /// A long log that is kept, with its number of groups and the size of its entries.
     Kept(u64, usize),
     Stall,
+    /// A load of `steady`, and the figure to report with its unit.
+    Steady(&'static str, &'static str, &'static str),
 }
 
 const fn scenario(name: &'static str, kind: Kind) -> Scenario {
@@ -54,7 +56,7 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 32] = [
+pub const SCENARIOS: [Scenario; 35] = [
     scenario("append_sync_1x256_g1", Kind::Append(Shape::new(1, 256, 1))),
     scenario(
         "append_sync_64x256_g1",
@@ -105,6 +107,15 @@ pub const SCENARIOS: [Scenario; 32] = [
     scenario("kept_256_g1", Kind::Kept(1, 256)),
     scenario("kept_256_g64", Kind::Kept(64, 256)),
     scenario("stall_max", Kind::Stall),
+    scenario(
+        "steady_first_writes",
+        Kind::Steady("first-writes", "p50, ms", "ms"),
+    ),
+    scenario("steady_p99", Kind::Steady("paced", "p99, ms", "ms")),
+    scenario(
+        "steady_disk_use",
+        Kind::Steady("sliding", "peak disk use / live", "x"),
+    ),
 ];
 
 impl Scenario {
@@ -127,7 +138,7 @@ impl Scenario {
                 System::RaftRocks | System::RaftRocksQuick | System::RaftEngine
             ),
             Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
-            Kind::Resident | Kind::CatchUp => {
+            Kind::Resident | Kind::CatchUp | Kind::Steady(..) => {
                 matches!(system, System::RaftRocks | System::RaftEngine)
             }
             Kind::Budget => matches!(system, System::RaftRocks | System::RaftRocksBudget),
@@ -146,6 +157,7 @@ impl Scenario {
             Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
             Kind::Open(..) | Kind::Compact => settings.long_rounds,
             Kind::Resident | Kind::Budget | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
+            Kind::Steady(..) => settings.steady_rounds,
         }
     }
 }

@@ -50,13 +50,19 @@ pub fn table(columns: &[(String, Vec<Figures>)]) -> String {
     text
 }
 
-fn cell(name: &str, runs: &[Figures]) -> String {
+/// Returns the values of one figure in ascending order.
+pub fn sorted(name: &str, runs: &[Figures]) -> Vec<f64> {
     let figures = runs
         .iter()
         .flat_map(|run| &run.0)
         .filter(|(other, _)| other == name);
     let mut values: Vec<f64> = figures.map(|(_, value)| *value).collect();
     values.sort_unstable_by(f64::total_cmp);
+    values
+}
+
+fn cell(name: &str, runs: &[Figures]) -> String {
+    let values = sorted(name, runs);
     let [low, median, high] = [0, 50, 100].map(|percent| percentile(&values, percent));
     let digits = [100.0, 10.0, 1.0]
         .iter()

@@ -165,7 +165,7 @@ impl Sliding {
         let (written, read) = (disk::bytes_passed_to_write()?, disk::bytes_read()?);
         let (cpu, start, mut peak) = (cpu_time()?, Instant::now(), 0);
         let measure = || {
-            peak = peak.max(disk::bytes_used(dir));
+            peak = peak.max(disk::bytes_held(dir) + disk::bytes_used(dir));
             Ok(())
         };
         let (appends, live) = thread::scope(|scope| {
