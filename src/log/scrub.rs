@@ -87,31 +87,8 @@ impl Scrubber {
         next_log: NextLog,
         rate: u64,
     ) -> Result<Self> {
-        // Without a valid file, the pass begins at the start.
-        let saved = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
-        let status = Arc::new(Mutex::new(ScrubStatus {
-            passes: 0,
-            failure: None,
-            damage: db.health.damage().pop().map(|damage| damage.cause),
-        }));
-        let worker = Worker {
-            findings: db.health.findings(),
-            db,
-            snapshots: snapshots.to_owned(),
-            next_log,
-            status: Arc::clone(&status),
-            position: Position::decode(&*saved).unwrap_or_default(),
-            check: None,
-            suspect: None,
-            has_failed: false,
-            horizon: None,
-            awaits_group_until: Some(Instant::now() + OPEN_TIMEOUT),
-            usual_pause: match rate {
-                0 => Duration::MAX,
-                _ => Duration::from_secs_f64(STEP_BYTES as f64 / rate as f64),
-            },
-            is_urgent: false,
-        };
+        let worker = Worker::new(db, snapshots, next_log, rate);
+        let status = Arc::clone(&worker.status);
         let (commands, received) = mpsc::channel();
         let thread = Some(spawn("raft-rocks-scrub", move || worker.run(&received))?);
         Ok(Scrubber {
@@ -220,6 +197,34 @@ struct Worker {
 }
 
 impl Worker {
+    fn new(db: Arc<Db>, snapshots: &Path, next_log: NextLog, rate: u64) -> Self {
+        // Without a valid file, the pass begins at the start.
+        let saved = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
+        let status = Arc::new(Mutex::new(ScrubStatus {
+            passes: 0,
+            failure: None,
+            damage: db.health.damage().pop().map(|damage| damage.cause),
+        }));
+        Worker {
+            findings: db.health.findings(),
+            db,
+            snapshots: snapshots.to_owned(),
+            next_log,
+            status,
+            position: Position::decode(&*saved).unwrap_or_default(),
+            check: None,
+            suspect: None,
+            has_failed: false,
+            horizon: None,
+            awaits_group_until: Some(Instant::now() + OPEN_TIMEOUT),
+            usual_pause: match rate {
+                0 => Duration::MAX,
+                _ => Duration::from_secs_f64(STEP_BYTES as f64 / rate as f64),
+            },
+            is_urgent: false,
+        }
+    }
+
     fn run(mut self, commands: &Receiver<Command>) {
         let (mut pause, mut saved_at) = (self.usual_pause, Instant::now());
         loop {
@@ -240,27 +245,32 @@ impl Worker {
                 // The records may differ from the state in memory now.
                 break;
             }
-            let before = bytes_read();
-            pause = match self.advance() {
-                Ok(()) if self.is_urgent => Duration::ZERO,
-                Ok(()) => {
-                    // Seeks, readahead and large entries make a step read more than its records.
-                    let steps = bytes_read().saturating_sub(before).max(STEP_BYTES) as f64
-                        / STEP_BYTES as f64;
-                    Duration::try_from_secs_f64(self.usual_pause.as_secs_f64() * steps)
-                        .unwrap_or(Duration::MAX)
-                }
-                Err(e) => {
-                    log::warn!("cannot check the store for damage: {e}");
-                    FAILURE_PAUSE
-                }
-            };
+            pause = self.step();
             if saved_at.elapsed() >= SAVE_INTERVAL {
                 saved_at = Instant::now();
                 self.save();
             }
         }
         self.save();
+    }
+
+    /// Reads one step, and returns the pause after it.
+    fn step(&mut self) -> Duration {
+        let before = bytes_read();
+        match self.advance() {
+            Ok(()) if self.is_urgent => Duration::ZERO,
+            Ok(()) => {
+                // Seeks, readahead and large entries make a step read more than its records.
+                let steps =
+                    bytes_read().saturating_sub(before).max(STEP_BYTES) as f64 / STEP_BYTES as f64;
+                Duration::try_from_secs_f64(self.usual_pause.as_secs_f64() * steps)
+                    .unwrap_or(Duration::MAX)
+            }
+            Err(e) => {
+                log::warn!("cannot check the store for damage: {e}");
+                FAILURE_PAUSE
+            }
+        }
     }
 
     fn is_confirmed(&self) -> bool {
@@ -415,5 +425,43 @@ impl Worker {
         if let Err(e) = fs::write(&path, self.position.encode_to_vec()) {
             log::warn!("{}", Error::io("write", &path, e));
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::config::StoreOptions;
+    use crate::format::write_batch::BatchEncoder;
+
+    #[test]
+    fn pauses_cover_all_bytes_that_a_pass_reads() {
+        const RATE: u64 = 1 << 20;
+        let dir = raft_rocks_testkit::scratch().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+        for table in 0..40 {
+            let (mut changes, record) = (BatchEncoder::default(), vec![7; 1 << (10 + table % 11)]);
+            for group in 0..2 {
+                db.tables
+                    .put_entries(&mut changes, group, table + 1, std::iter::once(&*record))
+                    .unwrap();
+            }
+            db.write(&[changes.finish()]).unwrap();
+            db.wal.seal().unwrap();
+        }
+        let mut worker = Worker::new(Arc::new(db), dir.path(), Box::new(|_| None), RATE);
+        let (before, mut pauses) = (bytes_read(), Duration::ZERO);
+        while worker.position.group.is_none() {
+            pauses += worker.step();
+        }
+        let (read, allowed) = (
+            bytes_read() - before,
+            (pauses.as_secs_f64() * RATE as f64) as u64,
+        );
+        // The reads of the counter itself are counted too.
+        assert!(
+            (12 << 20..allowed + (64 << 10)).contains(&read),
+            "{read} bytes in {pauses:?}"
+        );
     }
 }

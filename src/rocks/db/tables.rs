@@ -151,7 +151,7 @@ impl Tables {
     }
 
     /// Adds encoded entries from index `first` on to `changes`.
-    pub(super) fn put_entries<'a>(
+    pub(crate) fn put_entries<'a>(
         &self,
         changes: &mut BatchEncoder,
         group: u64,
