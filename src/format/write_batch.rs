@@ -426,30 +426,51 @@ impl<'a> Joined<'a> {
     }
 }
 
-/// Returns false if `batch` is valid and does not change `key` in the default column family. It knows only the records
-/// that a store writes (`ValueType` in `db/dbformat.h`).
-pub(crate) fn may_change(batch: &[u8], key: &[u8]) -> bool {
-    let is_unchanged = || {
+/// The effect of batches on one key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum KeyChange {
+    #[default]
+    None,
+    /// The last value that was put.
+    Put(Vec<u8>),
+    /// A deletion, an invalid batch, or a record that no store writes. Later batches do not change this result.
+    Other,
+}
+
+impl KeyChange {
+    /// Returns the effect of this change and a later one.
+    pub(crate) fn then(self, later: KeyChange) -> KeyChange {
+        match (self, later) {
+            (earlier @ KeyChange::Other, _) | (earlier, KeyChange::None) => earlier,
+            (_, later) => later,
+        }
+    }
+}
+
+/// Returns the effect of `batch` on `key` in the default column family (`ValueType` in `db/dbformat.h`).
+pub(crate) fn change_of(batch: &[u8], key: &[u8]) -> KeyChange {
+    let decode = || {
+        let mut change = KeyChange::None;
         let (header, mut rest) = batch.split_first_chunk::<HEADER_LEN>()?;
         for _ in 0..count_of(header) {
             let tag = *rest.split_off_first()?;
             let has_family = matches!(tag, 0x4 | 0x5 | 0xe);
             let is_default = !has_family || take_varint(&mut rest)? == 0;
             let first = take_field(&mut rest)?;
-            let changes = match tag {
+            let (changes, value) = match tag {
                 // A deletion, a put and a range deletion, each without and with a family.
-                0x0 | 0x4 => first == key,
-                0x1 | 0x5 => take_field(&mut rest).map(|_| first == key)?,
-                0xf | 0xe => (first..take_field(&mut rest)?).contains(&key),
+                0x0 | 0x4 => (first == key, None),
+                0x1 | 0x5 => (first == key, Some(take_field(&mut rest)?)),
+                0xf | 0xe => ((first..take_field(&mut rest)?).contains(&key), None),
                 _ => return None,
             };
             if changes && is_default {
-                return None;
+                change = KeyChange::Put(value?.to_vec());
             }
         }
-        rest.is_empty().then_some(())
+        rest.is_empty().then_some(change)
     };
-    is_unchanged().is_none()
+    decode().unwrap_or(KeyChange::Other)
 }
 
 #[inline]

@@ -11,6 +11,7 @@ use crate::files::sync_marker::{self, slot};
 use crate::files::wal_dir;
 use crate::format::keys;
 use crate::format::record::StoreFormat;
+use crate::format::write_batch::KeyChange;
 use crate::rocks::live_logs::{self, Log, Recoverable};
 use crate::rocks::options::{database_error, database_options, open_read_only, rocks_options};
 use crate::rocks::version_edit::ManifestState;
@@ -135,11 +136,20 @@ impl<'a> Check<'a> {
         else {
             return Ok(None);
         };
-        if sequences.end <= manifest.last_sequence || needed().any(Log::may_change_format) {
+        if sequences.end <= manifest.last_sequence {
             return Ok(None);
         }
-        check_synced(sequences.end - 1, self.synced(&tables)?)?;
-        self.check_format(&tables)?;
+        let changes = needed().map(|log| log.prefix().format_change.clone());
+        match changes.fold(KeyChange::None, KeyChange::then) {
+            KeyChange::None => {
+                check_synced(sequences.end - 1, self.synced(&tables)?)?;
+                self.check_format(&tables)?;
+            }
+            KeyChange::Put(format) => {
+                check_synced(sequences.end - 1, self.synced_with(Some(format))?)?
+            }
+            KeyChange::Other => return Ok(None),
+        }
         needed().try_for_each(Log::cut_tail)?;
         Ok(Some(sequences.end - 1))
     }
@@ -161,6 +171,11 @@ impl<'a> Check<'a> {
         let format = rocks
             .get(keys::FORMAT)
             .map_err(database_error(RocksOp::Read, self.path))?;
+        self.synced_with(format)
+    }
+
+    /// Returns the result of [`Check::synced`] for a database with this format record.
+    fn synced_with(&self, format: Option<Vec<u8>>) -> Result<Option<u64>> {
         let format = format
             .map(|bytes| format_record::decode(&bytes))
             .transpose()?;

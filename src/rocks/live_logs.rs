@@ -92,11 +92,6 @@ impl Log {
         self.len > self.prefix().end
     }
 
-    /// Returns whether only RocksDB can tell the format record after this log.
-    pub(crate) fn may_change_format(&self) -> bool {
-        self.prefix().may_change_format
-    }
-
     /// Returns whether the log never held a batch.
     pub(crate) fn is_blank(&self) -> bool {
         matches!(&self.scanned, Ok(prefix) if prefix.sequences.is_none())

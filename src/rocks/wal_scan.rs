@@ -28,7 +28,8 @@
 
 use std::ops::Range;
 
-use crate::format::{keys, write_batch};
+use crate::format::keys;
+use crate::format::write_batch::{self, KeyChange};
 
 pub(crate) const BLOCK_LEN: usize = 32 << 10;
 const HEADER_LEN: usize = 7;
@@ -118,8 +119,8 @@ pub(crate) struct ValidPrefix {
     pub sequences: Option<Range<u64>>,
     /// The offset at which the last batch ends. A log that is cut off here is valid.
     pub end: usize,
-    /// Whether a batch changes the format record, or has records that no store writes.
-    pub may_change_format: bool,
+    /// The effect of the batches on the format record.
+    pub format_change: KeyChange,
 }
 
 const SEQUENCE_GAP: &str = "a gap in the sequence numbers";
@@ -338,7 +339,8 @@ impl Batches {
             Some(_) => return Err(SEQUENCE_GAP),
             None => self.prefix.sequences = Some(sequence..end),
         }
-        self.prefix.may_change_format |= write_batch::may_change(batch, keys::FORMAT);
+        let earlier = std::mem::take(&mut self.prefix.format_change);
+        self.prefix.format_change = earlier.then(write_batch::change_of(batch, keys::FORMAT));
         Ok(())
     }
 }

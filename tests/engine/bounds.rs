@@ -286,14 +286,19 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
 #[test]
 fn open_after_a_crash_reads_the_log_twice() {
     let dir = scratch().unwrap();
-    RaftStore::open(&dir, unsynced()).unwrap().close().unwrap();
+    // The first log also has the format record.
+    (0..2).for_each(|_| crash_and_count_reads(dir.path()));
+}
+
+#[cfg(target_os = "linux")]
+fn crash_and_count_reads(dir: &std::path::Path) {
     let options = unsynced().with_memtable_bytes(64 << 20);
-    let storage = RaftMachineStorage::open(&dir, options.clone()).unwrap();
+    let storage = RaftMachineStorage::open(dir, options.clone()).unwrap();
     append_mib(&storage, 8);
     let log = storage.log_range();
     crate::common::stop_without_flush(storage);
     let before = crate::common::bytes_read();
-    let store = RaftStore::open(&dir, options).unwrap();
+    let store = RaftStore::open(dir, options).unwrap();
     let mib = (crate::common::bytes_read() - before) >> 20;
     assert!((16..20).contains(&mib), "{mib} MiB were read");
     assert_eq!(store.group(0).unwrap().log_range(), log);

@@ -16,7 +16,7 @@ use crate::error::{Error, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
-use crate::format::write_batch::{self, BatchEncoder};
+use crate::format::write_batch::{self, BatchEncoder, KeyChange};
 use crate::rocks::options::NEW_TABLES_MAX;
 use crate::rocks::segments::map::Span;
 
@@ -109,7 +109,7 @@ fn changes_of_a_key_are_found_in_batches_of_rocksdb() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
     let other = db.families.handle(STATE_COLUMN_FAMILY).unwrap();
-    let may_change = |add: &dyn Fn(&mut WriteBatch)| {
+    let change_of = |add: &dyn Fn(&mut WriteBatch)| {
         let mut batch = WriteBatch::default();
         batch.put("a", [b'k'; 300]);
         batch.delete("l");
@@ -118,17 +118,27 @@ fn changes_of_a_key_are_found_in_batches_of_rocksdb() {
         batch.delete_cf(&other, "k");
         batch.delete_range_cf(&other, "a", "z");
         add(&mut batch);
-        assert!(write_batch::may_change(
-            &batch.data()[..batch.size_in_bytes() - 1],
-            b"k"
-        ));
-        write_batch::may_change(batch.data(), b"k")
+        let cut = &batch.data()[..batch.size_in_bytes() - 1];
+        assert_eq!(write_batch::change_of(cut, b"k"), KeyChange::Other);
+        write_batch::change_of(batch.data(), b"k")
     };
-    assert!(!may_change(&|_| {}));
-    assert!(may_change(&|batch| batch.put("k", "")));
-    assert!(may_change(&|batch| batch.delete("k")));
-    assert!(may_change(&|batch| batch.delete_range("k", "l")));
-    assert!(may_change(&|batch| batch.merge("unknown", "")));
+    let put = |value: &str| KeyChange::Put(value.into());
+    assert_eq!(change_of(&|_| {}), KeyChange::None);
+    assert_eq!(change_of(&|batch| batch.put("k", "v")), put("v"));
+    assert_eq!(change_of(&|batch| batch.delete("k")), KeyChange::Other);
+    assert_eq!(
+        change_of(&|batch| batch.delete_range("k", "l")),
+        KeyChange::Other
+    );
+    assert_eq!(
+        change_of(&|batch| batch.merge("unknown", "")),
+        KeyChange::Other
+    );
+    assert_eq!(
+        put("old").then(put("new")).then(KeyChange::None),
+        put("new")
+    );
+    assert_eq!(KeyChange::Other.then(put("new")), KeyChange::Other);
 }
 
 #[test]

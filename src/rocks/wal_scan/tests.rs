@@ -103,7 +103,7 @@ fn check_returns_sequence_numbers_and_end() {
         let whole = ValidPrefix {
             sequences: Some(12_000..log.sequence),
             end: log.bytes.len(),
-            may_change_format: true,
+            format_change: KeyChange::Other,
         };
         assert_eq!(check(&log.bytes, NUMBER), Ok(whole));
         assert_eq!(
@@ -199,7 +199,7 @@ fn check_refuses_zeros_before_valid_record() {
             prefix: ValidPrefix {
                 sequences: Some(12_000..log.sequence - 6),
                 end: at,
-                may_change_format: true,
+                format_change: KeyChange::Other,
             },
         };
         assert_eq!(check(&damaged, NUMBER), Err(damage));
