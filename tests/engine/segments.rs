@@ -199,6 +199,38 @@ fn store_of_many_idle_groups_is_not_rewritten() {
 }
 
 #[test]
+fn size_of_a_compacted_log_with_mixed_entries_is_known() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::open(&dir, options()).unwrap();
+    for (id, per_write) in [(0, 1), (1, 1), (2, 1000)] {
+        // The number and the size of the compacted entries, and of the kept ones.
+        for (dead, kept) in [
+            ((1, 900_000), (10, 100)),
+            ((20, 100), (1, 900_000)),
+            ((200, 4000), (500, 10)),
+        ] {
+            let group = store.group(id).unwrap();
+            let sizes = [dead, kept]
+                .into_iter()
+                .flat_map(|(count, size)| vec![size; count]);
+            let log: Vec<_> = (1..)
+                .zip(sizes)
+                .map(|(index, size)| entry(index, 1, vec![7; size]))
+                .collect();
+            log.chunks(per_write)
+                .for_each(|write| group.append(write).unwrap());
+            compact_keeping(&group, kept.0 as u64);
+            let found = store.largest_groups(1).unwrap()[0].table_bytes;
+            assert!(
+                found.abs_diff((kept.0 * kept.1) as u64) < 100_000,
+                "{found} bytes for {kept:?}"
+            );
+            store.destroy_group(id).unwrap();
+        }
+    }
+}
+
+#[test]
 fn size_of_a_log_with_one_large_entry_is_known() {
     let dir = scratch().unwrap();
     for is_new in [true, false] {

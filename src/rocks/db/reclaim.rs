@@ -169,8 +169,19 @@ impl Db {
             }
             let extents = segments.map.lock().live_in(&table.span);
             let mut extents = extents.into_iter().peekable();
+            let mut written = 0;
             while extents.peek().is_some() {
-                self.write_moved(&self.read_moved(&mut extents)?)?;
+                if written > live + EXTENT_BYTES_MAX && self.space.is_nearly_full() {
+                    // The entries are larger than the mean of their extents, and the space may not suffice.
+                    return Ok(());
+                }
+                let step = self.read_moved(&mut extents)?;
+                written += step
+                    .iter()
+                    .flat_map(|moved| &moved.records)
+                    .map(Vec::len)
+                    .sum::<usize>() as u64;
+                self.write_moved(&step)?;
                 self.wal.sync()?;
             }
             self.space.compactions.moves.fetch_add(1, Ordering::Relaxed);
@@ -192,7 +203,7 @@ impl Db {
             && let Some((group, extent)) = extents.next()
         {
             let records = read_extent(&self.tables, group, &extent)?;
-            bytes += extent.bytes;
+            bytes += records.iter().map(Vec::len).sum::<usize>() as u64;
             step.push(Moved {
                 group,
                 extent,

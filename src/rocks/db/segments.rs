@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::format::write_batch::{EncodedBatch, EntryChange, EntryOp, Joined, PutKey, PutTag};
 use crate::format::{keys, record};
 use crate::rocks::segments::map::{
-    ENTRY_OVERHEAD_BYTES, EXTENT_BYTES_MAX, Edit, Extent, SegmentMap, Span, UNSEGMENTED,
+    ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span, UNSEGMENTED,
 };
 
 /// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a memtable again after
@@ -127,10 +127,11 @@ impl Segments {
                             bytes: 0,
                             is_open,
                         };
+                        let mut drift = 0;
                         Joined::for_each_put(puts, key_end, |key, len| {
                             keys::set_segment(key, group, segment);
                             let bytes = len as u64 + ENTRY_OVERHEAD_BYTES;
-                            if extent.bytes > 0 && extent.bytes + bytes > EXTENT_BYTES_MAX {
+                            if extent.bytes > 0 && !extent.can_take(1, bytes, &mut drift) {
                                 map.insert(
                                     group,
                                     Extent {
@@ -139,7 +140,7 @@ impl Segments {
                                     },
                                     &mut edits,
                                 );
-                                (extent.first, extent.bytes) = (extent.end, 0);
+                                (extent.first, extent.bytes, drift) = (extent.end, 0, 0);
                             }
                             (extent.end, extent.bytes) = (extent.end + 1, extent.bytes + bytes);
                         });

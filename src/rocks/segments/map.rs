@@ -10,8 +10,11 @@ use crate::rocks::group_map::GroupMap;
 /// `with_db` has appended. They are deleted and compacted like any record.
 pub(crate) const UNSEGMENTED: u64 = 0;
 
-/// The size of an extent with several entries at most. It bounds a step of a move, and the error of [`Extent::part`].
+/// The size of an extent with several entries at most. It bounds a step of a move.
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
+
+/// The drift that an extent may have in addition to a sixteenth of its size; see [`Extent::can_take`].
+const DRIFT_BYTES_MAX: u64 = 4 << 10;
 
 /// The bytes that an entry takes in a table besides its record: lengths, the end of its key, a sequence number.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 16;
@@ -66,6 +69,18 @@ impl Extent {
         self.end - self.first
     }
 
+    /// Returns whether `len` more entries of this size in all belong to the extent, and adds to its `drift`.
+    ///
+    /// The size of a part follows from the mean size of an entry. The drift is the sum of the differences between each
+    /// addition and the mean at its time, and a part is wrong by at most twice the largest drift.
+    #[inline]
+    pub(crate) fn can_take(&self, len: u64, bytes: u64, drift: &mut i64) -> bool {
+        let expected = (self.bytes.saturating_mul(len) / self.len()).min(u32::MAX.into());
+        *drift += bytes as i64 - expected as i64;
+        self.bytes + bytes <= EXTENT_BYTES_MAX
+            && drift.unsigned_abs() <= DRIFT_BYTES_MAX + self.bytes / 16
+    }
+
     /// Returns an extent of other indexes, whose entries have the same mean size.
     pub(crate) fn resized(&self, indexes: Range<u64>) -> Extent {
         let bytes = u128::from(self.bytes) * u128::from(indexes.end - indexes.start)
@@ -115,6 +130,8 @@ struct Log {
     extents: Vec<Extent>,
     /// The mean size of an entry in the record of the open extent, from which a restart computes its size.
     recorded_entry_bytes: u64,
+    /// The drift of the extent that was added last.
+    drift: i64,
 }
 
 /// The places of all live entries. The map alone decides what is live: an older segment keeps replaced and compacted
@@ -199,11 +216,12 @@ impl SegmentMap {
         }
         new.is_open &= at == log.extents.len() && (group != 0 || new.end >= self.zero_dead_end);
         let previous = at.checked_sub(1).and_then(|at| log.extents.get_mut(at));
+        let continues = previous.as_ref().is_some_and(|previous| {
+            (previous.end, previous.segment) == (new.first, new.segment)
+                && previous.can_take(new.len(), new.bytes, &mut log.drift)
+        });
         let recorded = match previous {
-            Some(previous)
-                if (previous.end, previous.segment) == (new.first, new.segment)
-                    && previous.bytes + new.bytes <= EXTENT_BYTES_MAX =>
-            {
+            Some(previous) if continues => {
                 let was_open = std::mem::replace(&mut previous.is_open, new.is_open);
                 (previous.end, previous.bytes) = (new.end, previous.bytes + new.bytes);
                 self.live.add(group, new.segment, new.bytes);
@@ -218,6 +236,7 @@ impl SegmentMap {
             previous => {
                 close(previous, edits);
                 log.extents.insert(at, new);
+                log.drift = 0;
                 self.live.add_extent(group, &new);
                 new
             }
@@ -372,8 +391,10 @@ mod tests {
         let (mut map, mut edits) = (SegmentMap::default(), Vec::new());
         (1..100).for_each(|index| map.insert(1, appended(index..index + 1, 1, 100), &mut edits));
         assert_eq!(edits.len(), 1);
-        map.insert(1, appended(100..101, 1, 10_000), &mut edits);
+        map.insert(1, appended(100..101, 1, 4_000), &mut edits);
         assert_eq!(edits.len(), 2);
+        map.insert(1, appended(101..102, 1, 10_000), &mut edits);
+        assert_eq!((edits.len(), map.extents(1).len()), (4, 2));
     }
 
     #[test]
