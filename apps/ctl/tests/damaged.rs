@@ -284,6 +284,32 @@ fn undo_copy_restores_original_store() {
 }
 
 #[test]
+fn doctor_names_the_entries_of_a_lost_segment() {
+    let damages: [fn(&Path); 2] = [
+        |table| std::fs::remove_file(table).unwrap(),
+        |table| std::fs::write(table, "short").unwrap(),
+    ];
+    for (group, damage) in [0, 7]
+        .into_iter()
+        .flat_map(|group| damages.map(|damage| (group, damage)))
+    {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(dir.path()).group(group).unwrap();
+        storage.append(&common::entries_of(1..21, 1, 1000)).unwrap();
+        storage.close().unwrap();
+        damage(&common::largest_table(dir.path()));
+        let output = on(dir.path(), &["doctor"]);
+        assert_eq!(output.code, 3, "{output}");
+        assert!(
+            output.stdout.contains(&format!("group {group}"))
+                && output.stdout.contains("20 entries up to 20"),
+            "{output}"
+        );
+        assert!(!output.stdout.contains("--from"), "{output}");
+    }
+}
+
+#[test]
 fn verify_finds_damage_in_every_table_block() {
     let dir = tempfile::tempdir().unwrap();
     let sound = dir.path().join("sound");

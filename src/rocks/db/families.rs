@@ -195,6 +195,15 @@ impl Families {
         !tables.is_sorted_by(|a, b| a.end_key < b.start_key)
     }
 
+    /// Returns whether the file of a table of this family is missing.
+    pub(super) fn lacks_table(&self, family: &str) -> bool {
+        let is_missing = |table: &LiveFile| matches!(self.path_of(table).try_exists(), Ok(false));
+        self.tables()
+            .iter()
+            .flatten()
+            .any(|table| table.column_family_name == family && is_missing(table))
+    }
+
     pub(super) fn path_of(&self, table: &LiveFile) -> PathBuf {
         self.path().join(table.name.trim_start_matches('/'))
     }

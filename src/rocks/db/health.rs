@@ -14,7 +14,7 @@ use super::suspensions::{Suspension, Suspensions};
 use crate::config::{
     DamageCallback, DamageReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
 };
-use crate::error::{Error, Result, RocksOp};
+use crate::error::{CorruptionKind, Error, Result, RocksOp};
 
 /// A column family with a damaged table; see [`RaftStore::damage`](crate::RaftStore::damage).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,6 +89,11 @@ impl Health {
     /// Converts the error of a read; damage suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
+        // Only tools open a database that lacks a table, and RocksDB then reports an I/O error for its keys.
+        if self.is_for_tools() && self.families.lacks_table(family) {
+            let key = self.families.path().display().to_string();
+            return Error::corruption(CorruptionKind::Database, key, "all tables", cause);
+        }
         let error = self.families.failed(RocksOp::Read)(error);
         if error.is_damage() {
             self.found_damage(None, self.suspend(family, cause).then_some(&error));

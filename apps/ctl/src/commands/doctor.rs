@@ -82,7 +82,10 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
         _ if diagnosis.opens => vec![REPLACE, BACKUP],
         _ => {
             let findings = diagnosis.findings.iter();
-            let mut choices: Vec<_> = findings.filter_map(|f| remedy(f.code)).take(1).collect();
+            // No copy of entries or snapshots helps while RocksDB refuses the database.
+            let can_help = findings.clone().all(|f| f.code != Code::DatabaseDamaged);
+            let mut choices =
+                Vec::from_iter(findings.filter(|_| can_help).find_map(|f| remedy(f.code)));
             choices.extend([REPLACE, BACKUP]);
             if diagnosis.plan.obstacles.is_empty() {
                 choices.push(ACCEPT);
