@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
+use crate::files::incremental::Deletion;
 use crate::rocks::db::Db;
 use crate::rocks::db::reclaim::EntryTable;
 use crate::rocks::db::space::Rewrite;
@@ -168,6 +169,7 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         let db = Arc::clone(&self.db);
+        db.old_logs.lock().drain(..).for_each(Deletion::finish);
         loop {
             let events = db.space.compactions.take_events(self.pause, TICK);
             if db.wal.check_poison().is_err() {

@@ -92,7 +92,7 @@ impl<'a> Check<'a> {
     pub(super) fn run(&self) -> Result<Option<u64>> {
         let manifest = manifest::state(self.path)?;
         let flushed = manifest.settled_sequence;
-        let mut logs = live_logs::scan(&self.logs)?;
+        let mut logs = live_logs::scan(&self.logs, manifest.min_log)?;
         if let Some(last) = self.check_without_replay(&logs, &manifest)? {
             return Ok(Some(last));
         }
@@ -100,7 +100,7 @@ impl<'a> Check<'a> {
             if let Some(last) = self.cut_tails(&logs, flushed)? {
                 return Ok(Some(last));
             }
-            logs = live_logs::scan(&self.logs)?;
+            logs = live_logs::scan(&self.logs, manifest.min_log)?;
         }
         let rocks = self.open_read_only(&self.rocks_options())?;
         let synced = self.synced(&rocks)?;

@@ -234,7 +234,7 @@ impl Database {
     fn read(path: &Path) -> Result<Database> {
         // RocksDB would loop forever on some damage.
         manifest::check(path)?;
-        live_logs::scan(path)?;
+        live_logs::scan(path, 0)?;
         let options = StoreOptions::default().for_tools();
         let mut rocks_options = database_options(&options, path);
         rocks_options.create_if_missing(false);

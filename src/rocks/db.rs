@@ -23,6 +23,8 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use parking_lot::Mutex;
+
 use self::families::Families;
 use self::health::Health;
 use self::space::Space;
@@ -30,6 +32,7 @@ use self::tables::Tables;
 use self::wal::Wal;
 use crate::error::Result;
 use crate::files::fs::Lock;
+use crate::files::incremental::Deletion;
 use crate::files::reserve::Reserve;
 use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
@@ -49,6 +52,8 @@ pub(crate) struct Db {
     pub wal: Wal,
     pub tables: Tables,
     pub space: Space,
+    /// The logs that the open has deleted. Their space returns in the background, so that the open does not wait for it.
+    pub old_logs: Mutex<Vec<Deletion>>,
     stale_logs: StaleLogs,
     replaced_states: ReplacedTables,
     _locks: Locks,
@@ -70,6 +75,7 @@ impl Db {
             space: Space::new(&tables.families, &tables.health, &wal, reserves),
             wal,
             tables,
+            old_logs: Mutex::default(),
             stale_logs: StaleLogs::default(),
             replaced_states: ReplacedTables::default(),
             _locks: locks,

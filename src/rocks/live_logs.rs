@@ -20,12 +20,15 @@ pub(crate) struct Log {
     scanned: std::result::Result<ValidPrefix, Damage>,
 }
 
-/// Reads every log, oldest first, before RocksDB does. Damage is no error yet, because recovery may
+/// Reads the logs from number `first` on, oldest first, before RocksDB does. Damage is no error yet, because recovery may
 /// not need the log: a power cut can restore deleted logs, and the first records of a recycled log
 /// under its old name.
-pub(crate) fn scan(dir: &Path) -> Result<Vec<Log>> {
+pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
     let mut logs = Vec::new();
-    for (number, path) in list(dir)? {
+    for (number, path) in list(dir)?
+        .into_iter()
+        .filter(|(number, _)| *number >= first)
+    {
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
         let log = Log {
             number,

@@ -28,7 +28,7 @@ pub(crate) struct ManifestState {
     /// Whether the initial state is complete.
     pub is_complete: bool,
     /// The number of the first log that recovery reads.
-    min_log: u64,
+    pub min_log: u64,
     /// For the id of each column family, the number of the first log whose writes are not in its tables. That of a
     /// family without later writes may be out of date.
     unflushed_logs: BTreeMap<u64, u64>,

@@ -30,7 +30,7 @@ pub(super) fn explain(path: &Path, logs: &Path, mut error: Error) -> Error {
 
 fn describe(path: &Path, logs: &Path) -> Result<String> {
     // Both refuse files on which RocksDB would not return.
-    let (families, _) = (list_families(path)?, live_logs::scan(logs)?);
+    let (families, _) = (list_families(path)?, live_logs::scan(logs, 0)?);
     let options = StoreOptions::default();
     let mut lenient = database_options(&options, logs);
     lenient.create_if_missing(false);

@@ -1,5 +1,6 @@
 //! Opens a store's database, after the checks.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -21,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file,
 };
+use crate::files::incremental::Deletion;
 use crate::files::presence::Presence;
 use crate::files::reserve::{Reserve, files_len, open_with_room};
 use crate::files::sync_marker::{self, SyncMarker, slot};
@@ -30,7 +32,9 @@ use crate::format::write_batch::BatchEncoder;
 use crate::rocks::check::{Check, check_absent, check_recovered};
 use crate::rocks::contents::IfMissing;
 use crate::rocks::options::{open, recover, writable_options};
-use crate::rocks::{compatibility, contents, foreign, format_record, manifest, rocksdb_version};
+use crate::rocks::{
+    compatibility, contents, foreign, format_record, live_logs, manifest, rocksdb_version,
+};
 
 /// The file that RocksDB keeps open and locked while it can write.
 const ROCKSDB_LOCK_FILE: &str = "LOCK";
@@ -113,18 +117,37 @@ impl Db {
         }
         let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
         let ample = [tables_len, 0].map(|len| ample_bytes(len, options.memtable_bytes as u64));
-        let open = || {
-            let is_nearly_full = reserves
+        let is_nearly_full = || {
+            reserves
                 .iter()
                 .zip(ample)
-                .any(|(reserve, ample)| reserve.lacks(ample));
-            let opened = Db::open_database(dir, &path, &logs, options, is_nearly_full);
-            let opened = opened.map_err(|e| rocksdb_version::explain(&path, &logs, e));
-            opened.map_err(|e| lost_tables::explain(&path, &logs, e))
+                .any(|(reserve, ample)| reserve.lacks(ample))
         };
-        let (wal, tables) = open_with_room(&reserves, &open)?;
+        let mut old_logs = Vec::new();
+        if options.compacts_tables && !is_nearly_full() {
+            old_logs.extend(
+                live_logs::list(&logs)?
+                    .iter()
+                    .map(|(_, log)| Deletion::prepare(log)),
+            );
+        }
+        let old_logs = Cell::new(old_logs);
+        let open = || {
+            // A failed attempt returns their space at once.
+            let old_logs = old_logs.take();
+            let opened = Db::open_database(dir, &path, &logs, options, is_nearly_full());
+            let opened = opened.map_err(|e| rocksdb_version::explain(&path, &logs, e));
+            Ok((
+                opened.map_err(|e| lost_tables::explain(&path, &logs, e))?,
+                old_logs,
+            ))
+        };
+        let ((wal, tables), old_logs) = open_with_room(&reserves, &open)?;
         reserves.iter().for_each(Reserve::refill);
-        Ok(Db::new(wal, tables, reserves, locks))
+        Ok(Db {
+            old_logs: old_logs.into(),
+            ..Db::new(wal, tables, reserves, locks)
+        })
     }
 
     fn open_database(

@@ -41,7 +41,7 @@ impl ForeignWal {
     pub fn scan(database: &Path, wal_dir: &Path) -> Result<Option<ForeignWal>> {
         manifest::check(database)?;
         let flushed = manifest::state(database)?.settled_sequence;
-        let logs = live_logs::scan(wal_dir)?;
+        let logs = live_logs::scan(wal_dir, 0)?;
         let dir = wal_dir.to_path_buf();
         Ok((!logs.is_empty()).then_some(ForeignWal { dir, logs, flushed }))
     }
