@@ -345,6 +345,8 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
 /// The batch that the writer passes to RocksDB: those of several writes, with records inserted between theirs.
 pub(crate) struct Joined<'a> {
     bytes: &'a mut Vec<u8>,
+    /// The content in place of `bytes`, while it is an unchanged start of the first batch.
+    uncopied: Option<&'a [u8]>,
     count: u32,
     pub range_deletions: u32,
     /// Whether entries in segments die.
@@ -360,9 +362,9 @@ impl<'a> Joined<'a> {
     /// Replaces the content of `bytes`.
     pub(crate) fn new(bytes: &'a mut Vec<u8>) -> Self {
         bytes.clear();
-        bytes.extend_from_slice(&[0; HEADER_LEN]);
         Joined {
             bytes,
+            uncopied: Some(&[0; HEADER_LEN]),
             count: 0,
             range_deletions: 0,
             deletes_entries: false,
@@ -372,57 +374,84 @@ impl<'a> Joined<'a> {
 
     /// Begins to copy a batch; [`Joined::finish`] has to follow.
     #[inline]
-    pub(crate) fn begin<'b>(&mut self, batch: &'b EncodedBatch) -> Rest<'b> {
+    pub(crate) fn begin(&mut self, batch: &'a EncodedBatch) -> Rest<'a> {
+        if self.count > 0 {
+            self.copied();
+        }
         self.count += batch.bytes.first_chunk().map_or(0, count_of);
         self.range_deletions += batch.range_deletions;
         self.deletes_records |= batch.has_deletions;
         Rest(&batch.bytes, HEADER_LEN)
     }
 
-    /// Copies the records up to the end of `change`, and returns the copy of its puts.
     #[inline]
-    pub(crate) fn copy_through(&mut self, rest: &mut Rest<'_>, change: &EntryChange) -> &mut [u8] {
+    fn copied(&mut self) -> &mut Vec<u8> {
+        if let Some(start) = self.uncopied.take() {
+            self.bytes.extend_from_slice(start);
+        }
         self.bytes
-            .extend_from_slice(rest.0.get(rest.1..change.place.end).unwrap_or_default());
-        rest.1 = change.place.end;
-        let start = self.bytes.len() - change.place.len();
-        self.bytes.get_mut(start..).unwrap_or_default()
     }
 
     #[inline]
-    pub(crate) fn finish(&mut self, rest: Rest<'_>) {
-        self.bytes
-            .extend_from_slice(rest.0.get(rest.1..).unwrap_or_default());
+    fn advance(&mut self, rest: &mut Rest<'a>, end: usize) {
+        match &mut self.uncopied {
+            Some(start) => *start = rest.0.get(..end).unwrap_or_default(),
+            None => self
+                .bytes
+                .extend_from_slice(rest.0.get(rest.1..end).unwrap_or_default()),
+        }
+        rest.1 = end;
+    }
+
+    /// Adds the records up to the end of `change`, with its puts in this segment. Visits the length of each value.
+    #[inline]
+    pub(crate) fn add_through(
+        &mut self,
+        rest: &mut Rest<'a>,
+        change: &EntryChange,
+        segment: u64,
+        mut visit: impl FnMut(usize),
+    ) {
+        self.advance(rest, change.place.end);
+        let (EntryOp::Append { key_end } | EntryOp::Put { key_end }) = change.op else {
+            return;
+        };
+        let mut puts = rest.0.get(change.place.clone()).unwrap_or_default();
+        // The keys of group 0 stay as they are.
+        let copy: &mut [u8] = if change.group == 0 {
+            &mut []
+        } else {
+            self.copied()
+        };
+        while puts.split_off(..usize::from(key_end)).is_some() {
+            let through_key = copy.len().saturating_sub(puts.len());
+            keys::set_segment(
+                copy.get_mut(..through_key).unwrap_or_default(),
+                change.group,
+                segment,
+            );
+            visit(take_field(&mut puts).map_or(0, <[u8]>::len));
+        }
+    }
+
+    #[inline]
+    pub(crate) fn finish(&mut self, mut rest: Rest<'a>) {
+        let end = rest.0.len();
+        self.advance(&mut rest, end);
     }
 
     /// Adds the records of a batch that RocksDB has encoded.
     pub(crate) fn append(&mut self, batch: &[u8]) {
-        self.count += batch.first_chunk().map_or(0, count_of);
-        self.finish(Rest(batch, HEADER_LEN));
-    }
-
-    /// Passes each of `puts` to `visit`: its bytes up to the end of the key, and the length of its value.
-    #[inline]
-    pub(crate) fn for_each_put(
-        mut puts: &mut [u8],
-        key_end: u8,
-        mut visit: impl FnMut(&mut [u8], usize),
-    ) {
-        while let Some((key, tail)) = puts.split_at_mut_checked(key_end.into()) {
-            let mut rest = &*tail;
-            let Some(value) = take_field(&mut rest) else {
-                return;
-            };
-            visit(key, value.len());
-            let next = tail.len() - rest.len();
-            puts = tail.get_mut(next..).unwrap_or_default();
+        if let Some((header, records)) = batch.split_first_chunk::<HEADER_LEN>() {
+            self.count += count_of(header);
+            self.copied().extend_from_slice(records);
         }
     }
 
     /// Returns the batch in RocksDB's format.
     pub(crate) fn bytes(&mut self) -> &[u8] {
         set_count(self.bytes, self.count);
-        self.bytes
+        self.uncopied.unwrap_or(self.bytes)
     }
 }
 

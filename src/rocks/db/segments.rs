@@ -103,7 +103,7 @@ impl Segments {
         &self,
         batches: impl Iterator<Item = &'a EncodedBatch>,
         switches: u64,
-        out: &mut Joined,
+        out: &mut Joined<'a>,
     ) -> Result<()> {
         let (mut map, mut edits, segment) = (self.map.lock(), Vec::new(), self.first + switches);
         for batch in batches {
@@ -115,37 +115,27 @@ impl Segments {
                     op,
                     ..
                 } = *change;
-                let puts = out.copy_through(&mut rest, change);
-                match op {
-                    EntryOp::Append { key_end } | EntryOp::Put { key_end } => {
-                        let (first, is_open) =
-                            (indexes.start, matches!(op, EntryOp::Append { .. }));
-                        let mut extent = Extent {
-                            first,
-                            end: first,
-                            segment,
-                            bytes: 0,
-                            is_open,
-                        };
-                        let mut drift = 0;
-                        Joined::for_each_put(puts, key_end, |key, len| {
-                            keys::set_segment(key, group, segment);
-                            let bytes = len as u64 + ENTRY_OVERHEAD_BYTES;
-                            if extent.bytes > 0 && !extent.can_take(1, bytes, &mut drift) {
-                                map.insert(
-                                    group,
-                                    Extent {
-                                        is_open: false,
-                                        ..extent
-                                    },
-                                    &mut edits,
-                                );
-                                (extent.first, extent.bytes, drift) = (extent.end, 0, 0);
-                            }
-                            (extent.end, extent.bytes) = (extent.end + 1, extent.bytes + bytes);
-                        });
-                        debug_assert_eq!(extent.end, indexes.end);
+                let (first, is_open) = (indexes.start, matches!(op, EntryOp::Append { .. }));
+                let mut extent = Extent {
+                    first,
+                    end: first,
+                    segment,
+                    bytes: 0,
+                    is_open: false,
+                };
+                let mut drift = 0;
+                out.add_through(&mut rest, change, segment, |len| {
+                    let bytes = len as u64 + ENTRY_OVERHEAD_BYTES;
+                    if extent.bytes > 0 && !extent.can_take(1, bytes, &mut drift) {
                         map.insert(group, extent, &mut edits);
+                        (extent.first, extent.bytes, drift) = (extent.end, 0, 0);
+                    }
+                    (extent.end, extent.bytes) = (extent.end + 1, extent.bytes + bytes);
+                });
+                match op {
+                    EntryOp::Append { .. } | EntryOp::Put { .. } => {
+                        debug_assert_eq!(extent.end, indexes.end);
+                        map.insert(group, Extent { is_open, ..extent }, &mut edits);
                     }
                     EntryOp::Delete => map.remove(group, indexes, &mut edits),
                     EntryOp::Close => map.close(group, &mut edits),
