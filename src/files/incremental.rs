@@ -77,14 +77,16 @@ impl Deletion {
         )
     }
 
-    /// Frees the space, unless the file still has a name, for example in a backup. After an error the rest is freed
-    /// at once.
-    pub(crate) fn finish(self) {
+    /// Frees the space, unless the file still has a name, for example in a backup. The rest is freed at once after an
+    /// error, and when the store's `written_bytes` have grown by half of the file: deletions must outpace writes.
+    pub(crate) fn finish(self, written_bytes: impl Fn() -> u64) {
         let Some(file) = self.0 else { return };
         let deleted = file.metadata().ok().filter(|file| file.nlink() == 0);
-        for parts in (0..deleted.map_or(0, |file| file.len() / Self::PART_LEN)).rev() {
+        let len = deleted.map_or(0, |file| file.len());
+        let written_max = written_bytes() + len / 2;
+        for parts in (0..len / Self::PART_LEN).rev() {
             let start = Instant::now();
-            if file.set_len(parts * Self::PART_LEN).is_err() {
+            if written_bytes() > written_max || file.set_len(parts * Self::PART_LEN).is_err() {
                 return;
             }
             std::thread::park_timeout(start.elapsed());
@@ -113,5 +115,16 @@ mod tests {
         let write =
             |len| IncrementalFile::new(File::create("/dev/null").unwrap()).write_all(&vec![0; len]);
         assert!(write(PART_LEN).is_ok() && write(PART_LEN + 1).is_err());
+    }
+
+    #[test]
+    fn deletion_takes_no_more_steps_once_writes_outpace_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(8 << 20).unwrap();
+        let deletion = Deletion::prepare(file.path());
+        let file = file.into_file();
+        let len = || file.metadata().unwrap().len();
+        deletion.finish(|| 3 * ((8 << 20) - len()));
+        assert_eq!(len(), 6 << 20);
     }
 }

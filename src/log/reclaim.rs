@@ -11,7 +11,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
-use crate::files::incremental::Deletion;
 use crate::rocks::db::Db;
 use crate::rocks::db::reclaim::EntryTable;
 use crate::rocks::db::space::Rewrite;
@@ -169,7 +168,9 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         let db = Arc::clone(&self.db);
-        db.old_logs.lock().drain(..).for_each(Deletion::finish);
+        for log in db.old_logs.lock().drain(..) {
+            log.finish(|| db.wal.written_bytes());
+        }
         loop {
             let events = db.space.compactions.take_events(self.pause, TICK);
             if db.wal.check_poison().is_err() {

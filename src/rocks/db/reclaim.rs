@@ -122,7 +122,9 @@ impl Db {
             .delete_file_in_range_cf(&family, low, high);
         dropped.map_err(|e| self.wal.fail(self.families.failed(RocksOp::Write)(e)))?;
         drop((writer, checkpoint));
-        deletion.into_iter().for_each(Deletion::finish);
+        if let Some(deletion) = deletion {
+            deletion.finish(|| self.wal.written_bytes());
+        }
         let is_gone = self
             .families
             .tables()?
