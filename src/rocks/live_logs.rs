@@ -123,7 +123,7 @@ impl Log {
         }
         let ValidPrefix { sequences, end, .. } = self.prefix();
         log::info!(
-            "{}: cut off {} bytes of unsynced, incomplete writes after byte {end}, sequence \
+            "{}: cut off {} bytes of unused space or unsynced writes after byte {end}, sequence \
              numbers {sequences:?}",
             self.path.display(),
             self.len - end
