@@ -410,7 +410,9 @@ impl Worker {
             && self.db.health.damage().is_empty()
             && logs.all(|log| log.damage().is_none());
         if is_repaired {
-            log::warn!("the store has no damage any more");
+            log::warn!(
+                "the store is intact on the disk; unless the damaged data was deleted, check the memory of this machine"
+            );
         }
         let mut status = self.status.lock();
         status.passes += 1;

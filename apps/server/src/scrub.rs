@@ -37,15 +37,9 @@ impl ScrubMonitor {
         describe_counter!(PASSES, "Complete checks of the store for damage.");
         describe_gauge!(DAMAGED, "1 if the store is damaged, otherwise 0.");
         let storage = Arc::downgrade(&self.storage);
-        let (mut passes, mut was_damaged) = (0, false);
+        let mut passes = 0;
         let mut update = move || {
             let status = storage.upgrade()?.store().scrub_status()?;
-            if was_damaged && status.damage.is_none() {
-                tracing::warn!(
-                    "the store is intact on the disk; unless the damaged data was deleted, check the memory of this \
-                     machine"
-                );
-            }
             gauge!(DAMAGED).set(u8::from(status.damage.is_some()));
             // A pass that has skipped unreadable data is not complete.
             let complete = if status.failure.is_some() {
@@ -54,7 +48,7 @@ impl ScrubMonitor {
                 status.passes - passes
             };
             counter!(PASSES).increment(complete);
-            (passes, was_damaged) = (status.passes, status.damage.is_some());
+            passes = status.passes;
             Some(())
         };
         update();
