@@ -183,7 +183,12 @@ impl Reserve {
             .open(&path)
             .map_err(failed)?;
         let before = file.metadata().map_err(failed)?.len().min(self.bytes);
-        if let Err(e) = allocate(&file, 0, wanted).and_then(|()| file.set_len(self.bytes)) {
+        // The space that has to stay free is probed with another file, because btrfs counts the whole of an
+        // allocation against a quota for as long as a file keeps a part of it.
+        let allocated = allocate(&file, 0, self.bytes)
+            .and_then(|()| file.set_len(self.bytes))
+            .and_then(|()| allocate(&probe_file(&self.dir)?, 0, wanted - self.bytes));
+        if let Err(e) = allocated {
             // A quota has refused it. The added part only takes space.
             let _ = if before == 0 {
                 fs::remove_file(&path)

@@ -234,6 +234,27 @@ fn store_recovers_from_a_full_quota() {
     on_quota(live);
 }
 
+/// The reserve was allocated at twice its size and then truncated, which frees nothing on btrfs.
+#[test]
+fn reserve_takes_only_its_size_of_a_quota() {
+    const RESERVE_BYTES: u64 = 16 << 20;
+    if !FileSystem::Btrfs.is_in_kernel() {
+        return skip("quotas need btrfs", "the kernel lacks it");
+    }
+    let check = |disk: &Disk, _| {
+        let [without, with] = [0, RESERVE_BYTES].map(|bytes| {
+            let options = Sizes::Small.options(64 << 10).with_reserve_bytes(bytes);
+            drop(RaftStore::open(disk.store(), options).unwrap());
+            assert!(reserved(disk) >= bytes);
+            let free = disk.fill();
+            disk.make_room(0);
+            free
+        });
+        assert!(without < with + RESERVE_BYTES * 3 / 2, "{without}, {with}");
+    };
+    run_rounds("reserve", || Disk::with_quota(64 << 20), check);
+}
+
 /// Without a reserve the store opens only after space is freed.
 #[test]
 fn full_disk_without_a_reserve_loses_nothing() {
