@@ -16,7 +16,7 @@ use raft::eraftpb::{Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState, Ready, Storage};
 use raft_rocks::StoreOptions;
 
-use crate::common::wal_files_in;
+use crate::common::{wal_files_in, witness_file};
 
 pub use original::Result;
 
@@ -53,9 +53,11 @@ pub fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     pub real: original::RaftMachineStorage,
-    /// The number of syncs, and the newest WAL with its length after the last of them.
-    synced: Rc<Cell<Option<(u64, PathBuf, u64)>>>,
+    synced: Rc<Cell<Option<Synced>>>,
 }
+
+/// The content of the sync marker, and the newest WAL with its length after the sync that it records.
+type Synced = (Vec<u8>, PathBuf, u64);
 
 impl RaftMachineStorage {
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self> {
@@ -80,15 +82,17 @@ impl RaftMachineStorage {
 
     /// Returns the WAL of the last sync, and the length that a power cut leaves of it at least.
     pub fn synced(&self) -> (PathBuf, u64) {
-        let store = self.real.store();
-        let syncs = store.commit_stats().syncs;
-        let known = self.synced.take().filter(|known| known.0 == syncs);
-        let (_, wal, len) = known.unwrap_or_else(|| {
-            let wal = wal_files_in(store.database().path()).pop().unwrap();
-            let len = wal.metadata().unwrap().len();
-            (syncs, wal, len)
+        let database = self.real.store().database();
+        // The statistics of the group commit lack the syncs that precede the drop of a segment.
+        let marker = std::fs::read(witness_file(database.path().parent().unwrap())).unwrap();
+        let known = self.synced.take().filter(|known| known.0 == marker);
+        let (marker, wal, len) = known.unwrap_or_else(|| {
+            let wal = wal_files_in(database.path()).pop().unwrap();
+            // If the WAL was replaced just now, all of it is in a table.
+            let len = wal.metadata().map_or(u64::MAX, |file| file.len());
+            (marker, wal, len)
         });
-        self.synced.set(Some((syncs, wal.clone(), len)));
+        self.synced.set(Some((marker, wal.clone(), len)));
         (wal, len)
     }
 }
