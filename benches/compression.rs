@@ -1,6 +1,6 @@
 //! Cost and gain of compressed entries: bytes written, CPU and time of an append.
 //!
-//! Prints a Markdown table for `docs/performance.md`. The contenders take turns in short bursts.
+//! Prints a Markdown table for `docs/reference/performance.md`. The contenders take turns in short bursts.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

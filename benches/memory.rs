@@ -1,6 +1,6 @@
 //! Memory and written bytes of eight stores that share a budget.
 //!
-//! `cargo bench --bench memory` prints a Markdown table for `docs/performance.md`.
+//! `cargo bench --bench memory` prints a Markdown table for `docs/reference/performance.md`.
 #![allow(
     clippy::unwrap_used,
     missing_docs,

@@ -2,7 +2,7 @@
 //! there and on a second disk.
 //!
 //! `cargo bench --bench wal_dir --features tools,metrics -- DIR1 DIR2`: directories on two equal disks. Prints a
-//! Markdown table for `docs/performance.md`. The contenders take turns in short bursts.
+//! Markdown table for `docs/reference/performance.md`. The contenders take turns in short bursts.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

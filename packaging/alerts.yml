@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: no majority of the nodes responds, so the cluster serves no requests"
           description: Start the nodes. If a majority is lost permanently, use a remaining node or a backup.
-          runbook: docs/operations.md#cluster-backups
+          runbook: docs/reference/operations.md#cluster-backups
 
       - alert: RaftRocksNoLeader
         expr: raft_rocks_server_has_leader == 0
@@ -19,7 +19,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the node knows no leader and serves no requests"
           description: Check whether the other members run and whether this node reaches their peer addresses.
-          runbook: docs/operations.md#startup-errors
+          runbook: docs/reference/operations.md#startup-errors
 
       - alert: RaftRocksNodeDown
         expr: up{job=~"raft-rocks.*"} == 0
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the node does not respond"
           description: Read its log with journalctl -u raft-rocks-server. Replace the node if it cannot return.
-          runbook: docs/operations.md#node-replacement
+          runbook: docs/reference/operations.md#node-replacement
 
       - alert: RaftRocksNodeLags
         expr: max by (job, peer) (raft_rocks_server_peer_lag_entries) > 1000
@@ -37,7 +37,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: node {{ $labels.peer }} is {{ $value }} entries behind the leader"
           description: Check whether the node runs, and whether its disk and its network are fast enough.
-          runbook: docs/operations.md#sizing
+          runbook: docs/reference/operations.md#sizing
 
       - alert: RaftRocksWritesFail
         expr: rate(raft_rocks_server_proposals_failed_total[5m]) > 0
@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: writes of clients fail or have unknown outcomes"
           description: Look for changes of the leader and for slow disks on the dashboard or the status page.
-          runbook: docs/operations.md#administration
+          runbook: docs/reference/operations.md#administration
 
       - alert: RaftRocksDiskStalled
         expr: raft_rocks_server_disk_stall_seconds >= 1
@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a write has been waiting for the disk for {{ $value }} s"
           description: Read the kernel log and check the disk. The node continues when the disk does.
-          runbook: docs/operations.md#hanging-disks
+          runbook: docs/reference/operations.md#hanging-disks
 
       - alert: RaftRocksSnapshotsFail
         expr: raft_rocks_server_snapshot_failures > 0
@@ -64,7 +64,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} attempts to make or send a snapshot have failed"
           description: Read the node's log. Sender and receiver each need free space for a copy of the data.
-          runbook: docs/operations.md#administration
+          runbook: docs/reference/operations.md#administration
 
       - alert: RaftRocksDiskSlow
         expr: histogram_quantile(0.99, rate(raft_rocks_server_wal_fsync_duration_seconds_bucket[5m])) > 0.25
@@ -73,7 +73,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: syncs of the disk take up to {{ $value }} s"
           description: Find other programs that use the disk, or use a faster one. Long syncs cause elections.
-          runbook: docs/operations.md#sizing
+          runbook: docs/reference/operations.md#sizing
 
       - alert: RaftRocksDiskSpaceLow
         expr: raft_rocks_server_disk_free_bytes < raft_rocks_server_data_bytes
@@ -82,7 +82,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: only {{ $value | humanize1024 }}B are free, less than the data takes"
           description: Use a larger disk. Compactions and snapshots of the leader need as much space as the data.
-          runbook: docs/operations.md#sizing
+          runbook: docs/reference/operations.md#sizing
 
       - alert: RaftRocksDiskAlmostFull
         expr: raft_rocks_server_disk_free_bytes < 1e9 or raft_rocks_server_wal_disk_free_bytes < 2e8
@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: only {{ $value | humanize1024 }}B are free"
           description: Free space now. The node stops when the disk is full.
-          runbook: docs/operations.md#full-disk
+          runbook: docs/reference/stores.md#full-disk
 
       - alert: RaftRocksStoreDamaged
         expr: raft_rocks_server_store_damaged == 1
@@ -100,7 +100,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the store is damaged and cannot be replaced yet"
           description: Start the other members, so that the node can copy their data. Then check its disk.
-          runbook: docs/operations.md#damaged-and-lost-disks
+          runbook: docs/reference/operations.md#damaged-and-lost-disks
 
       - alert: RaftRocksNodesDiffer
         expr: raft_rocks_server_differing_members > 0
@@ -109,7 +109,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} other members have another state"
           description: Find the wrong node by its data, stop it, delete its store and start it again.
-          runbook: docs/operations.md#damaged-and-lost-disks
+          runbook: docs/reference/operations.md#damaged-and-lost-disks
 
       - alert: RaftRocksClockWrong
         expr: raft_rocks_server_clock_ahead_seconds != 0
@@ -118,7 +118,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the clock is {{ $value }} s ahead of the other members"
           description: Correct the clock with NTP. A restart is not necessary.
-          runbook: docs/operations.md#clocks
+          runbook: docs/reference/operations.md#clocks
 
       - alert: RaftRocksClocksDisagree
         expr: raft_rocks_server_clocks_disagree != 0
@@ -127,4 +127,4 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: no majority of the members agrees on the time"
           description: Correct the clocks of all nodes with NTP. Until then, keys may expire early or late.
-          runbook: docs/operations.md#clocks
+          runbook: docs/reference/operations.md#clocks

@@ -143,7 +143,7 @@ pub struct StoreOptions {
     /// With it, groups [open quickly](VerifyOnOpen::Quick), the store is
     /// [scrubbed](Self::scrub_bytes_per_second), and a leader that cannot read a follower's entries goes on without
     /// sending them. So **the application has to act**: transfer the leadership, and repair or replace the node
-    /// (`docs/durability.md`). Default: `None`.
+    /// (`docs/reference/durability.md`). Default: `None`.
     pub on_damage: Option<DamageCallback>,
 
     /// The rate at which a thread reads all tables, and then the log and the snapshot file of each open group, again

@@ -2,7 +2,7 @@
 //!
 //! The fields of an error are its evidence, and its text ends with the remedy.
 //! [`Error::is_retryable`], [`Error::is_fatal`] and [`Error::is_damage`] classify each variant by
-//! name, so that a new one does not compile without a class. `docs/errors.md` lists all errors; a
+//! name, so that a new one does not compile without a class. `docs/reference/errors.md` lists all errors; a
 //! test keeps it up to date.
 
 use std::fmt;

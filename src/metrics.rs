@@ -1,7 +1,7 @@
 //! Metrics of the stores in a process (feature `metrics`), reported to the recorder of the crate
 //! [`metrics`].
 //!
-//! [`METRICS`] lists them with kind, unit and description; `docs/operations.md` explains which to
+//! [`METRICS`] lists them with kind, unit and description; `docs/reference/metrics.md` explains which to
 //! watch. All stores of a process share the metrics: counters and histograms cover all of them, a
 //! gauge has the value of the store that changed it last.
 //!

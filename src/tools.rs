@@ -3,7 +3,7 @@
 //! `tools`.
 //!
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
-//! Only the next open checks these changes: read `docs/operations.md` first.
+//! Only the next open checks these changes: read `docs/reference/stores.md` first.
 
 mod copy;
 mod healing;

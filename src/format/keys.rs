@@ -61,7 +61,7 @@ pub enum Meta {
 }
 
 impl Meta {
-    /// All kinds, in the order of `docs/format.md`.
+    /// All kinds, in the order of `docs/internals/format.md`.
     pub const ALL: [Meta; 6] = [
         Meta::FirstIndex,
         Meta::LastIndex,

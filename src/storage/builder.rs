@@ -265,7 +265,7 @@ impl<'a> Batch<'a> {
     /// Callbacks run in the order of submission on a thread of the store. They must not block or
     /// call the store: notify another thread instead. After a failed write or sync, every later
     /// callback gets an error. A batch that needs no sync is still acknowledged after all earlier
-    /// ones (rule 16 of `docs/testing.md`).
+    /// ones (rule 16 of `docs/internals/testing.md`).
     ///
     /// Blocks while unacknowledged writes fill [`StoreOptions::write_queue_bytes`];
     /// [`RaftStore::backlog`] returns their size. Writes of the group on other threads may pass this one meanwhile.

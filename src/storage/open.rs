@@ -19,7 +19,7 @@ const OWNER_FILE: &str = "store-id";
 
 impl RaftStore {
     /// Opens the store in `dir`, or creates it. Checks first that the database, its logs and
-    /// the sync marker agree; `docs/operations.md` describes the remedy of each error.
+    /// the sync marker agree; `docs/reference/stores.md` describes the remedy of each error.
     ///
     /// A new store may share `dir` with files of the application, but not with another RocksDB or Raft log. A node
     /// that has run before should use [`open_existing`](Self::open_existing).
@@ -52,7 +52,7 @@ impl RaftStore {
     /// [`open`](Self::open) has created needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
-    /// (`docs/durability.md`). They are checked once: later calls of `set_options` and families that
+    /// (`docs/reference/durability.md`). They are checked once: later calls of `set_options` and families that
     /// are created later are not checked.
     ///
     /// After large deletions the store flushes and compacts this family; a close waits for that.

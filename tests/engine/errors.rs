@@ -1,4 +1,4 @@
-//! Compares `docs/errors.md` with a table made of one example of each error.
+//! Compares `docs/reference/errors.md` with a table made of one example of each error.
 //!
 //! `UPDATE_EXPECT=1 cargo test --test engine errors` updates the file.
 
@@ -123,7 +123,7 @@ fn error_table_matches_the_errors() {
         .matches("#[error(")
         .count();
     assert_eq!(names.len(), variants, "a variant has no example");
-    expect_file!["../../docs/errors.md"].assert_eq(&table);
+    expect_file!["../../docs/reference/errors.md"].assert_eq(&table);
 }
 
 /// A text is one line in lower case, except for proper names, and has no full stop.

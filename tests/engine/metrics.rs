@@ -250,8 +250,8 @@ fn memory(recorded: &Recorded) {
 }
 
 #[test]
-fn operations_page_lists_every_metric() {
-    let guide = include_str!("../../docs/operations.md");
+fn reference_page_lists_every_metric() {
+    let guide = include_str!("../../docs/reference/metrics.md");
     for metric in METRICS {
         let named = format!("`{}`", metric.name);
         let mut rows = guide.lines().filter(|line| line.starts_with('|'));

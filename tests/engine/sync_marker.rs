@@ -406,7 +406,7 @@ fn open_refuses_a_marker_without_its_database() {
 #[test]
 fn open_continues_after_a_marker_without_a_sync() {
     let dir = tempfile::tempdir().unwrap();
-    // The layout in `docs/format.md`.
+    // The layout in `docs/internals/format.md`.
     let mut slot = b"RRWITN\0\x01an id of 16 byte".to_vec();
     slot.extend(1u64.to_be_bytes());
     slot.extend(0u64.to_be_bytes());

@@ -280,7 +280,7 @@ fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
     read().filter(|first| read() == Some(*first))
 }
 
-/// Returns the last sequence number that a sync has covered; docs/format.md has the layout.
+/// Returns the last sequence number that a sync has covered; docs/internals/format.md has the layout.
 fn synced_sequence(store: &Path) -> u64 {
     let marker = std::fs::read(witness_file(store)).unwrap();
     let sequence = |slot: &[u8]| u64::from_be_bytes(slot[32..40].try_into().unwrap());

@@ -552,7 +552,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
     );
 }
 
-/// The disk has the size that docs/operations.md asks for: twice the logs, eight memtables and the reserve.
+/// The disk has the size that docs/reference/stores.md asks for: twice the logs, eight memtables and the reserve.
 #[test]
 fn sliding_logs_fit_the_documented_disk() {
     slide(&Sizes::Small.options(2 << 20), 20, 2 * 20 + 8 * 2 + 4);

@@ -194,7 +194,7 @@ async fn redis_py_works_with_both_protocol_versions() {
         return skip("it needs redis-py 5 or later", "run scripts/setup clients");
     }
     let (cluster, addresses) = cluster().await;
-    let guide = include_str!("../../../docs/redis.md");
+    let guide = include_str!("../../../docs/reference/redis.md");
     let unlock = guide
         .split("```")
         .find_map(|block| block.strip_prefix("python\n"));
@@ -322,7 +322,7 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
             return;
         }
     }
-    let document = include_str!("../../../docs/operations.md");
+    let document = include_str!("../../../docs/reference/operations.md");
     let (_, section) = document.split_once("## Local cluster\n").unwrap();
     let (section, _) = section.split_once("\n## ").unwrap();
     let blocks = section.split("```sh\n").skip(1);
@@ -346,7 +346,7 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
     assert!(text.contains(expected), "{text}");
 }
 
-/// The flag that docs/operations.md names: without it, curl sends no token to another node.
+/// The flag that docs/reference/operations.md names: without it, curl sends no token to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curl_keeps_its_token_at_a_redirect() {
     let tokens = common::TokenFile::new("secret");

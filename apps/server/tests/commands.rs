@@ -396,7 +396,11 @@ async fn commands_of_connecting_clients_are_answered() {
         type Docs = BTreeMap<String, BTreeMap<String, String>>;
         let docs: Docs = client.run("COMMAND DOCS").await;
         let names: Vec<String> = client.run("COMMAND LIST").await;
-        assert_eq!(Vec::from_iter(docs.into_keys()), names, "docs/commands.md");
+        assert_eq!(
+            Vec::from_iter(docs.into_keys()),
+            names,
+            "docs/reference/commands.md"
+        );
         let docs: Docs = client.run("COMMAND DOCS Get none").await;
         assert_eq!(docs.len(), 1);
         assert_eq!(docs["get"]["summary"], "Returns a value.");

@@ -9,7 +9,7 @@
 //!
 //! The driver also compiles with later revisions from the repository of raft-rs. Its feature `unreleased-raft` then
 //! adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader does not delay writes.
-//! `docs/raft-revisions.md` names the tested revision and the rules that change.
+//! `docs/reference/raft-revisions.md` names the tested revision and the rules that change.
 
 mod apply;
 mod consensus;

@@ -2,7 +2,7 @@
 //! members. Feature `recovery`; with the feature `core` alone, this module contains only the pure [`remedy`].
 //!
 //! `supervise` opens the store and passes it to a function of the application, which starts the groups. After
-//! damage it stops the groups, applies a [`Remedy`], and calls the function again. `docs/recovery.md` has an example.
+//! damage it stops the groups, applies a [`Remedy`], and calls the function again. `docs/guide/recovery.md` has an example.
 
 #[cfg(feature = "recovery")]
 mod abandoned;

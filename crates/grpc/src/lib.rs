@@ -10,7 +10,7 @@
 //! - [`fetch_entries`] gets entries from running nodes to repair a closed store.
 //! - [`Tls`] authenticates both sides with certificates that name their cluster and node. A node's certificate can join
 //!   and read every group, also after a removal, unless a [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
-//!   `docs/operations.md` lists its rights.
+//!   `docs/reference/operations.md` lists its rights.
 //!
 //! `proto/raft_rocks.proto` describes the services.
 //!

@@ -65,7 +65,7 @@
 //! # Migration
 //!
 //! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of the same version of
-//! openraft. `docs/migration.md` also describes how to replace the nodes of a running cluster.
+//! openraft. `docs/guide/migration.md` also describes how to replace the nodes of a running cluster.
 //!
 //! # Guarantees
 //!

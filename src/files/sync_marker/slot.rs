@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(Record::newest(&[0; FILE_LEN]), None);
     }
 
-    /// `docs/format.md` shows the same bytes.
+    /// `docs/internals/format.md` shows the same bytes.
     #[test]
     fn encode_returns_documented_bytes() {
         let record = Record {

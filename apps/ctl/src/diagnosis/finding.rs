@@ -5,7 +5,7 @@ use std::fmt;
 use raft_rocks::Error;
 use serde_json::{Value, json};
 
-/// The kind of a finding. Names are stable; `docs/operations.md` explains each.
+/// The kind of a finding. Names are stable; `docs/reference/stores.md` explains each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     AcknowledgedWritesLost,

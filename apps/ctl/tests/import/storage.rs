@@ -1,4 +1,4 @@
-//! The function of `docs/migration.md` that copies any `raft::Storage`.
+//! The function of `docs/guide/migration.md` that copies any `raft::Storage`.
 
 use fastrand::Rng;
 use raft_rocks::raft::eraftpb::{Entry, HardState, Snapshot};
@@ -11,7 +11,7 @@ use crate::recipe::copy;
 
 #[test]
 fn migration_page_shows_the_tested_copy() {
-    let page = include_str!("../../../../docs/migration.md");
+    let page = include_str!("../../../../docs/guide/migration.md");
     assert!(page.contains(include_str!("recipe.rs")));
 }
 

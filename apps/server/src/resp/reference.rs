@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::reply::Reply;
 
-const PAGE: &str = include_str!("../../../../docs/commands.md");
+const PAGE: &str = include_str!("../../../../docs/reference/commands.md");
 
 /// A command on the page.
 struct Row {

@@ -121,13 +121,15 @@ async fn dashboard_and_alerts_use_existing_metrics() {
 
 #[test]
 fn alerts_refer_to_existing_sections() {
-    let guide = include_str!("../../../../docs/operations.md");
-    let headings = guide.lines().filter(|line| line.starts_with('#'));
-    let headings = headings.map(|line| line.trim_matches(['#', ' ']).to_lowercase());
-    let sections: BTreeSet<String> = headings.map(|text| text.replace(' ', "-")).collect();
-    let runbooks = ALERTS.split("docs/operations.md#").skip(1);
-    for section in runbooks.map(|text| text.lines().next().unwrap()) {
-        assert!(sections.contains(section), "{section}");
+    for runbook in ALERTS.split("runbook: ").skip(1) {
+        let runbook = runbook.lines().next().unwrap();
+        let (page, section) = runbook.split_once('#').unwrap();
+        let page = format!("{}/../../{page}", env!("CARGO_MANIFEST_DIR"));
+        let page = std::fs::read_to_string(page).unwrap();
+        let headings = page.lines().filter(|line| line.starts_with('#'));
+        let headings = headings.map(|line| line.trim_matches(['#', ' ']).to_lowercase());
+        let sections: BTreeSet<String> = headings.map(|text| text.replace(' ', "-")).collect();
+        assert!(sections.contains(section), "{runbook}");
     }
 }
 
