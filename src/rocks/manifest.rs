@@ -121,7 +121,7 @@ fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &str) -> Error
 /// lacks some pages, RocksDB 11.8 reports damage and refuses the database.
 ///
 /// A damaged synced record looks the same. Then other checks fail: RocksDB misses tables, or
-/// its last sequence number or the sync marker reveals a flush whose log is gone (docs/reference/durability.md).
+/// its last sequence number or the sync marker reveals a flush whose log is gone (docs/internals/integrity.md).
 pub(super) struct TornTail {
     manifest: PathBuf,
     start: u64,

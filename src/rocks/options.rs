@@ -90,7 +90,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_allow_concurrent_memtable_write(false);
     // Most entries are compacted away before they reach a lower level.
     rocks.set_compression_type(DBCompressionType::None);
-    // docs/reference/durability.md compares the recovery modes.
+    // docs/internals/integrity.md compares the recovery modes.
     if options.recycle_wal {
         rocks.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         rocks.set_recycle_log_file_num(RECYCLED_LOGS_MAX);

@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use raft_rocks_sim::{COUNTED, Options, Report};
 use raft_rocks_testkit::environment::{seed, var};
 
-/// Each seed that has found a fault (docs/bugs.md). A change of the simulator gives a seed other events, so each
+/// Each seed that has found a fault. A change of the simulator gives a seed other events, so each
 /// fault also needs a test of its own.
 const KNOWN_SEEDS: &[u64] = &[
     126,

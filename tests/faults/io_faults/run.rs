@@ -184,7 +184,7 @@ impl Ran {
         let is_sync = case.point.function.ends_with("sync");
         let is_beside = is_sync && case.point.kind == "witness";
         // A flush of several families syncs closed logs, whose data was synced before
-        // (docs/reference/durability.md, "Recycled logs"). RocksDB refuses writes as soon as it notices the
+        // (docs/internals/integrity.md, "Recycled logs"). RocksDB refuses writes as soon as it notices the
         // failure.
         let of_closed_log =
             is_sync && case.point.kind == "wal" && self.places.happened_in_background();

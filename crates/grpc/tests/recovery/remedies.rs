@@ -1,4 +1,4 @@
-//! The remedies in the texts of the recovery, followed literally. `docs/internals/testing.md` lists the other tests that do so.
+//! The remedies in the texts of the recovery, followed literally. `docs/internals/testing.md` lists the untested ones.
 
 use std::fs;
 
