@@ -128,6 +128,10 @@ pub struct HostsArgs {
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub groups: u64,
 
+    /// Time between two ticks of Raft
+    #[arg(long, value_name = "MS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=5000))]
+    pub tick_ms: u64,
+
     /// Duration of the measurement without writes
     #[arg(long, value_name = "MS", default_value_t = 5000)]
     pub idle_ms: u64,

@@ -59,6 +59,10 @@ fn measure_idle(args: &HostsArgs, hosts: &mut Hosts, empty: Usage) -> Result<()>
         cpu.as_secs_f64() * 1e6 / seconds / replicas
     );
     println!(
+        "idle cores in use by all hosts: {:.2}",
+        cpu.as_secs_f64() / seconds
+    );
+    println!(
         "memory per replica: {:.1} KiB, in addition to {} KiB per empty host",
         after.memory_kib.saturating_sub(empty.memory_kib) as f64 / replicas,
         empty.memory_kib / args.hosts
@@ -111,6 +115,7 @@ impl Hosts {
             let mut child = Command::new(std::env::current_exe()?)
                 .args(["host", "--addresses", &addresses])
                 .args([format!("--id={id}"), format!("--groups={}", args.groups)])
+                .arg(format!("--tick-ms={}", args.tick_ms))
                 .arg("--dir")
                 .arg(dir.join(id.to_string()))
                 .stdin(Stdio::piped())

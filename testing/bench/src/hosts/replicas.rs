@@ -1,6 +1,7 @@
-//! The replicas of a host: one store and one port, with the default options.
+//! The replicas of a host: one store and one port, with the default options except the tick.
 
 use std::io;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use raft_rocks::{RaftStore, StoreOptions};
@@ -19,6 +20,8 @@ pub struct HostArgs {
     pub addresses: Vec<String>,
     #[arg(long)]
     pub groups: u64,
+    #[arg(long)]
+    pub tick_ms: u64,
     #[arg(long)]
     pub dir: std::path::PathBuf,
 }
@@ -54,7 +57,9 @@ impl Replicas {
         let store = RaftStore::open(&args.dir, store_options(StoreOptions::default()))?;
         let own = (1..).zip(&args.addresses).find(|(id, _)| *id == args.id);
         let (_, address) = own.context("the host has no address")?;
-        let (host, _server) = raft_rocks_grpc::listen(HostOptions::new(address), None).await?;
+        let mut options = HostOptions::new(address);
+        options.tick = Duration::from_millis(args.tick_ms);
+        let (host, _server) = raft_rocks_grpc::listen(options, None).await?;
         Ok(Replicas {
             store,
             host,
