@@ -182,6 +182,6 @@ pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, Snapsh
 /// Compiles the examples in these documents.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
-#[doc = include_str!("../docs/guide/memstorage.md")]
+#[doc = include_str!("../docs/guide/engine.md")]
 #[doc = include_str!("../docs/guide/migration.md")]
 struct Pages;

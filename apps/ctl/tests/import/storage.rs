@@ -1,9 +1,10 @@
 //! The function of `docs/guide/migration.md` that copies any `raft::Storage`.
 
 use fastrand::Rng;
-use raft_rocks::raft::eraftpb::{Entry, HardState, Snapshot};
+use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft_rocks::raft::storage::MemStorage;
 use raft_rocks::raft::{GetEntriesContext, RaftState, Result, Storage};
+use raft_rocks::{RaftMachineStorage, StoreOptions};
 
 use crate::common::open;
 use crate::model::{self, Change, Model};
@@ -104,4 +105,33 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
     } else {
         "empty log"
     }]
+}
+
+#[test]
+fn copy_keeps_the_states_of_a_mem_storage() -> std::result::Result<(), Box<dyn std::error::Error>> {
+    for (compacted, first, applied) in [(1, 1, 0), (1, 1, 12), (7, 8, 7), (7, 8, 12)] {
+        let dir = tempfile::tempdir()?;
+        let old = MemStorage::new_with_conf_state((vec![1, 2, 3, 4], vec![]));
+        let entry = |index| Entry {
+            index,
+            term: 2,
+            ..Entry::default()
+        };
+        old.wl().append(&(1..20).map(entry).collect::<Vec<_>>())?;
+        old.wl().set_hardstate(HardState {
+            term: 3,
+            vote: 2,
+            commit: 15,
+            ..HardState::default()
+        });
+        old.wl().compact(compacted)?;
+        let (members, data) = (ConfState::from((vec![1, 2, 3], vec![])), b"state");
+        let new = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
+        copy(&old, &new, applied, &members, data)?;
+        assert_eq!((new.first_index()?, new.last_index()?), (first, 19));
+        assert_eq!((new.hard_state().vote, new.applied_index()), (2, applied));
+        assert!(applied == 0 || new.snapshot(0, 0)?.data[..] == data[..]);
+        assert_eq!(new.conf_state().voters, [1, 2, 3]);
+    }
+    Ok(())
 }

@@ -1,0 +1,19 @@
+//! Compiles the examples of the guide that need more than the engine.
+//!
+//! The published crates cannot include these pages, which lie outside their packages.
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/driver.md")]
+mod guide_driver {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/openraft.md")]
+mod guide_openraft {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/recovery.md")]
+mod guide_recovery {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/sizing.md")]
+mod guide_sizing {}
