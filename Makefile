@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup nemesis-program demo test check openapi fuzz sim nemesis sharded damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo test check book openapi fuzz sim nemesis sharded damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -34,7 +34,7 @@ CAMPAIGN := RAFT_ROCKS_ALL_CASES=true RAFT_ROCKS_SEED=$(SEED) cargo test --works
 # of conda-forge computes checksums in software.
 ifneq ($(filter bench clusterbench microbench package manual deb,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
-else ifneq ($(filter-out help setup,$(MAKECMDGOALS)),)
+else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
 endif
 ifneq ($(PREBUILT),)
@@ -60,7 +60,7 @@ test: setup ## Runs the tests of every crate once
 	@scripts/setup test
 	@scripts/test --doc --workspace $(FEATURES)
 
-check: setup ## Checks format, lints, slow variants of tests, the second codec, benches, alerts, documents and packages
+check: setup book ## Checks format, lints, slow variants of tests, the second codec, benches, alerts, documents and packages
 	@$(STAGE) "format" cargo fmt --all --check
 	@$(STAGE) "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets $(FEATURES) -- -D warnings
@@ -73,6 +73,10 @@ check: setup ## Checks format, lints, slow variants of tests, the second codec, 
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10
 	@$(STAGE) "package" cargo package --package raft-rocks --allow-dirty $(LOCKED)
+
+book: ## Builds the book in target/book, and checks the links of all documents
+	@scripts/setup book
+	@$(STAGE) "book and links" scripts/book
 
 openapi: setup ## Tests a server against its OpenAPI document with schemathesis (OPENAPI passes flags)
 	@$(STAGE) "server" cargo build --workspace $(FEATURES) --bin raft-rocks-server --test shim
