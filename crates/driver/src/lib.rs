@@ -28,7 +28,7 @@ pub use consensus::peer::{Consistency, PeerOptions, PeerProgress, RaftStatus};
 pub use host::state::{Host, HostStatus};
 pub use host::transport_handle::TransportHandle;
 pub use model::destruction::destroy_replica;
-pub use model::error::Error;
+pub use model::error::{Error, ErrorKind};
 pub use model::identity::Identity;
 pub use model::ids::{GroupId, NodeId, node_number};
 pub use model::log_store::{LogStore, METADATA, OnFetched, Writes};

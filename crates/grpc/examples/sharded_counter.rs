@@ -25,10 +25,10 @@ use std::sync::{Arc, Weak};
 use clap::Parser;
 use parking_lot::Mutex;
 use raft_rocks::StoreOptions;
-use raft_rocks_driver::recovery::{Origin, RecoveryError, RecoveryOptions, Store, supervise_until};
+use raft_rocks_driver::recovery::{Origin, RecoveryOptions, Store, supervise_until};
 use raft_rocks_driver::{
-    Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, RequestError,
-    StartError,
+    Consistency, ErrorKind, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions,
+    RequestError,
 };
 use raft_rocks_grpc::{Party, Tls};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -102,9 +102,10 @@ impl Shards {
             let is_stored = matches!(origin, Origin::Existing);
             let node = match self.store.start(shard, counter, options, origin).await {
                 // A crash has interrupted the destruction, or the shard has removed a lost replica.
-                Err(
-                    RecoveryError::Start(StartError::NoIdentity) | RecoveryError::Removed { .. },
-                ) if is_stored => {
+                Err(e)
+                    if is_stored
+                        && matches!(e.kind(), ErrorKind::NotFound | ErrorKind::Removed) =>
+                {
                     return self.leave(shard).await;
                 }
                 node => node?,

@@ -3,7 +3,7 @@
 use std::error::Error as _;
 use std::time::Duration;
 
-use raft_rocks_driver::{Node, NodeInfo, RaftStatus, RequestError, StateMachine};
+use raft_rocks_driver::{ErrorKind, Node, NodeInfo, RaftStatus, RequestError, StateMachine};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use tonic::{Code, Status};
 
@@ -30,16 +30,21 @@ pub struct Newcomer {
 }
 
 /// An error of [`add_member`].
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddError {
     /// The cluster refused the change, or its outcome is unknown.
+    #[doc(hidden)]
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The node could not be invited.
+    #[doc(hidden)]
     #[error("{0}{hint}", hint = hint(.0))]
-    Invite(#[from] ClientError),
+    Invite(ClientError),
     /// The member at this address has another id.
+    #[doc(hidden)]
     #[error("the node at {address} is member {found}, not {expected}; omit the id or correct it")]
     OtherId {
         /// Address of the node.
@@ -50,17 +55,20 @@ pub enum AddError {
         expected: u64,
     },
     /// The member at this address is down, or has lost its store.
+    #[doc(hidden)]
     #[error("member {0} has this address but does not respond there; start, replace or remove it")]
     MemberAbsent(u64),
     /// The node was invited or promoted, but its state cannot be read.
-    #[error("node {id} was invited or promoted, but its progress is unknown: {source}")]
+    #[doc(hidden)]
+    #[error("node {id} was invited or promoted, but its progress is unknown: {cause}")]
     ProgressUnknown {
         /// Id of the node.
         id: u64,
         /// Why the state cannot be read.
-        source: RequestError,
+        cause: RequestError,
     },
     /// The node is a member and has not caught up.
+    #[doc(hidden)]
     #[error(
         "node {id} has joined but did not catch up within {timeout:?}; it becomes a voter when it \
          has caught up"
@@ -72,6 +80,7 @@ pub enum AddError {
         timeout: Duration,
     },
     /// The node was invited and has not joined.
+    #[doc(hidden)]
     #[error("the node at {address} was invited but has not joined within {timeout:?}; see its log")]
     NotJoined {
         /// Address of the node.
@@ -79,6 +88,12 @@ pub enum AddError {
         /// How long this call waited.
         timeout: Duration,
     },
+}
+
+impl From<ClientError> for AddError {
+    fn from(error: ClientError) -> Self {
+        AddError::Invite(error)
+    }
 }
 
 fn hint(error: &ClientError) -> &'static str {
@@ -92,16 +107,21 @@ fn hint(error: &ClientError) -> &'static str {
 }
 
 impl AddError {
-    /// Whether the node may have been added, or may still be.
-    pub fn is_outcome_unknown(&self) -> bool {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
         match self {
-            AddError::ProgressUnknown { .. }
-            | AddError::Behind { .. }
-            | AddError::NotJoined { .. } => true,
-            AddError::Invite(error) => error.is_outcome_unknown(),
-            AddError::Request(error) => matches!(error, RequestError::OutcomeUnknown),
-            AddError::OtherId { .. } | AddError::MemberAbsent(_) => false,
+            Self::Request(error) => error.kind(),
+            Self::Invite(error) => error.kind(),
+            Self::OtherId { .. } | Self::MemberAbsent(_) => ErrorKind::Refused,
+            Self::ProgressUnknown { .. } | Self::Behind { .. } | Self::NotJoined { .. } => {
+                ErrorKind::OutcomeUnknown
+            }
         }
+    }
+
+    /// Returns whether the node may have been added, or may still be added.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.kind() == ErrorKind::OutcomeUnknown
     }
 
     /// Maps the error to the status that the .proto file documents.
@@ -235,7 +255,7 @@ async fn wait_for_member<M: StateMachine>(
     let mut poll = interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let unknown = |source| AddError::ProgressUnknown { id, source };
+        let unknown = |cause| AddError::ProgressUnknown { id, cause };
         let status = node.status().await.map_err(unknown)?.raft;
         let is_member = status.membership.node(id).is_some();
         if is_member && (!newcomer.as_voter || is_voter(&status, id)) {

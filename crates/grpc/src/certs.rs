@@ -1,5 +1,6 @@
 //! A private authority and certificates. You can also use your own authority, with the same names.
 
+use raft_rocks_driver::ErrorKind;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -24,15 +25,29 @@ pub struct Authority {
 }
 
 /// An error of making a certificate.
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CertsError {
     /// The cluster name cannot be part of a host name.
+    #[doc(hidden)]
     #[error("invalid cluster name {0:?}; use up to 32 lower-case letters, digits and hyphens")]
     Cluster(String),
     /// The certificate library failed.
+    #[doc(hidden)]
     #[error(transparent)]
     Generate(#[from] rcgen::Error),
+}
+
+impl CertsError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Cluster(_) => ErrorKind::InvalidInput,
+            Self::Generate(_) => ErrorKind::Failed,
+        }
+    }
 }
 
 impl Authority {

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use raft_rocks_driver::{Host, HostOptions, StartError};
+use raft_rocks_driver::{ErrorKind, Host, HostOptions, StartError};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -14,23 +14,47 @@ use crate::tls::{Tls, TlsError};
 use crate::transport::GrpcTransport;
 
 /// The reason why a host does not listen.
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ListenError {
     /// The port could not be opened.
-    #[error("cannot listen on {address}: {source}; give a free HOST:PORT of this machine")]
+    #[doc(hidden)]
+    #[error("cannot listen on {address}: {cause}; give a free HOST:PORT of this machine")]
     Bind {
         /// The address in the options.
         address: String,
         /// The system's error.
-        source: io::Error,
+        cause: io::Error,
     },
     /// The certificate is not that of a node.
+    #[doc(hidden)]
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The host could not be created.
+    #[doc(hidden)]
     #[error(transparent)]
     Host(#[from] StartError),
+}
+
+impl ListenError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Bind { .. } => ErrorKind::Failed,
+            Self::Tls(error) => error.kind(),
+            Self::Host(error) => error.kind(),
+        }
+    }
+
+    /// Returns the error of the operating system, if the port could not be opened.
+    pub fn io_error(&self) -> Option<&io::Error> {
+        match self {
+            Self::Bind { cause, .. } => Some(cause),
+            _ => None,
+        }
+    }
 }
 
 /// Keeps the port of a host open. After a drop, the port closes in the background.
@@ -62,7 +86,7 @@ pub async fn listen(
 ) -> Result<(Host, Listening), ListenError> {
     let address = options.address.clone();
     let listener = TcpListener::bind(&address).await;
-    let listener = listener.map_err(|source| ListenError::Bind { address, source })?;
+    let listener = listener.map_err(|cause| ListenError::Bind { address, cause })?;
     listen_on(listener, options, tls)
 }
 

@@ -42,12 +42,12 @@ pub enum SupplyError {
     #[error("node at {0} belongs to another cluster")]
     ForeignCluster(String),
     /// The response does not contain the damaged entries.
-    #[error("node at {address}: {source}")]
+    #[error("node at {address}: {cause}")]
     Entries {
         /// Address of the node.
         address: String,
         /// The reason.
-        source: HealError,
+        cause: HealError,
     },
     /// The entries of all nodes are too large to be kept in memory.
     #[error("more than {} MiB of entries are damaged", BYTES_MAX >> 20)]
@@ -59,7 +59,7 @@ impl SupplyError {
     fn may_have_others(&self) -> bool {
         match self {
             SupplyError::Client(ClientError::Refused { .. }) => true,
-            SupplyError::Entries { source, .. } => matches!(source, HealError::Anchor { .. }),
+            SupplyError::Entries { cause, .. } => matches!(cause, HealError::Anchor { .. }),
             _ => false,
         }
     }
@@ -104,7 +104,7 @@ impl Supplier<'_> {
         }
         let entries = supplied_entries(response);
         let accepted = damaged.accept(&entries);
-        accepted.map_err(|source| SupplyError::Entries { address, source })?;
+        accepted.map_err(|cause| SupplyError::Entries { address, cause })?;
         Ok(entries)
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use raft_rocks_driver::node_number;
+use raft_rocks_driver::{ErrorKind, node_number};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -30,39 +30,61 @@ const DOMAIN: &str = "raft-rocks.internal";
 const HTTP_2: &[u8] = b"h2";
 
 /// An error of loading certificates.
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("cannot read {path}: {source}")]
+    #[doc(hidden)]
+    #[error("cannot read {path}: {cause}")]
     File {
         /// Path of the file.
         path: String,
         /// Error of the system.
-        source: io::Error,
+        cause: io::Error,
     },
     /// The certificate names no node or client of a cluster.
+    #[doc(hidden)]
     #[error(
         "the certificate names no node or client of a raft-rocks cluster ({0}); create one with \
      `raft-rocks-server certs`"
     )]
     Name(String),
     /// A host was given the certificate of a client.
+    #[doc(hidden)]
     #[error(
         "the certificate belongs to a client; create that of a node with `raft-rocks-server certs --node`"
     )]
     NotOfNode,
     /// Certificate, key and authority do not match, or are malformed.
+    #[doc(hidden)]
     #[error("cannot use the certificates: {0}; give PEM files with a matching certificate and key")]
     Mismatch(String),
     /// A renewed certificate names another cluster or party than the one in use.
+    #[doc(hidden)]
     #[error("the new certificate belongs to another node or cluster; install that of this node")]
     OtherParty,
     /// A renewed certificate has expired, or its authority has not signed it.
+    #[doc(hidden)]
     #[error(
         "other nodes would refuse the new certificate: {0}; check its validity and its authority"
     )]
     Untrusted(String),
+}
+
+impl TlsError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::File { .. } => ErrorKind::Failed,
+            Self::Name(_)
+            | Self::NotOfNode
+            | Self::Mismatch(_)
+            | Self::OtherParty
+            | Self::Untrusted(_) => ErrorKind::InvalidInput,
+        }
+    }
 }
 
 /// The party that a certificate names.
@@ -99,9 +121,9 @@ impl Tls {
     /// [`TlsError`].
     pub fn read(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let read = |path: &Path| {
-            fs::read_to_string(path).map_err(|source| TlsError::File {
+            fs::read_to_string(path).map_err(|cause| TlsError::File {
                 path: path.display().to_string(),
-                source,
+                cause,
             })
         };
         Tls::from_pem(&read(authority)?, &read(certificate)?, &read(key)?)
@@ -110,7 +132,7 @@ impl Tls {
     /// Like [`read`](Tls::read), with the contents of the files.
     ///
     /// # Errors
-    /// [`TlsError::Name`], [`TlsError::Mismatch`].
+    /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate names no [`Party`].
     pub fn from_pem(authority: &str, certificate: &str, key: &str) -> Result<Self, TlsError> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes())
             .map_err(|e| TlsError::Name(e.to_string()))?;
@@ -126,7 +148,8 @@ impl Tls {
     /// Uses the certificates of `new` for all later connections, and returns whether they have changed.
     ///
     /// # Errors
-    /// [`TlsError::OtherParty`], [`TlsError::Untrusted`]: the old certificates stay in use.
+    /// [`ErrorKind::InvalidInput`]: the new certificate names another party, has expired, or is not signed by its
+    /// authority. The old certificates stay in use.
     pub fn renew(&self, new: &Tls) -> Result<bool, TlsError> {
         if (&new.cluster, &new.party) != (&self.cluster, &self.party) {
             return Err(TlsError::OtherParty);

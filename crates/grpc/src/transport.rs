@@ -38,7 +38,7 @@ impl GrpcTransport {
     /// authenticated: use that on one machine or in a trusted network only.
     ///
     /// # Errors
-    /// [`TlsError::NotOfNode`].
+    /// The certificate belongs to a client instead of a node.
     ///
     /// # Panics
     /// Panics outside of a tokio runtime.

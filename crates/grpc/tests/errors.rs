@@ -53,7 +53,7 @@ fn error_types() {
         },
         &AddError::ProgressUnknown {
             id: 2,
-            source: RequestError::Busy,
+            cause: RequestError::Busy,
         },
         &AddError::Behind { id: 2, timeout },
         &AddError::NotJoined {
@@ -62,7 +62,7 @@ fn error_types() {
         },
         &TlsError::File {
             path: "ca.pem".to_owned(),
-            source: std::io::ErrorKind::NotFound.into(),
+            cause: std::io::ErrorKind::NotFound.into(),
         },
         &TlsError::Name(problem()),
         &TlsError::Mismatch(problem()),
@@ -71,6 +71,9 @@ fn error_types() {
         &TlsError::Untrusted(problem()),
         &CertsError::Cluster("Blue".to_owned()),
     ];
+    for error in errors {
+        assert!(error.source().is_none(), "repeats its source: {error}");
+    }
     let report: String = errors.iter().map(|error| format!("{error}\n")).collect();
     expect_file!["golden/error_types.txt"].assert_eq(&report);
 }

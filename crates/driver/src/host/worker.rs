@@ -38,7 +38,7 @@ impl Threads {
     fn start(name: &'static str, builder: &mut Builder) -> Result<Self> {
         builder.on_thread_start(|| IS_HOST_THREAD.set(true));
         let runtime = builder.thread_name(name).build();
-        let runtime = runtime.map_err(|source| Error::Thread { name, source })?;
+        let runtime = runtime.map_err(|cause| Error::Thread { name, cause })?;
         Ok(Threads {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),

@@ -1,45 +1,85 @@
-//! The errors that stop a node.
+//! The kinds of all errors, and the errors that stop a node.
 
 use std::io;
 
 use crate::model::ids::NodeId;
+
+/// The kind of an error of the driver or of its gRPC transport.
+///
+/// Programs decide on the kind. The message is for people: it contains the cause and the remedy, so
+/// [`source`](std::error::Error::source) returns `None`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An option or an argument is invalid.
+    InvalidInput,
+    /// The store has no node to restart. Bootstrap a cluster, or join one.
+    NotFound,
+    /// The store already has a node, so it cannot bootstrap a cluster. Restart that node.
+    AlreadyExists,
+    /// The state of the store, the host or the cluster does not allow the operation. Follow the remedy in the
+    /// message before a retry.
+    Refused,
+    /// The operation cannot run now, for instance without a leader. A retry is safe.
+    Unavailable,
+    /// The operation may have taken effect, or may still do so.
+    OutcomeUnknown,
+    /// The node has stopped, or its store was closed.
+    Stopped,
+    /// The group has removed this node. Destroy its replica.
+    Removed,
+    /// The data of the node is damaged, outdated or lost. Repair or replace its store.
+    Damaged,
+    /// The store, the state machine or the operating system has failed, or a thread has panicked.
+    Failed,
+}
 
 /// An error that stops a node. The outcome of its last writes is unknown.
 ///
 /// Wait until the node has [stopped](crate::Node::stopped), and correct the cause. Then open the node again with a
 /// new machine, unless the error [is damage](Error::is_damage). After a failed write or sync, first stop the nodes of all
 /// groups of the store, drop all its handles, and open the store again: until then each start is refused.
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The node was shut down, halted or dropped.
+    #[doc(hidden)]
     #[error("it was shut down; open it again")]
     ShutDown,
     /// The node was a learner, and its group has removed it. A removed voter keeps running until it is shut down,
     /// because members that have missed the commit of its removal may need its vote.
+    #[doc(hidden)]
     #[error("it was removed from its group; delete this replica, and join again if it is needed")]
     Removed,
     /// The runtime of the host has ended before the node.
+    #[doc(hidden)]
     #[error("its runtime was shut down; open it on a new host with a running runtime")]
     RuntimeEnded,
     /// This part of the node has panicked.
+    #[doc(hidden)]
     #[error("{0} panicked")]
     Panicked(&'static str),
     /// The log store failed or refused a write.
+    #[doc(hidden)]
     #[error(transparent)]
     Store(#[from] raft_rocks::Error),
     /// raft-rs failed, or cannot decode its log.
-    #[error(transparent)]
-    Raft(#[from] raft::Error),
+    #[doc(hidden)]
+    #[error("{0}")]
+    Raft(raft::Error),
     /// The state machine failed.
-    #[error("state machine failed to {operation}: {source}")]
+    #[doc(hidden)]
+    #[error("state machine failed to {operation}: {cause}")]
     StateMachine {
         /// The failed operation.
         operation: &'static str,
         /// Its error.
-        source: io::Error,
+        cause: io::Error,
     },
     /// The log begins after the state of the machine: the entries between them are gone.
+    #[doc(hidden)]
     #[error(
         "state machine is at entry {applied}, but the log begins at {first}; open its former \
          storage, or join with an empty directory"
@@ -51,6 +91,7 @@ pub enum Error {
         first: u64,
     },
     /// The cluster uses features that this version would ignore. The store is intact.
+    #[doc(hidden)]
     #[error(
         "the cluster uses level {level}, but this version supports {supported}; run the later version again"
     )]
@@ -62,6 +103,7 @@ pub enum Error {
     },
     /// The log lacks entries that this node has acknowledged to the leader: the store is an older copy,
     /// or has lost synced writes. It may lack votes too.
+    #[doc(hidden)]
     #[error(
         "the log ends at entry {last}, but this node has acknowledged entry {acknowledged}; do not use \
          this store again: join with an empty directory"
@@ -73,6 +115,7 @@ pub enum Error {
         last: u64,
     },
     /// A majority of the voters have applied other entries than this node, or with other results.
+    #[doc(hidden)]
     #[error(
         "the state has diverged: a majority of the voters have other results up to entry {index}; do not \
          use this store again: join with an empty directory"
@@ -82,6 +125,7 @@ pub enum Error {
         index: u64,
     },
     /// The store is an older copy: a later one at the same address has replaced it.
+    #[doc(hidden)]
     #[error(
         "node {by} has replaced this store, which may lack votes; do not use this store again: join with \
          an empty directory"
@@ -91,19 +135,22 @@ pub enum Error {
         by: NodeId,
     },
     /// A thread could not be started.
-    #[error("cannot start thread {name}: {source}; raise the thread limit, then try again")]
+    #[doc(hidden)]
+    #[error("cannot start thread {name}: {cause}; raise the thread limit, then try again")]
     Thread {
         /// The thread's name.
         name: &'static str,
         /// The system's error.
-        source: io::Error,
+        cause: io::Error,
     },
     /// The system provides no random bytes.
+    #[doc(hidden)]
     #[error(
         "cannot read random bytes: {0}; make the system's random source available, then try again"
     )]
     Random(io::Error),
     /// A record in the store was not written by this driver, or is damaged.
+    #[doc(hidden)]
     #[error("invalid {what}: {found}; open the store with the program that wrote it")]
     Format {
         /// The record.
@@ -113,17 +160,65 @@ pub enum Error {
     },
 }
 
+impl From<raft::Error> for Error {
+    fn from(error: raft::Error) -> Self {
+        Error::Raft(error)
+    }
+}
+
 /// The result of the driver's fallible operations.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Store(_) | Self::Raft(_) | Self::StateMachine { .. } if self.is_damage() => {
+                ErrorKind::Damaged
+            }
+            Self::AcknowledgedEntriesLost { .. }
+            | Self::StateDiverged { .. }
+            | Self::StoreReplaced { .. } => ErrorKind::Damaged,
+            Self::ShutDown | Self::RuntimeEnded => ErrorKind::Stopped,
+            Self::Removed => ErrorKind::Removed,
+            Self::MissingState { .. } | Self::UnsupportedLevel { .. } | Self::Format { .. } => {
+                ErrorKind::Refused
+            }
+            Self::Panicked(_)
+            | Self::Store(_)
+            | Self::Raft(_)
+            | Self::StateMachine { .. }
+            | Self::Thread { .. }
+            | Self::Random(_) => ErrorKind::Failed,
+        }
+    }
+
+    /// Returns the error of the log store, if that is the cause.
+    pub fn store_error(&self) -> Option<&raft_rocks::Error> {
+        match self {
+            Self::Store(error) => Some(error),
+            Self::Raft(raft::Error::Store(raft::StorageError::Other(error))) => {
+                error.downcast_ref()
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the error of the state machine, if that is the cause.
+    pub fn machine_error(&self) -> Option<&io::Error> {
+        match self {
+            Self::StateMachine { cause, .. } => Some(cause),
+            _ => None,
+        }
+    }
+
     /// Returns whether the node's data is damaged or lost. Its store must not be opened again; the node
     /// can [replace](crate::JoinOptions::replaces) it.
     pub fn is_damage(&self) -> bool {
         match self {
             Error::Store(error) => error.is_damage(),
-            Error::StateMachine { source, .. } => {
-                let source = source.get_ref().and_then(|inner| inner.downcast_ref());
+            Error::StateMachine { cause, .. } => {
+                let source = cause.get_ref().and_then(|inner| inner.downcast_ref());
                 source.is_some_and(raft_rocks::Error::is_damage)
             }
             Error::Raft(raft::Error::Store(raft::StorageError::Other(source))) => {
@@ -147,7 +242,7 @@ impl Error {
     }
 
     pub(crate) fn machine(operation: &'static str) -> impl Fn(io::Error) -> Error {
-        move |source| Error::StateMachine { operation, source }
+        move |cause| Error::StateMachine { operation, cause }
     }
 
     pub(crate) fn format(what: &'static str, found: impl ToString) -> Error {

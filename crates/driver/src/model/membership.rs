@@ -19,7 +19,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, E
 use raft_rocks::RaftMessage;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::model::error::{Error, Result, decode};
+use crate::model::error::{Error, ErrorKind, Result, decode};
 use crate::model::ids::{GENERATION, NodeId, node_number};
 
 /// A node, as the others know it.
@@ -81,49 +81,62 @@ pub struct Membership {
 }
 
 /// The reason why a membership change is invalid.
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum MembershipError {
     /// The id belonged to a node that was removed.
+    #[doc(hidden)]
     #[error("node id {0} belonged to a removed node; join with a new id")]
     RetiredId(NodeId),
     /// The id belongs to a member with another store.
+    #[doc(hidden)]
     #[error(
         "node id {0} belongs to a member with another store; remove that member and join with a \
          new id"
     )]
     StoreMismatch(NodeId),
     /// The address of a new node belongs to this member.
+    #[doc(hidden)]
     #[error("the address belongs to member {0}; replace or remove it, or use another address")]
     AddressInUse(NodeId),
     /// The node is not a member, and the change does not describe it.
+    #[doc(hidden)]
     #[error(
         "node {0} is not a member, or is a learner and cannot lead; add it with its NodeInfo, or promote it"
     )]
     UnknownNode(NodeId),
     /// No node can have this id.
+    #[doc(hidden)]
     #[error("invalid node id {0}; use an id from 1 to 2^63 - 1")]
     InvalidId(NodeId),
     /// The change describes this node twice, or does not add it.
+    #[doc(hidden)]
     #[error("unexpected NodeInfo of node {0}; include exactly one for each new node")]
     UnexpectedNode(NodeId),
     /// The change would not fit a packet.
+    #[doc(hidden)]
     #[error(
         "membership change too large; limits: address 1024 bytes, context 16384 bytes, store id \
          16 bytes, 64 changes, 256 nodes"
     )]
     TooLarge,
     /// The new node's version does not support the level in force.
+    #[doc(hidden)]
     #[error("this node runs an earlier version than the cluster allows; upgrade it")]
     EarlierVersion,
     /// The configuration differs from the one that the caller has seen.
+    #[doc(hidden)]
     #[error("the configuration has changed since it was read; read it again")]
     ConfigurationChanged,
     /// raft-rs rejected the change.
+    #[doc(hidden)]
     #[error("rejected by raft: {0}")]
     Raft(String),
     /// The voters after the change could commit nothing: too few of them have responded to the leader within two election
     /// timeouts, or only those of one [zone](crate::PeerOptions::commit_zones).
+    #[doc(hidden)]
     #[error(
         "no live majority would remain: nodes {silent:?} do not respond, or their disks hang; start or \
          remove them first, and add a new node as a learner"
@@ -133,6 +146,37 @@ pub enum MembershipError {
         #[serde(deserialize_with = "bounded")]
         silent: Vec<NodeId>,
     },
+}
+
+impl MembershipError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::InvalidId(_) | Self::UnexpectedNode(_) | Self::TooLarge | Self::Raft(_) => {
+                ErrorKind::InvalidInput
+            }
+            Self::RetiredId(_)
+            | Self::StoreMismatch(_)
+            | Self::AddressInUse(_)
+            | Self::UnknownNode(_)
+            | Self::EarlierVersion
+            | Self::ConfigurationChanged
+            | Self::NoLiveMajority { .. } => ErrorKind::Refused,
+        }
+    }
+
+    /// Returns whether a conditional change has found another configuration than the expected one.
+    pub fn is_configuration_changed(&self) -> bool {
+        matches!(self, Self::ConfigurationChanged)
+    }
+
+    /// Returns the voters that do not respond, if the change would leave no live majority.
+    pub fn silent_voters(&self) -> Option<&[NodeId]> {
+        match self {
+            Self::NoLiveMajority { silent } => Some(silent),
+            _ => None,
+        }
+    }
 }
 
 /// A part of a membership change. A member keeps its stored address and context, unless a

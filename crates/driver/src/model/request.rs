@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
+use crate::model::error::ErrorKind;
 use crate::model::ids::NodeId;
 use crate::model::membership::{
     MemberChange, Membership, MembershipError, NodeInfo, Roles, bounded,
@@ -120,6 +121,9 @@ impl Response {
 }
 
 /// The reason why a request was not carried out, or why its outcome is unknown.
+///
+/// Most callers need only its [`kind`](Self::kind). The variants are part of the protocol between nodes, so
+/// their fields do not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RequestError {
@@ -143,7 +147,7 @@ pub enum RequestError {
     ChangeInProgress,
     /// Nothing has happened: the membership change is invalid.
     #[error("invalid membership change: {0}")]
-    InvalidChange(#[from] MembershipError),
+    InvalidChange(MembershipError),
     /// Nothing has happened: the state machine's preprocessor rejected the command, or a
     /// [`JoinFilter`](crate::JoinFilter) the join.
     #[error("command rejected by the state machine: {0}")]
@@ -180,6 +184,12 @@ pub enum RequestError {
     },
 }
 
+impl From<MembershipError> for RequestError {
+    fn from(error: MembershipError) -> Self {
+        RequestError::InvalidChange(error)
+    }
+}
+
 fn where_to_retry(leader: Option<&NodeInfo>) -> String {
     match leader {
         Some(node) => format!("ask node {} at {}", node.id, node.address),
@@ -188,22 +198,24 @@ fn where_to_retry(leader: Option<&NodeInfo>) -> String {
 }
 
 impl RequestError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::NotLeader { .. } | Self::Dropped | Self::Busy | Self::ChangeInProgress => {
+                ErrorKind::Unavailable
+            }
+            Self::OutcomeUnknown => ErrorKind::OutcomeUnknown,
+            Self::InvalidChange(error) => error.kind(),
+            Self::Rejected(_) | Self::StaleSequence | Self::SessionExpired => ErrorKind::Refused,
+            Self::TooLarge { .. } => ErrorKind::InvalidInput,
+            Self::Removed => ErrorKind::Removed,
+            Self::Stopped { .. } => ErrorKind::Stopped,
+        }
+    }
+
     /// Returns whether nothing has happened and the same request may succeed on a retry.
     pub fn is_retryable(&self) -> bool {
-        match self {
-            RequestError::NotLeader { .. }
-            | RequestError::Dropped
-            | RequestError::Busy
-            | RequestError::ChangeInProgress => true,
-            RequestError::OutcomeUnknown
-            | RequestError::InvalidChange(_)
-            | RequestError::Rejected(_)
-            | RequestError::StaleSequence
-            | RequestError::SessionExpired
-            | RequestError::TooLarge { .. }
-            | RequestError::Removed
-            | RequestError::Stopped { .. } => false,
-        }
+        self.kind() == ErrorKind::Unavailable
     }
 }
 

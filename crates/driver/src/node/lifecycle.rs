@@ -18,6 +18,7 @@ use raft::eraftpb::ConfState;
 use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
+use crate::model::error::ErrorKind;
 use crate::model::{
     Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, MembershipError,
     NodeId, NodeInfo, RequestError, StateMachine, destruction, encode_changes, identity,
@@ -27,13 +28,17 @@ use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::Transport;
 
 /// The reason why a node did not start.
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The store or the state machine failed.
+    #[doc(hidden)]
     #[error(transparent)]
     Node(#[from] Error),
     /// An option or argument is invalid.
+    #[doc(hidden)]
     #[error("invalid {name}: {rule}")]
     InvalidOption {
         /// The option.
@@ -42,15 +47,19 @@ pub enum StartError {
         rule: &'static str,
     },
     /// The host has a node or a builder of this group, or a dropped one has not released the store yet.
+    #[doc(hidden)]
     #[error("group {0} is in use on this host; shut its node down, or wait until it has ended")]
     GroupInUse(GroupId),
     /// The store belongs to a node.
+    #[doc(hidden)]
     #[error("store belongs to node {0}; open it, or use an empty directory")]
     HasIdentity(NodeId),
     /// The store belongs to no node.
+    #[doc(hidden)]
     #[error("store belongs to no node; bootstrap a cluster, or join one")]
     NoIdentity,
     /// The store belongs to another node.
+    #[doc(hidden)]
     #[error("store belongs to node {stored}, not to {requested}; start each node on its own store")]
     WrongId {
         /// The node of the store.
@@ -59,27 +68,33 @@ pub enum StartError {
         requested: NodeId,
     },
     /// The store is a restored copy, without the node's latest votes.
+    #[doc(hidden)]
     #[error(
         "store is a restored copy of node {0}, which might vote twice; join with an empty \
          directory, or force a new cluster"
     )]
     RestoredCopy(NodeId),
     /// The store has a log but no node.
+    #[doc(hidden)]
     #[error("store has a log but belongs to no node; use an empty directory")]
     NotEmpty,
     /// The log is empty, but the state machine has applied the entries of another one.
+    #[doc(hidden)]
     #[error(
         "state machine has the data of an earlier replica; open the store of that replica, or \
          delete the data: in the store with destroy_replica, elsewhere by hand"
     )]
     LeftoverData,
     /// An attempt to force a new cluster is incomplete.
+    #[doc(hidden)]
     #[error("forcing a new cluster was interrupted; repeat it")]
     ForceInterrupted,
     /// The store of a new member has no state of the cluster yet.
+    #[doc(hidden)]
     #[error("store has no state of its cluster yet; start the node while the cluster is running")]
     NoState,
     /// No member accepted the request to join.
+    #[doc(hidden)]
     #[error("join failed: {}", join_advice(.0))]
     Join(RequestError),
 }
@@ -107,6 +122,44 @@ impl From<raft_rocks::Error> for StartError {
 }
 
 impl StartError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Node(error) => error.kind(),
+            Self::InvalidOption { .. } => ErrorKind::InvalidInput,
+            Self::NoIdentity => ErrorKind::NotFound,
+            Self::HasIdentity(_) => ErrorKind::AlreadyExists,
+            Self::GroupInUse(_)
+            | Self::WrongId { .. }
+            | Self::RestoredCopy(_)
+            | Self::NotEmpty
+            | Self::LeftoverData
+            | Self::ForceInterrupted
+            | Self::NoState => ErrorKind::Refused,
+            // These describe the seed, not the node that starts.
+            Self::Join(RequestError::Removed | RequestError::Stopped { .. }) => {
+                ErrorKind::Unavailable
+            }
+            Self::Join(error) => error.kind(),
+        }
+    }
+
+    /// Returns the error of the log store, if that is the cause.
+    pub fn store_error(&self) -> Option<&raft_rocks::Error> {
+        match self {
+            Self::Node(error) => error.store_error(),
+            _ => None,
+        }
+    }
+
+    /// Returns the error of the state machine, if that is the cause.
+    pub fn machine_error(&self) -> Option<&std::io::Error> {
+        match self {
+            Self::Node(error) => error.machine_error(),
+            _ => None,
+        }
+    }
+
     /// Returns whether the node's data is damaged or lost ([`Error::is_damage`]).
     pub fn is_damage(&self) -> bool {
         matches!(self, StartError::Node(error) if error.is_damage())

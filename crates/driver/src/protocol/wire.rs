@@ -32,9 +32,11 @@ pub enum PacketError {
     EarlierProtocol,
     /// It has this many bytes, more than [`Packet::BYTES_MAX`].
     #[error("invalid packet: {0} bytes exceed {max}", max = Packet::BYTES_MAX)]
+    #[non_exhaustive]
     TooLarge(usize),
     /// Its bytes or its content are invalid.
     #[error("invalid packet: {0}")]
+    #[non_exhaustive]
     Invalid(String),
 }
 

@@ -8,21 +8,26 @@ use std::path::{Path, PathBuf};
 use tokio::task::JoinError;
 
 use super::remedy::{Damage, Obstacle};
-use crate::model::error::Error;
+use crate::model::error::{Error, ErrorKind};
 use crate::model::ids::{GroupId, NodeId};
 use crate::node::lifecycle::StartError;
 
 /// An error of [`supervise`](super::supervise) or of a [`Store`](super::Store).
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoveryError {
     /// The store failed.
+    #[doc(hidden)]
     #[error(transparent)]
     Store(#[from] raft_rocks::Error),
     /// A node did not start.
+    #[doc(hidden)]
     #[error(transparent)]
     Start(#[from] StartError),
     /// The store is damaged, and no remedy is left. It is closed, and has not been set aside.
+    #[doc(hidden)]
     #[error("the store is damaged: {damage}; it is not replaced: {obstacle}")]
     NotReplaced {
         /// The description of the damage.
@@ -33,6 +38,7 @@ pub enum RecoveryError {
         cluster: Option<String>,
     },
     /// The store is an earlier one of its node.
+    #[doc(hidden)]
     #[error(
         "node {by} has replaced this store of node {stored}, which may lack votes; move the store away to \
          copy the data from the other members, and keep it if a group has no others"
@@ -44,6 +50,7 @@ pub enum RecoveryError {
         by: NodeId,
     },
     /// The record is damaged and the store is empty, so the host may have been a member of any group.
+    #[doc(hidden)]
     #[error("{}: {cause}; delete it if this host is new, or joins as a replacement", path.display())]
     InvalidRecord {
         /// The record's file.
@@ -52,6 +59,7 @@ pub enum RecoveryError {
         cause: String,
     },
     /// The only member of a group has lost its replica. No node was started.
+    #[doc(hidden)]
     #[error(
         "the store in {dir}/store is missing or lacks group {group}, which has no other member; put the store back, \
          or restore a backup there with `raft-rocks-ctl restore` and force a new cluster; to begin again without the \
@@ -65,6 +73,7 @@ pub enum RecoveryError {
         group: GroupId,
     },
     /// The group has removed this host's node, whose replica is lost. No node was started; other groups can run.
+    #[doc(hidden)]
     #[error(
         "group {group} has removed this node, and the store no longer has its replica; before it joins again, call \
          Store::destroy or, if the host has no other groups, delete {}/member.toml",
@@ -77,24 +86,28 @@ pub enum RecoveryError {
         group: GroupId,
     },
     /// The directory is a store itself. Nothing in the store has changed.
+    #[doc(hidden)]
     #[error(
         "{0} is a store; move its content to the subdirectory store, which the supervisor opens"
     )]
     UnsupervisedStore(PathBuf),
     /// A file outside of the store could not be changed.
-    #[error("cannot {operation} {}: {source}", path.display())]
+    #[doc(hidden)]
+    #[error("cannot {operation} {}: {cause}", path.display())]
     Io {
         /// The failed operation.
         operation: &'static str,
         /// The file.
         path: PathBuf,
         /// The system's error.
-        source: io::Error,
+        cause: io::Error,
     },
     /// The group already has a node that runs or starts.
+    #[doc(hidden)]
     #[error("group {0} is already running; shut its node down first")]
     Running(GroupId),
     /// The store was closed for a remedy, or the runtime shuts down.
+    #[doc(hidden)]
     #[error("the store is closed; use the one of the next call")]
     Closed,
 }
@@ -102,11 +115,44 @@ pub enum RecoveryError {
 pub(super) type Result<T, E = RecoveryError> = std::result::Result<T, E>;
 
 impl RecoveryError {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Store(error) if error.is_damage() => ErrorKind::Damaged,
+            Self::Start(error) => error.kind(),
+            Self::NotReplaced { .. } | Self::Replaced { .. } => ErrorKind::Damaged,
+            Self::InvalidRecord { .. }
+            | Self::OnlyReplicaLost { .. }
+            | Self::UnsupervisedStore(_)
+            | Self::Running(_) => ErrorKind::Refused,
+            Self::Removed { .. } => ErrorKind::Removed,
+            Self::Closed => ErrorKind::Stopped,
+            Self::Store(_) | Self::Io { .. } => ErrorKind::Failed,
+        }
+    }
+
+    /// Returns the error of the log store, if that is the cause.
+    pub fn store_error(&self) -> Option<&raft_rocks::Error> {
+        match self {
+            Self::Store(error) => Some(error),
+            Self::Start(error) => error.store_error(),
+            _ => None,
+        }
+    }
+
+    /// Returns the reason why a damaged store was not replaced, if that is the error.
+    pub fn obstacle(&self) -> Option<&Obstacle> {
+        match self {
+            Self::NotReplaced { obstacle, .. } => Some(obstacle),
+            _ => None,
+        }
+    }
+
     pub(super) fn io(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
-        move |source| RecoveryError::Io {
+        move |cause| RecoveryError::Io {
             operation,
             path: path.to_owned(),
-            source,
+            cause,
         }
     }
 }
@@ -157,6 +203,14 @@ pub(super) fn damage_of(error: &(dyn StdError + 'static), read: Damage) -> Optio
             return damage_of(error, read);
         }
         match error.downcast_ref() {
+            Some(Error::StateMachine { cause, .. }) => return damage_of(cause, read),
+            Some(Error::Raft(raft::Error::Store(raft::StorageError::Other(cause)))) => {
+                return damage_of(&**cause, read);
+            }
+            _ => {}
+        }
+        match error.downcast_ref() {
+            Some(RecoveryError::Io { cause, .. }) => return damage_of(cause, read),
             Some(RecoveryError::Store(error)) => return damage_of(error, read),
             Some(RecoveryError::Start(error)) => return damage_of(error, read),
             Some(RecoveryError::Replaced { .. }) => return Some(Damage::Unusable),
@@ -171,4 +225,20 @@ pub(super) fn damage_of(error: &(dyn StdError + 'static), read: Damage) -> Optio
                 .is_some_and(raft_rocks::Error::is_damage);
         is_damage.then_some(read)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("the application failed")]
+    struct Wrapper(#[source] Error);
+
+    #[test]
+    fn damage_is_found_within_the_error_of_a_machine() {
+        let cause = io::Error::other(Wrapper(Error::StateDiverged { index: 1 }));
+        let error = RecoveryError::from(Error::machine("apply commands")(cause));
+        assert!(damage_of(&error, Damage::Unusable).is_some());
+    }
 }

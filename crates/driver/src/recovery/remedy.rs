@@ -136,23 +136,29 @@ pub enum Remedy {
 }
 
 /// The reason why a damaged store is not replaced.
+///
+/// The message names the remedy. The variants are not part of the API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Obstacle {
     /// Recovery is switched off.
+    #[doc(hidden)]
     #[error(
         "recovery is switched off, so the store is kept as it is; switch it on, or run `raft-rocks-ctl doctor`"
     )]
     Disabled,
     /// The daily limit is reached.
+    #[doc(hidden)]
     #[error(
         "the store was replaced too often within a day; check the disk, then wait a day or raise replacements_max"
     )]
     TooManyReplacements,
     /// The record lists no group.
+    #[doc(hidden)]
     #[error("no members are known to copy the data from")]
     NoGroups,
     /// A group has no other members, or the record does not know them.
+    #[doc(hidden)]
     #[error(
         "group {group} has no other members to copy the data from; restore a backup, or give the group up with Store::destroy"
     )]
@@ -161,6 +167,7 @@ pub enum Obstacle {
         group: GroupId,
     },
     /// No member of a group has served a linearizable read.
+    #[doc(hidden)]
     #[error(
         "the other members of group {group} have no leader; start a majority of them, or call Store::destroy if the group has \
          ended; if all of them have moved, move the store away and start with a new address in NodeOptions::seeds"
@@ -170,6 +177,7 @@ pub enum Obstacle {
         group: GroupId,
     },
     /// Too few voters of a group are intact.
+    #[doc(hidden)]
     #[error(
         "the intact voters {intact:?} are no majority of {voters:?} in group {group}; start or add other members, \
          or restart those that serve with damage"
@@ -183,6 +191,7 @@ pub enum Obstacle {
         voters: Vec<NodeId>,
     },
     /// The intact voters of a group are a majority, but its commit zones also need another voter.
+    #[doc(hidden)]
     #[error(
         "the intact voters {intact:?} of group {group} do not span two commit zones; start a voter of another zone, \
          or remove the zones on the members"
@@ -194,6 +203,7 @@ pub enum Obstacle {
         intact: Vec<NodeId>,
     },
     /// A member neither has this node in its configuration nor reports its removal: it lags, or is of an earlier version.
+    #[doc(hidden)]
     #[error(
         "a member of group {group} knows neither this node nor its removal; try again when it has caught up"
     )]
@@ -202,6 +212,7 @@ pub enum Obstacle {
         group: GroupId,
     },
     /// All replicas of the store have ended, so a replacement would copy nothing.
+    #[doc(hidden)]
     #[error(
         "neither group {group} nor any other has this node as a member; join again with an empty directory"
     )]

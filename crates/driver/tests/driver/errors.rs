@@ -1,18 +1,28 @@
-//! The texts of all errors, in a golden file: `UPDATE_EXPECT=1` rewrites it.
+//! The kinds and texts of all errors, in a golden file: `UPDATE_EXPECT=1` rewrites it.
 
-use std::fmt::{Debug, Display};
+use std::any::Any;
 use std::io;
 
 use expect_test::expect_file;
 use raft_rocks_driver::{
-    Error, MembershipError, NodeInfo, Packet, ReceiveError, RequestError, SendError, StartError,
+    Error, ErrorKind, MembershipError, NodeInfo, Packet, ReceiveError, RequestError, SendError,
+    StartError,
 };
 
-fn texts<E: Debug + Display>(errors: impl IntoIterator<Item = E>) -> String {
+fn kind(error: &dyn Any) -> Option<ErrorKind> {
+    let kind = error.downcast_ref().map(Error::kind);
+    kind.or(error.downcast_ref().map(StartError::kind))
+        .or(error.downcast_ref().map(RequestError::kind))
+        .or(error.downcast_ref().map(MembershipError::kind))
+}
+
+fn texts<E: std::error::Error + 'static>(errors: impl IntoIterator<Item = E>) -> String {
     let text = |error: E| {
         let variant = format!("{error:?}");
         let variant = variant.split([' ', '(']).next().unwrap_or_default();
-        format!("{variant}: {error}\n")
+        assert!(error.source().is_none(), "repeats its source: {error}");
+        let kind = kind(&error).map(|kind| format!(" ({kind:?})"));
+        format!("{variant}{}: {error}\n", kind.unwrap_or_default())
     };
     let name = std::any::type_name::<E>().rsplit("::").next().unwrap();
     format!(
@@ -43,7 +53,7 @@ fn error_texts_match_the_golden_file() {
             Error::Raft(raft::Error::ProposalDropped),
             Error::StateMachine {
                 operation: "apply commands",
-                source: io(),
+                cause: io(),
             },
             Error::UnsupportedLevel {
                 level: 5,
@@ -60,7 +70,7 @@ fn error_texts_match_the_golden_file() {
             Error::StateDiverged { index: 50 },
             Error::Thread {
                 name: "raft-apply",
-                source: io(),
+                cause: io(),
             },
             Error::Random(io()),
             Error::Format {

@@ -4,22 +4,24 @@ use std::error::Error as StdError;
 use std::io;
 use std::time::Duration;
 
+use raft_rocks_driver::ErrorKind;
 use tokio_rustls::rustls;
 use tonic::{Code, Status};
 
 /// An error of a request to a node.
 ///
-/// [`Address`](Self::Address), [`Unreachable`](Self::Unreachable),
-/// [`Certificate`](Self::Certificate), [`NotANode`](Self::NotANode),
-/// [`Unavailable`](Self::Unavailable) and [`Refused`](Self::Refused) guarantee that nothing was
-/// changed.
+/// The request has changed nothing, unless its [outcome is unknown](Self::is_outcome_unknown).
+///
+/// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
     /// The address has no valid form.
+    #[doc(hidden)]
     #[error("invalid address {0:?}; give HOST:PORT of the node's --peer-listen")]
     Address(String),
     /// The connection failed.
+    #[doc(hidden)]
     #[error(
         "cannot connect to {address}: {problem}; check that the node is running and that this is \
          its --peer-listen address"
@@ -31,6 +33,7 @@ pub enum ClientError {
         problem: String,
     },
     /// One side does not accept the other's certificate.
+    #[doc(hidden)]
     #[error(
         "certificate error with {address}: {problem}; both sides need certificates from the \
          same authority and for the same cluster"
@@ -42,6 +45,7 @@ pub enum ClientError {
         problem: String,
     },
     /// The receiver does not speak the protocol of nodes.
+    #[doc(hidden)]
     #[error(
         "{address} is not a peer address: {problem}; give the node's --peer-listen address, and \
          certificates if the cluster uses them"
@@ -53,6 +57,7 @@ pub enum ClientError {
         problem: String,
     },
     /// The node cannot serve the request now; a retry may succeed.
+    #[doc(hidden)]
     #[error("node at {address}: {problem}")]
     Unavailable {
         /// Address of the node.
@@ -61,6 +66,7 @@ pub enum ClientError {
         problem: String,
     },
     /// The node refuses the request.
+    #[doc(hidden)]
     #[error("node at {address}: {problem}")]
     Refused {
         /// Address of the node.
@@ -69,9 +75,11 @@ pub enum ClientError {
         problem: String,
     },
     /// The cluster has forgotten the session. Earlier attempts of the command may have been applied.
+    #[doc(hidden)]
     #[error("{}", raft_rocks_driver::RequestError::SessionExpired)]
     SessionExpired,
     /// The request may have taken effect, or may still.
+    #[doc(hidden)]
     #[error("node at {address}: {problem}; the outcome is unknown")]
     OutcomeUnknown {
         /// Address of the node.
@@ -80,6 +88,7 @@ pub enum ClientError {
         problem: String,
     },
     /// No response in time; a change may have taken effect, or may still.
+    #[doc(hidden)]
     #[error(
         "no response from {address} within {timeout:?}; the outcome of a change is unknown; check \
          that the node is not overloaded or cut off from its cluster"
@@ -93,26 +102,31 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Whether nothing was changed and a retry may succeed.
-    pub fn is_retryable(&self) -> bool {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
         match self {
-            ClientError::Unavailable { .. } | ClientError::Unreachable { .. } => true,
-            ClientError::Address(_)
-            | ClientError::Certificate { .. }
-            | ClientError::NotANode { .. }
-            | ClientError::Refused { .. }
-            | ClientError::SessionExpired
-            | ClientError::OutcomeUnknown { .. }
-            | ClientError::Timeout { .. } => false,
+            Self::Address(_) | Self::NotANode { .. } => ErrorKind::InvalidInput,
+            Self::Unreachable { .. } | Self::Unavailable { .. } => ErrorKind::Unavailable,
+            Self::Certificate { .. } | Self::Refused { .. } | Self::SessionExpired => {
+                ErrorKind::Refused
+            }
+            Self::OutcomeUnknown { .. } | Self::Timeout { .. } => ErrorKind::OutcomeUnknown,
         }
     }
 
-    /// Whether the request may have taken effect, or may still.
+    /// Returns whether nothing was changed and a retry may succeed.
+    pub fn is_retryable(&self) -> bool {
+        self.kind() == ErrorKind::Unavailable
+    }
+
+    /// Returns whether the request may have taken effect, or may still do so.
     pub fn is_outcome_unknown(&self) -> bool {
-        matches!(
-            self,
-            ClientError::OutcomeUnknown { .. } | ClientError::Timeout { .. }
-        )
+        self.kind() == ErrorKind::OutcomeUnknown
+    }
+
+    /// Returns whether the cluster has forgotten the session. Earlier attempts of the command may have been applied.
+    pub fn is_session_expired(&self) -> bool {
+        matches!(self, Self::SessionExpired)
     }
 
     /// Classifies a failed connection attempt.

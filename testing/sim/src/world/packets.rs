@@ -254,9 +254,9 @@ fn stage<S: SimStore>(store: &S, message: &Message, data: &[u8]) -> Result<S::St
     let mut writer = store.stage_snapshot(metadata.index, metadata.term, conf_state)?;
     writer
         .write_all(data)
-        .map_err(|source| Error::StateMachine {
+        .map_err(|cause| Error::StateMachine {
             operation: "receive a snapshot",
-            source,
+            cause,
         })?;
     Ok(store.finish_snapshot(writer)?)
 }
