@@ -33,7 +33,12 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// Time without a response after which a connection counts as dead.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Adds the `Cluster` service with the final settings of a server. It hides the type of the state machine.
+type AddCluster = Box<dyn FnOnce(Server) -> Server + Send + Sync>;
+
 /// Receives the packets of other nodes and serves the `Cluster` service.
+///
+/// The `with_` methods can be called in any order. A repeated call replaces the earlier one.
 pub struct Server {
     routes: Routes,
     guard: Guard,
@@ -42,6 +47,7 @@ pub struct Server {
     entries: Current<EntrySupplier>,
     scrub: Option<StartScrub>,
     is_damaged: IsDamaged,
+    cluster: Option<AddCluster>,
 }
 
 impl Server {
@@ -64,26 +70,21 @@ impl Server {
             entries: Arc::new(|| None),
             scrub: None,
             is_damaged: Arc::new(|| false),
+            cluster: None,
         }
     }
 
-    /// Also accepts an invitation, for a node that belongs to no cluster yet. Call this before
-    /// [`with_cluster`](Server::with_cluster), whose errors then mention the invitation.
+    /// Accepts an invitation, for a node that belongs to no cluster yet.
     #[must_use]
     pub fn with_invitations(self, invitations: &Invitations) -> Self {
-        let newcomer = NewcomerService {
-            invitations: invitations.clone(),
-            guard: self.guard.clone(),
-        };
         Server {
-            routes: self.routes.add_service(NewcomerServer::new(newcomer)),
             invitations: Some(invitations.clone()),
             ..self
         }
     }
 
-    /// Also supplies entries to nodes whose own copies are damaged. Call this before
-    /// [`with_cluster`](Server::with_cluster).
+    /// Lets the `Cluster` service supply entries to `raft-rocks-ctl repair`. This is not part of the API.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_entries(
         self,
@@ -95,8 +96,9 @@ impl Server {
         }
     }
 
-    /// Also calls `start` on request, which starts to read the node's whole store without blocking. Call
-    /// this before [`with_cluster`](Server::with_cluster).
+    /// Lets the `Cluster` service call `start` when a client requests a scrub.
+    ///
+    /// The function must begin to read the whole store in the background, and must not block.
     #[must_use]
     pub fn with_scrub(self, start: impl Fn() + Send + Sync + 'static) -> Self {
         Server {
@@ -105,8 +107,7 @@ impl Server {
         }
     }
 
-    /// Also reports in the status whether the node knows of damage in its store. Call this before
-    /// [`with_cluster`](Server::with_cluster).
+    /// Lets the status of the `Cluster` service report whether the node knows of damage in its store.
     #[must_use]
     pub fn with_damage(self, is_damaged: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Server {
@@ -115,22 +116,31 @@ impl Server {
         }
     }
 
-    /// Also serves the `Cluster` service, once `node` is set: a joining node receives packets
-    /// before it exists as a [`Node`].
+    /// Serves the `Cluster` service as soon as `node` is set.
+    ///
+    /// The server can start earlier, because a joining node must receive packets before it exists as a [`Node`].
     #[must_use]
     pub fn with_cluster<M: StateMachine>(self, node: Arc<OnceLock<Node<M>>>) -> Self {
         self.with_current_node(move || node.get().cloned())
     }
 
-    /// Like [`with_cluster`](Server::with_cluster), for a server that outlives its nodes: each call uses the one
-    /// that `node` returns.
+    /// Serves the `Cluster` service with the node that `node` returns for each request.
+    ///
+    /// Use it instead of [`with_cluster`](Server::with_cluster) if the node can restart while the server runs.
     #[must_use]
     pub fn with_current_node<M: StateMachine>(
         self,
         node: impl Fn() -> Option<Node<M>> + Send + Sync + 'static,
     ) -> Self {
+        Server {
+            cluster: Some(Box::new(|server| server.add_cluster(Arc::new(node)))),
+            ..self
+        }
+    }
+
+    fn add_cluster<M: StateMachine>(self, node: Current<Node<M>>) -> Self {
         let cluster = ClusterService {
-            node: Arc::new(node),
+            node,
             guard: self.guard.clone(),
             invitations: self.invitations.clone(),
             entries: self.entries.clone(),
@@ -150,10 +160,18 @@ impl Server {
     /// # Errors
     /// HTTP/2 failed.
     pub async fn serve(
-        self,
+        mut self,
         listener: TcpListener,
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
+        if let Some(add_cluster) = self.cluster.take() {
+            self = add_cluster(self);
+        }
+        if let Some(invitations) = self.invitations {
+            let guard = self.guard.clone();
+            let newcomer = NewcomerService { invitations, guard };
+            self.routes = self.routes.add_service(NewcomerServer::new(newcomer));
+        }
         let mut server = tonic::transport::Server::builder()
             .max_concurrent_streams(CALLS_MAX)
             .http2_keepalive_interval(Some(PING_INTERVAL))

@@ -7,12 +7,17 @@
 
 mod common;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use common::{Cluster, until};
 use raft_rocks_driver::{Consistency, HostOptions, MemberChange, Session};
 use raft_rocks_grpc::certs::{Authority, CertsError, Pem};
-use raft_rocks_grpc::{ClientError, ClusterClient, ListenError, Party, Tls, TlsError};
+use raft_rocks_grpc::{
+    ClientError, ClusterClient, ListenError, PROTOCOL, PROTOCOL_KEY, Party, Server, Tls, TlsError,
+    proto,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
@@ -253,4 +258,39 @@ async fn host_listens_once_its_certificates_and_address_are_corrected() {
         "{refused:?}"
     );
     let _second = listen(&common::free_address(), own).await.unwrap();
+}
+
+/// The `Cluster` service took its settings in `with_cluster`, and ignored later ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_uses_settings_that_follow_with_cluster() {
+    static SCRUBBED: AtomicBool = AtomicBool::new(false);
+    static SUPPLIED: AtomicBool = AtomicBool::new(false);
+    let mut cluster = Cluster::new(false);
+    cluster.bootstrap().await;
+    let node = cluster.nodes.values().next().unwrap().clone();
+    let server = Server::new(node.host().transport_handle(), None)
+        .with_cluster(Arc::new(OnceLock::from(node.clone())))
+        .with_damage(|| true)
+        .with_scrub(|| SCRUBBED.store(true, Ordering::SeqCst))
+        .with_entries(|| {
+            SUPPLIED.store(true, Ordering::SeqCst);
+            None
+        });
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(server.serve(listener, std::future::pending()));
+
+    let mut client = ClusterClient::connect(&address, None).await.unwrap();
+    assert!(client.status().await.unwrap().damaged);
+    client.scrub().await.unwrap();
+    assert!(SCRUBBED.load(Ordering::SeqCst));
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{address}")).unwrap();
+    let mut calls = proto::cluster_client::ClusterClient::new(endpoint.connect().await.unwrap());
+    let mut request = tonic::Request::new(proto::EntriesRequest::default());
+    request
+        .metadata_mut()
+        .insert(PROTOCOL_KEY, PROTOCOL.parse().unwrap());
+    calls.entries(request).await.unwrap_err();
+    assert!(SUPPLIED.load(Ordering::SeqCst));
+    node.halt().await;
 }
