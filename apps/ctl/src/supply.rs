@@ -6,7 +6,8 @@ use anyhow::Result;
 use raft_rocks::tools::View;
 use raft_rocks::{Error, SuppliedEntries};
 use raft_rocks_driver::Identity;
-use raft_rocks_grpc::{Tls, fetch_entries};
+use raft_rocks_grpc::Tls;
+use raft_rocks_grpc::internal::fetch_entries;
 
 use crate::args::SupplyArgs;
 use crate::online;

@@ -15,7 +15,8 @@ use common::{Cluster, Connect, until};
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{VerifyOnOpen, keys};
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{Party, SupplyError, Tls, fetch_entries};
+use raft_rocks_grpc::internal::{SupplyError, fetch_entries};
+use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::settings::config::Backend;
 

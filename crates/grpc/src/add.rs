@@ -19,6 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node to be added.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Newcomer {
     /// Address for the other nodes, `host:port`. The node waits for an invitation there, or is a
     /// learner.
@@ -27,6 +28,17 @@ pub struct Newcomer {
     pub id: Option<u64>,
     /// Whether the node becomes a voter, or stays a learner.
     pub as_voter: bool,
+}
+
+impl Newcomer {
+    /// Describes a future voter at this address, without a requested id.
+    pub fn new(address: impl Into<String>) -> Self {
+        Newcomer {
+            address: address.into(),
+            id: None,
+            as_voter: true,
+        }
+    }
 }
 
 /// An error of [`add_member`].

@@ -1,5 +1,7 @@
 //! A private authority and certificates. You can also use your own authority, with the same names.
 
+use std::fmt;
+
 use raft_rocks_driver::ErrorKind;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -17,11 +19,29 @@ pub struct Pem {
     pub key: String,
 }
 
+/// Omits the private key.
+impl fmt::Debug for Pem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Pem")
+            .field("certificate", &self.certificate)
+            .finish_non_exhaustive()
+    }
+}
+
 /// The certificate authority of one cluster.
 pub struct Authority {
     cluster: String,
     issuer: Issuer<'static, KeyPair>,
     pem: Pem,
+}
+
+/// Omits the private key.
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Authority")
+            .field("cluster", &self.cluster)
+            .finish_non_exhaustive()
+    }
 }
 
 /// An error of making a certificate.

@@ -2,6 +2,7 @@
 
 mod error;
 
+use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
@@ -53,6 +54,16 @@ pub struct ClusterClient {
     home: Connection,
     tls: Option<Tls>,
     timeout: Duration,
+}
+
+impl fmt::Debug for ClusterClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterClient")
+            .field("address", &self.home.address)
+            .field("tls", &self.tls)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Clone)]

@@ -4,6 +4,7 @@
 //! 1. A node follows one invitation; concurrent and later ones are refused.
 //! 2. With certificates, only parties of the same authority and cluster may invite.
 
+use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::{oneshot, watch};
@@ -27,6 +28,16 @@ pub struct Invitation {
     respond: Responder,
 }
 
+impl fmt::Debug for Invitation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Invitation")
+            .field("id", &self.id)
+            .field("members", &self.members)
+            .field("promote", &self.promote)
+            .finish_non_exhaustive()
+    }
+}
+
 /// Lets the node wait again, unless a result has been reported.
 struct Joining {
     state: Arc<watch::Sender<InvitationState>>,
@@ -47,6 +58,14 @@ impl Drop for Joining {
 #[derive(Clone)]
 pub struct Invitations {
     state: Arc<watch::Sender<InvitationState>>,
+}
+
+impl fmt::Debug for Invitations {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Invitations")
+            .field("is_waiting", &self.is_waiting())
+            .finish_non_exhaustive()
+    }
 }
 
 type Responder = oneshot::Sender<Result<u64, Status>>;

@@ -7,7 +7,6 @@
 //! - [`Server`] receives the packets and serves the `Cluster` service of a node.
 //! - [`ClusterClient`] is the client of this service. [`add_member`] adds a node that waits for an
 //!   invitation with [`Invitations`].
-//! - [`fetch_entries`] gets entries from running nodes to repair a closed store.
 //! - [`Tls`] authenticates both sides with certificates that name their cluster and node. A node's certificate can join
 //!   and read every group, also after a removal, unless a [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
 //!   `docs/reference/operations.md` lists its rights.
@@ -64,8 +63,13 @@ pub use client::{ClientError, ClusterClient};
 pub use invitation::{Invitation, Invitations};
 pub use link::TransportOptions;
 pub use listen::{ListenError, Listening, listen, listen_on};
-pub use missing_entries::{FetchedEntries, SupplyError, fetch_entries};
-pub use rate_limited_log::RateLimitedLog;
 pub use server::Server;
 pub use tls::{Party, Tls, TlsError};
 pub use transport::GrpcTransport;
+
+/// Plumbing for the server and the tool of the same version. It is not part of the API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::missing_entries::{FetchedEntries, SupplyError, fetch_entries};
+    pub use crate::rate_limited_log::RateLimitedLog;
+}

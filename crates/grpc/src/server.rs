@@ -1,5 +1,6 @@
 //! The gRPC server of one node.
 
+use std::fmt;
 use std::future::Future;
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -48,6 +49,15 @@ pub struct Server {
     scrub: Option<StartScrub>,
     is_damaged: IsDamaged,
     cluster: Option<AddCluster>,
+}
+
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server")
+            .field("tls", &self.guard.tls)
+            .field("invitations", &self.invitations)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Server {

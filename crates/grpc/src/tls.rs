@@ -7,6 +7,7 @@
 //! 3. The certificate alone decides which sender's packets are accepted.
 //! 4. A renewal changes neither the cluster nor the party.
 
+use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
@@ -89,6 +90,7 @@ impl TlsError {
 
 /// The party that a certificate names.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Party {
     /// The node with this [number](node_number), below 10^9.
     Node(u64),
@@ -103,6 +105,16 @@ pub struct Tls {
     credentials: Arc<Mutex<Credentials>>,
     cluster: String,
     party: Party,
+}
+
+/// Omits the private key.
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls")
+            .field("cluster", &self.cluster)
+            .field("party", &self.party)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Clone)]
@@ -180,6 +192,7 @@ impl Tls {
     }
 
     /// Returns the configuration of a client for node `to`; 0: for any node of the cluster.
+    #[doc(hidden)]
     pub fn client_config(&self, to: u64) -> ClientTlsConfig {
         let [authority, certificate, key] = self.credentials.lock().pem.clone();
         ClientTlsConfig::new()

@@ -1,6 +1,7 @@
 //! The driver's transport over gRPC.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -20,6 +21,15 @@ pub struct GrpcTransport {
     context: Arc<LinkContext>,
     links: Mutex<HashMap<Receiver, Link>>,
     mismatches: RateLimitedLog,
+}
+
+impl fmt::Debug for GrpcTransport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GrpcTransport")
+            .field("options", &self.context.options)
+            .field("tls", &self.context.tls)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A node that moves, or an address that changes hands, is another receiver.

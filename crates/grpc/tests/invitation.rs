@@ -14,11 +14,7 @@ use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{AddError, ClientError, ClusterClient, Newcomer, Party, Tls, add_member};
 
 fn newcomer(address: &str) -> Newcomer {
-    Newcomer {
-        address: address.to_owned(),
-        id: None,
-        as_voter: true,
-    }
+    Newcomer::new(address)
 }
 
 fn is_refused(result: &Result<u64, AddError>) -> bool {
@@ -125,10 +121,8 @@ async fn invitation_with_taken_id_is_refused() {
     let mut cluster = Cluster::new(false);
     cluster.bootstrap().await;
     let waiting = cluster.wait_for_invitation(2).await;
-    let taken = Newcomer {
-        id: Some(1),
-        ..newcomer(&cluster.address(2))
-    };
+    let mut taken = newcomer(&cluster.address(2));
+    taken.id = Some(1);
     let refused = add_member(&cluster.nodes[&1], None, taken, DEADLINE).await;
     assert!(is_refused(&refused), "{refused:?}");
     assert_eq!(cluster.invited(waiting).await, None);
@@ -261,11 +255,8 @@ async fn node_is_added_once_each_refusal_is_corrected() {
     cluster.bootstrap().await;
     let (leader, address) = (cluster.nodes[&1].clone(), common::free_address());
     let add = |id, timeout| {
-        let learner = Newcomer {
-            id,
-            as_voter: false,
-            ..newcomer(&address)
-        };
+        let mut learner = newcomer(&address);
+        (learner.id, learner.as_voter) = (id, false);
         add_member(&leader, None, learner, timeout)
     };
     cluster.move_to(2, &address);

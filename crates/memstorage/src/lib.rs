@@ -28,12 +28,13 @@ use raft_rocks::{RaftMachineStorage, StoreOptions};
 use tempfile::TempDir;
 
 /// A store in a temporary directory. Clones share it.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct MemStorage {
     core: Arc<RwLock<MemStorageCore>>,
 }
 
 /// The content of a [`MemStorage`].
+#[derive(Debug)]
 pub struct MemStorageCore {
     // Closed before its directory is deleted.
     storage: RaftMachineStorage,
@@ -45,6 +46,7 @@ pub struct MemStorageCore {
 }
 
 /// The hard state, which is stored when this value is dropped.
+#[derive(Debug)]
 pub struct MutHardState<'a> {
     core: &'a mut MemStorageCore,
     hard_state: HardState,

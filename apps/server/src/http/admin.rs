@@ -61,11 +61,9 @@ pub async fn add(
     Started(served): Started,
     Body(member): Body<NewMember>,
 ) -> Result<Json<AddedMember>, ApiError> {
-    let newcomer = Newcomer {
-        id: member.id.map(|WholeNumber(id)| id),
-        address: member.address,
-        as_voter: member.voter.unwrap_or(true),
-    };
+    let mut newcomer = Newcomer::new(member.address);
+    newcomer.id = member.id.map(|WholeNumber(id)| id);
+    newcomer.as_voter = member.voter.unwrap_or(true);
     let id = admin::add(&served.frontend, newcomer).await?;
     Ok(Json(AddedMember { id }))
 }

@@ -160,11 +160,8 @@ pub async fn set(Started(served): Started, setting: BodyResult<Setting>) -> Json
 pub async fn add_node(Started(served): Started, node: BodyResult<NodeAndHost>) -> Json<Envelope> {
     let result = async {
         let NodeAndHost { id, host } = parsed(node)?;
-        let newcomer = Newcomer {
-            id: Some(id.number()?),
-            address: host,
-            as_voter: true,
-        };
+        let mut newcomer = Newcomer::new(host);
+        newcomer.id = Some(id.number()?);
         let added = admin::add(&served.frontend, newcomer).await;
         added.map_err(|e| ApiError::from(e).into())
     };

@@ -46,11 +46,7 @@ pub async fn execute(context: &ClientContext, command: ClusterCommand) -> Reply 
             Reply::OK
         }
         ClusterCommand::Add(address) => {
-            let newcomer = Newcomer {
-                id: None,
-                address: text(&address),
-                as_voter: true,
-            };
+            let newcomer = Newcomer::new(text(&address));
             done(admin::add(frontend, newcomer).await.map(drop))
         }
         ClusterCommand::Remove(name) => done(admin::remove(frontend, &text(&name)).await),
