@@ -39,8 +39,6 @@ type Stored<R> = Result<R, RecordFault>;
 /// The records that describe a group: everything but its entries.
 pub struct States {
     pub group: u64,
-    /// Whether the hard state alone has the commit index: format 1.
-    pub is_format_1: bool,
     pub first: Stored<FirstIndex>,
     pub last: Stored<LastIndex>,
     pub hard_state: Stored<HardState>,
@@ -52,11 +50,8 @@ pub struct States {
 
 impl States {
     pub fn read(view: &View, group: u64) -> Result<States> {
-        let format = view.get(keys::FORMAT).ok().flatten();
-        let format = format.and_then(|bytes| record::decode_format(&bytes).ok());
         Ok(States {
             group,
-            is_format_1: format.is_some_and(|format| format.version == 1),
             first: read(view, group)?,
             last: read(view, group)?,
             hard_state: read(view, group)?,

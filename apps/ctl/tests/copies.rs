@@ -269,13 +269,13 @@ fn commands_find_logs_on_another_device() {
 #[test]
 fn backup_does_not_upgrade_a_store() {
     let places = Places::new();
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-3");
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-5");
     common::copy_store(Path::new(fixture), &places.store);
     let refused = places.backup();
-    assert!(refused.stderr.contains("has format 3"), "{refused}");
+    assert!(refused.stderr.contains("has format 5"), "{refused}");
     assert_eq!(
         on(&places.store, &["inspect", "--json"]).json()["format"],
-        3
+        5
     );
     assert!(!places.backup.exists());
 }

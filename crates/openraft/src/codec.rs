@@ -122,7 +122,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Ron {
     }
 }
 
-/// The codec of earlier versions: [postcard](https://docs.rs/postcard), which is compact and stores no names.
+/// The codec [postcard](https://docs.rs/postcard), which is compact because it stores no names.
 ///
 /// After any change of the types other than a new last variant, it can read one command as another.
 #[derive(Clone, Copy, Debug)]

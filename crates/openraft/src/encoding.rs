@@ -2,7 +2,7 @@
 //!
 //! openraft's indexes and terms begin at 0, the engine's at 1. The engine has no field for the node
 //! id of a leader, so its data is the whole entry with its log id. Its context is the name of the
-//! codec, and empty in the entries of earlier versions.
+//! codec. An empty one stands for postcard: commit a7b9baf has left such entries in place.
 
 use std::fmt::Display;
 use std::io;
@@ -174,11 +174,6 @@ pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
         reason: format!("MessagePack cannot store {key}: {e}; change the type of the node ids"),
     })?;
     Ok([vec![MESSAGE_PACK], bytes].concat())
-}
-
-/// Returns the record for a vote or a log id that an earlier version has encoded.
-pub(crate) fn postcard_record(bytes: &[u8]) -> Vec<u8> {
-    [&[POSTCARD], bytes].concat()
 }
 
 /// Decodes the record at `key` in the metadata of `group`.

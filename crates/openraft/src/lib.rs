@@ -58,9 +58,8 @@
 //! the names of variants and fields, so the types can change as they can with JSON.
 //! [`LogStorage::with_codec`] takes another [`Codec`]. Each entry records the name of its codec.
 //!
-//! Earlier versions of this crate used [`Postcard`], which stores no names. Their entries stay readable, and
-//! each open logs a warning. Keep the types unchanged until each node has purged these entries, or converted them
-//! with [`LogStorage::convert_entries`]. In a store with many groups, call [`upgrade()`] first.
+//! [`Postcard`] stores no names. If a log has such entries, keep the types unchanged until each node has purged
+//! them, or has converted them with [`LogStorage::convert_entries`].
 //!
 //! # Migration
 //!
@@ -107,6 +106,7 @@ compile_error!(
 );
 
 mod codec;
+mod conversion;
 mod copy;
 mod encoding;
 #[cfg(feature = "openraft-0-9")]
@@ -114,7 +114,6 @@ mod legacy;
 mod log_storage;
 mod shape;
 mod types;
-mod upgrade;
 #[cfg(feature = "openraft-0-10")]
 pub mod v0_10;
 #[cfg(feature = "openraft-0-9")]
@@ -122,6 +121,5 @@ mod v0_9;
 
 pub use codec::{Codec, MessagePack, Postcard};
 pub use raft_rocks;
-pub use upgrade::{FAMILY, destroy, upgrade};
 #[cfg(feature = "openraft-0-9")]
 pub use {legacy::LegacyStorage, v0_9::LogStorage};

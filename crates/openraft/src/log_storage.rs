@@ -31,12 +31,12 @@ use raft_rocks::raft::eraftpb::{Entry, Snapshot};
 use raft_rocks::{Batch, Error, RaftMachineStorage, Result, SnapshotProducer, SnapshotRequest};
 
 use crate::codec::{Codec, check_name};
+use crate::conversion::{convert_entries, warn_of_postcard};
 use crate::encoding::{
     COPYING, PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record,
     engine_index, engine_range, engine_term,
 };
 use crate::types::{Record, Types};
-use crate::upgrade::{convert_entries, move_records, warn_of_postcard};
 
 /// The size of the entries in one message to a follower, in bytes, unless the first one is larger.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -64,6 +64,7 @@ pub(crate) struct Bounds<I> {
 impl<T: Types> GroupLog<T> {
     pub(crate) fn open(group: RaftMachineStorage, codec: impl Codec<T::Entry>) -> Result<Self> {
         check_name(&codec)?;
+        refuse_old_records(&group)?;
         // Refuses a failed store. The caller may be an executor, so the first read does the waiting.
         after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
@@ -80,7 +81,6 @@ impl<T: Types> GroupLog<T> {
         for last in group.read_entries(start.max(end - 1)..end, None)? {
             codec_of::<T>(&codec, group.group_id(), &last)?;
         }
-        move_records(&group)?;
         group.set_snapshot_producer(Some(Arc::new(StateMachineSnapshots)));
         let log = GroupLog {
             group,
@@ -281,6 +281,29 @@ impl<T: Types> GroupLog<T> {
         let batch = batch.snapshot(&start).truncate(index.saturating_add(1));
         Ok(submit(batch))
     }
+}
+
+/// Refuses a group whose records are in the column family of early builds: its node could vote twice in a term.
+fn refuse_old_records(group: &RaftMachineStorage) -> Result<()> {
+    let id = group.group_id();
+    for name in ["vote", "purged"] {
+        let key = [&id.to_be_bytes(), name.as_bytes()].concat();
+        let found = match group.store().database().get("openraft", key) {
+            Err(Error::ColumnFamily { .. }) => None,
+            found => found?,
+        };
+        if found.is_some() {
+            return Err(Error::InvalidOptions {
+                field: "group",
+                reason: format!(
+                    "group {id} has an unsupported layout; its record {name:?} is in the column family openraft; \
+                     call raft_rocks_openraft::upgrade of commit a7b9baf on a copy of the store that no later \
+                     build has opened, or replace the node"
+                ),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// Calls `on_durable` once all earlier writes of the group are acknowledged. Those that openraft relies on are

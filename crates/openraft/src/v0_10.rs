@@ -165,7 +165,7 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// # Errors
     /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
     /// leader ids of another type, or the name of the codec is empty or reserved.
-    /// [`Error::Corruption`], [`Error::Rocks`]: the group cannot be read or upgraded.
+    /// [`Error::Corruption`], [`Error::Rocks`]: the group cannot be read.
     /// [`Error::Poisoned`]: a write or sync of the store has failed; drop all its handles, and open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {

@@ -74,12 +74,12 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     }
 
     /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's codecs
-    /// stay readable. Moves the vote of an earlier version into the group.
+    /// stay readable.
     ///
     /// # Errors
     /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
     /// leader ids of another type, or the name of the codec is empty or reserved.
-    /// [`Error::Corruption`], [`Error::Rocks`]: reading or moving failed.
+    /// [`Error::Corruption`], [`Error::Rocks`]: the group cannot be read.
     /// [`Error::Poisoned`]: a write or sync of the store has failed; drop all its handles, and open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {

@@ -10,8 +10,8 @@ use openraft::storage::{LogFlushed, RaftLogStorage, RaftLogStorageExt};
 use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote,
 };
+use raft_rocks_openraft::LogStorage;
 use raft_rocks_openraft::raft_rocks::RaftStore;
-use raft_rocks_openraft::{LogStorage, destroy};
 use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::{scratch, small_files};
 
@@ -199,7 +199,7 @@ async fn random_case(random: &mut Rng) {
     let store = RaftStore::open(copy_dir.path(), small_files()).unwrap();
     for fault in faults {
         // The remedy for a failed copy.
-        destroy(&store, 0).unwrap();
+        store.destroy_group(0).unwrap();
         let mut source = Source {
             log: log.get_log_reader().await,
             committed: model.committed,

@@ -10,9 +10,9 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote,
 };
+use raft_rocks_openraft::LogStorage;
 use raft_rocks_openraft::raft_rocks::rocksdb::{DB, Options};
 use raft_rocks_openraft::raft_rocks::{self, RaftStore};
-use raft_rocks_openraft::{LogStorage, destroy};
 use raft_rocks_testkit::{scratch, small_files};
 
 #[path = "../examples/three_nodes/machine.rs"]
@@ -117,7 +117,7 @@ async fn interrupted_copy_is_repeated_after_a_destruction() {
     source.save_vote(&Vote::new(3, 2)).await.unwrap();
     open(2).blocking_append(entries(1, 0..2)).await.unwrap();
     open(2).copy_from(&mut source).await.unwrap_err();
-    destroy(&store, 2).unwrap();
+    store.destroy_group(2).unwrap();
     let mut copy = open(2);
     copy.copy_from(&mut source).await.unwrap();
     assert_eq!(
@@ -243,7 +243,7 @@ async fn groups_are_independent_and_can_be_destroyed() {
         log.purge(log_id(id, id)).await.unwrap();
     }
     let mut held = open(1);
-    destroy(&store, 1).unwrap();
+    store.destroy_group(1).unwrap();
     held.blocking_append(entries(1, 5..6)).await.unwrap_err();
     for id in [0, 2] {
         let mut log = open(id);

@@ -12,8 +12,8 @@ use openraft::{
 };
 use raft_rocks_openraft::LogStorage;
 use raft_rocks_openraft::raft_rocks::raft::eraftpb;
-use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
-use raft_rocks_openraft::{Codec, FAMILY, Postcard, destroy, upgrade};
+use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage, RaftStore};
+use raft_rocks_openraft::{Codec, Postcard};
 use raft_rocks_testkit::{scratch, small_files};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -279,18 +279,19 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
     assert_eq!(read, entries(0, [0, 1].map(Old::Touch)));
 }
 
+const FAMILY: &str = "openraft";
+
 fn old_store(dir: &Path) -> RaftStore {
     RaftStore::open(dir, small_files().with_column_families([FAMILY])).unwrap()
 }
 
-/// Writes a vote and committed entries as earlier versions did, and purges those up to `purged`.
+/// Writes a vote and committed entries in postcard, as commit a7b9baf leaves them, and purges those up to `purged`.
 fn write_old_group(store: &RaftStore, id: u64, commands: &[Old], purged: Option<u64>) {
     let group = store.group(id).unwrap();
-    let key = |name: &str| [&id.to_be_bytes(), name.as_bytes()].concat();
-    // Term 3, node 2, not committed.
+    // Postcard: term 3, node 2, not committed.
     group
         .batch()
-        .put(FAMILY, key("vote"), [3, 2, 0])
+        .put_metadata("openraft/vote", [0, 3, 2, 0])
         .write()
         .unwrap();
     for entry in entries::<V1>(0, commands.to_vec()) {
@@ -311,7 +312,7 @@ fn write_old_group(store: &RaftStore, id: u64, commands: &[Old], purged: Option<
         let record = postcard::to_stdvec(&log_id(index)).unwrap();
         group
             .batch()
-            .put(FAMILY, key("purged"), record)
+            .put_metadata("openraft/purged", [vec![0], record].concat())
             .compact(index + 2)
             .write()
             .unwrap();
@@ -367,42 +368,23 @@ async fn old_log_that_cannot_be_converted_stays_readable() {
     assert!(log.try_get_log_entries(..).await.unwrap() == entries(0, commands));
 }
 
-#[tokio::test]
-async fn old_votes_are_kept_but_not_purged_ids_of_destroyed_groups() {
-    let [voted, live, reused, revoted, unopened, damaged] = [1, 2, 3, 4, 5, 6];
-    for upgrades_all in [false, true] {
-        let dir = scratch().unwrap();
-        let (store, commands) = (old_store(dir.path()), [0, 1].map(Old::Touch));
-        write_old_group(&store, voted, &[], None);
-        for id in [live, reused, revoted] {
-            write_old_group(&store, id, &commands, Some(1));
-        }
-        store.destroy_group(reused).unwrap();
-        store.destroy_group(revoted).unwrap();
-        write_old_group(&store, revoted, &[], None);
-        for id in [reused, unopened, damaged] {
-            write_old_group(&store, id, &commands, None);
-        }
-        raft_rocks_testkit::Records(store.raw_database())
-            .delete(keys::entry(damaged, 1))
-            .unwrap();
-        drop(store);
-
-        let store = RaftStore::open(dir.path(), small_files()).unwrap();
-        destroy(&store, unopened).unwrap();
-        destroy(&store, damaged).unwrap();
-        if upgrades_all {
-            upgrade(&store).unwrap();
-            assert_eq!(store.groups().unwrap(), [voted, live, reused, revoted]);
-        }
-        for id in voted..=damaged {
-            let mut log = LogStorage::<V1>::new(store.group(id).unwrap()).unwrap();
-            let vote = (id <= revoted).then(|| Vote::new(3, 2));
-            assert_eq!(log.read_vote().await.unwrap(), vote, "group {id}");
-            let purged = log.get_log_state().await.unwrap().last_purged_log_id;
-            assert_eq!(purged, (id == live).then(|| log_id(1)), "group {id}");
-        }
-        assert_eq!(store.groups().unwrap(), [voted, live, reused, revoted]);
-        assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 0);
+#[test]
+fn group_with_records_in_the_old_family_is_refused_unchanged() {
+    let dir = scratch().unwrap();
+    let store = old_store(dir.path());
+    for (id, name) in [(1_u64, "vote"), (2, "purged")] {
+        let group = store.group(id).unwrap();
+        let key = [&id.to_be_bytes(), name.as_bytes()].concat();
+        group.batch().put(FAMILY, key, [3, 2, 0]).write().unwrap();
     }
+    drop(store);
+    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let open = |id| LogStorage::<V1>::new(store.group(id).unwrap());
+    for id in [1, 2] {
+        let error = open(id).unwrap_err();
+        assert!(error.to_string().contains("a7b9baf"), "{error}");
+        assert!(!error.is_damage());
+    }
+    open(3).unwrap();
+    assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 2);
 }

@@ -262,7 +262,7 @@ impl Planner<'_> {
                 "set the last index to {}, with term {}",
                 last.last_index, last.last_term
             );
-            let is_lossy = recorded.is_err() && !self.states.is_format_1;
+            let is_lossy = recorded.is_err();
             if is_lossy {
                 what += &format!("; of the commit index only {} is known", last.commit);
             }

@@ -9,9 +9,9 @@
 use std::io;
 
 use crate::model::error::{Error, Result};
-use crate::model::log_store::{DRIVER_FAMILY, LogStore, METADATA, Writes};
+use crate::model::log_store::{DRIVER_FAMILY, LogStore, Writes};
 
-/// Before format 4 this key held the machine's applied index, so older stores have the marker too.
+/// The key of the marker. Its value has no meaning.
 const MARKER_KEY: &[u8] = b"machine";
 
 /// Destroys the replica in `store`, whose node must have stopped. The group can then hold a new
@@ -50,22 +50,11 @@ pub(crate) fn has_machine_data<S: LogStore>(store: &S) -> Result<bool> {
     Ok(store.get(DRIVER_FAMILY, MARKER_KEY)?.is_some())
 }
 
-/// Moves the records from before format 4 into their group, in one write. Records without log and
-/// term may have outlived a destroyed group, and are deleted.
-pub(crate) fn adopt_records<S: LogStore>(store: &S) -> Result<()> {
+/// Refuses a group whose records are still outside of its metadata. It would seem to belong to no node.
+pub(crate) fn refuse_old_records<S: LogStore>(store: &S) -> Result<()> {
     let records = store.scan(DRIVER_FAMILY, b"")?;
-    if records.iter().all(|(key, _)| key == MARKER_KEY) {
-        return Ok(());
+    if records.iter().any(|(key, _)| key != MARKER_KEY) {
+        return Err(Error::OldLayout);
     }
-    let has_group = store.last_index()? > 0 || store.initial_state()?.hard_state.term > 0;
-    let mut writes = Writes::default();
-    for (key, value) in records {
-        if key != MARKER_KEY {
-            writes.delete(DRIVER_FAMILY, &*key);
-        }
-        if has_group {
-            writes.put(METADATA, key, value);
-        }
-    }
-    Ok(store.write(&writes)?)
+    Ok(())
 }

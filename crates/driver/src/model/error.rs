@@ -149,6 +149,13 @@ pub enum Error {
         "cannot read random bytes: {0}; make the system's random source available, then try again"
     )]
     Random(io::Error),
+    /// The node last ran on a build that kept its records outside of their group.
+    #[doc(hidden)]
+    #[error(
+        "the group has an unsupported layout; its records are in the column family raft-driver; start the node \
+         with commit a7b9baf on a copy of the store that no later build has opened, or join with an empty directory"
+    )]
+    OldLayout,
     /// A record in the store was not written by this driver, or is damaged.
     #[doc(hidden)]
     #[error("invalid {what}: {found}; open the store with the program that wrote it")]
@@ -181,9 +188,10 @@ impl Error {
             | Self::StoreReplaced { .. } => ErrorKind::Damaged,
             Self::ShutDown | Self::RuntimeEnded => ErrorKind::Stopped,
             Self::Removed => ErrorKind::Removed,
-            Self::MissingState { .. } | Self::UnsupportedLevel { .. } | Self::Format { .. } => {
-                ErrorKind::Refused
-            }
+            Self::MissingState { .. }
+            | Self::UnsupportedLevel { .. }
+            | Self::OldLayout
+            | Self::Format { .. } => ErrorKind::Refused,
             Self::Panicked(_)
             | Self::Store(_)
             | Self::Raft(_)
@@ -237,6 +245,7 @@ impl Error {
             | Error::UnsupportedLevel { .. }
             | Error::Thread { .. }
             | Error::Random(_)
+            | Error::OldLayout
             | Error::Format { .. } => false,
         }
     }

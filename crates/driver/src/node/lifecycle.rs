@@ -245,7 +245,7 @@ impl Host {
         let (group, incarnation) = (store.group_id(), u64::from_be_bytes(random()?));
         let place = self.register(group, incarnation, options);
         let place = place.ok_or(StartError::GroupInUse(group))?;
-        destruction::adopt_records(&store)?;
+        destruction::refuse_old_records(&store)?;
         Ok(Builder {
             store,
             machine,

@@ -105,9 +105,9 @@ impl Identity {
         if let Some(identity) = parse(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
             return Ok(Some(identity));
         }
-        // The node has not started since the upgrade to format 4.
+        // A node in the old layout must not pass for a group without a node.
         let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
-        parse(get(DRIVER_FAMILY, &key)?)
+        get(DRIVER_FAMILY, &key)?.map_or(Ok(None), |_| Err(Error::OldLayout))
     }
 }
 

@@ -21,7 +21,7 @@ use super::replicas::AnyNode;
 use super::reports;
 use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
-use crate::model::destruction::{adopt_records, destroy_replica};
+use crate::model::destruction::{destroy_replica, refuse_old_records};
 use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId, node_number};
@@ -141,7 +141,7 @@ impl Store {
             }
             blocking(move || {
                 let storage = store.group(group)?;
-                adopt_records(&storage)?;
+                refuse_old_records(&storage)?;
                 Ok(identity::load(&storage)?)
             })
             .await
@@ -396,10 +396,17 @@ impl Store {
             let unknown = store.groups()?.into_iter().filter(is_unknown);
             let (mut stored, mut failure) = (Vec::new(), None);
             for group in unknown {
-                let known = describe(&store, group).unwrap_or_else(|e| {
-                    failure = Some(e);
-                    Some(GroupRecord::default())
-                });
+                let known = match describe(&store, group) {
+                    Ok(known) => known,
+                    // `groups` would leave such a group out without an error.
+                    Err(e @ RecoveryError::Start(StartError::Node(Error::OldLayout))) => {
+                        return Err(e);
+                    }
+                    Err(e) => {
+                        failure = Some(e);
+                        Some(GroupRecord::default())
+                    }
+                };
                 stored.extend(known.map(|known| (group, known)));
             }
             // A kill during a join leaves a group that holds nothing, and would prevent a replacement.
@@ -531,7 +538,7 @@ impl Drop for Busy<'_> {
 /// Describes a group of the store, unless it holds nothing.
 fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
     let storage = store.group(group)?;
-    adopt_records(&storage)?;
+    refuse_old_records(&storage)?;
     let Some(identity) = identity::load(&storage)? else {
         return Ok((storage.log_range().end > 1).then(GroupRecord::default));
     };

@@ -73,6 +73,7 @@ fn error_texts_match_the_golden_file() {
                 cause: io(),
             },
             Error::Random(io()),
+            Error::OldLayout,
             Error::Format {
                 what: "applied index",
                 found: "3 bytes".to_owned(),

@@ -196,18 +196,8 @@ async fn new_member_does_not_serve_leftover_data() {
     assert!(matches!(refused, Some(StartError::LeftoverData)));
 }
 
-/// Rewrites a group as format 3 had it: without a creation id, and with the driver's records in a
-/// column family.
-fn to_format_3(store: &RaftMachineStorage) {
-    let mut batch = store.batch();
-    for (name, mut value) in store.metadata_with_prefix("driver/").unwrap() {
-        let key = [&[0; 8], &name["driver/".len()..]].concat();
-        if key.ends_with(b"machine") {
-            value.truncate(8);
-        }
-        batch = batch.put("raft-driver", key, value).delete_metadata(name);
-    }
-    batch.write().unwrap();
+/// Removes the creation id, which groups that commit a7b9baf has upgraded do not have.
+fn remove_creation_id(store: &RaftMachineStorage) {
     let (db, key) = (
         raft_rocks_testkit::Records(store.store().raw_database()),
         "/raft/conf_state",
@@ -218,26 +208,35 @@ fn to_format_3(store: &RaftMachineStorage) {
 }
 
 #[tokio::test]
-async fn older_store_keeps_its_records_unless_its_group_is_destroyed() {
+async fn group_opens_without_creation_id_but_not_with_records_in_the_old_family() {
     let cluster = Cluster::empty();
     durable(&cluster, 1).node_info(1).unwrap();
-    to_format_3(&cluster.store(1));
+    remove_creation_id(&cluster.store(1));
     let store_id = cluster.store(1).store().store_id().unwrap();
     let node = durable(&cluster, 1).bootstrap(1).unwrap();
     assert_eq!(node.membership().nodes[0].store_id, store_id);
     count_once(&node).await;
     node.halt().await;
 
-    to_format_3(&cluster.store(1));
+    remove_creation_id(&cluster.store(1));
     let node = durable(&cluster, 1).open_as(1).unwrap();
     assert_eq!(count_once(&node).await, 1);
     node.halt().await;
 
-    to_format_3(&cluster.store(1));
-    destroy_group(&cluster, 1);
-    assert_eq!(durable(&cluster, 1).identity().unwrap(), None);
-    let refused = durable(&cluster, 1).bootstrap(1).err();
-    assert!(matches!(refused, Some(StartError::LeftoverData)));
+    let key = [&[0; 8][..], b"identity"].concat();
+    let store = cluster.store(1);
+    let identity = store.metadata("driver/identity").unwrap().unwrap();
+    let batch = store.batch().put("raft-driver", &*key, &*identity);
+    batch.delete_metadata("driver/identity").write().unwrap();
+    let (machine, transport) = (
+        cluster.machine.clone(),
+        cluster.network.endpoint(address(1)),
+    );
+    let refused = prepare(store.clone(), machine, transport, node_options(1)).err();
+    assert!(matches!(refused, Some(StartError::Node(Error::OldLayout))));
+    let stored = store.store().database().get("raft-driver", &key).unwrap();
+    assert_eq!(stored, Some(identity));
+    assert_eq!(store.metadata("driver/identity").unwrap(), None);
 }
 
 /// With `alone_when_removed` it became a writable cluster with old data, next to the real one.
