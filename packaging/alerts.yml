@@ -13,7 +13,7 @@ groups:
           runbook: docs/reference/operations.md#cluster-backups
 
       - alert: RaftRocksNoLeader
-        expr: raft_rocks_server_has_leader == 0
+        expr: raft_rocks_driver_groups_without_leader > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -58,7 +58,7 @@ groups:
           runbook: docs/reference/operations.md#hanging-disks
 
       - alert: RaftRocksSnapshotsFail
-        expr: raft_rocks_server_snapshot_failures > 0
+        expr: raft_rocks_driver_snapshot_failures > 0
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -27,7 +27,7 @@ const LEVELS: [&str; 12] = [
 const ROOMS: [(&str, &str); 2] = [
     (
         "crates/driver/src",
-        "model consensus options apply protocol replica host node recovery",
+        "model metrics consensus options apply protocol replica host node recovery",
     ),
     (
         "apps/server/src",

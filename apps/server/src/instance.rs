@@ -29,6 +29,7 @@ use crate::settings::config::{Backend, Config, Redirect, Settings};
 use crate::start::Starter;
 use crate::store::{GROUP, lift, supervised};
 use crate::telemetry::disk_usage;
+use crate::telemetry::metrics::DriverMetrics;
 use crate::{http, resp};
 
 /// Size of the largest request of a client with the encoding around it.
@@ -128,7 +129,12 @@ impl Instance {
         let (node, dir) = (member.node, settings.config.dir.clone());
         let wal_dir = settings.config.wal_dir.clone();
         let scheme = settings.http_scheme();
-        let frontend = Arc::new(Frontend::new(node.clone(), settings, member.clocks.clock()));
+        let frontend = Arc::new(Frontend::new(
+            node.clone(),
+            settings,
+            member.clocks.clock(),
+            member.metrics,
+        ));
         let server = resp::Server::new(Arc::clone(&frontend));
         let served = http::ServedNode::new(frontend, server.context(), member.storage);
         let served = Arc::new(served);
@@ -297,6 +303,7 @@ struct Member {
     scrub: ScrubMonitor,
     next_purge: NextPurge,
     clocks: ClockComparison,
+    metrics: DriverMetrics,
 }
 
 impl Member {
@@ -343,6 +350,7 @@ impl Member {
             storage,
             scrub,
             next_purge,
+            metrics: endpoint.metrics.clone(),
             clocks,
         })
     }

@@ -227,7 +227,7 @@ async fn curl_works() {
             (&["-fsS", &format!("{url}/cluster")], "\"from_leader\":true"),
             (
                 &["-fsS", &format!("{url}/metrics")],
-                "raft_rocks_server_has_leader 1",
+                "raft_rocks_driver_groups_without_leader 0",
             ),
             (
                 &[

@@ -14,6 +14,8 @@
 mod apply;
 mod consensus;
 mod host;
+#[cfg(feature = "metrics")]
+pub mod metrics;
 mod model;
 mod node;
 mod options;

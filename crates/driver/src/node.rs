@@ -137,14 +137,31 @@ impl<M: StateMachine> Node<M> {
     }
 
     async fn request(&self, request: Request) -> Result<Applied, RequestError> {
+        #[cfg(feature = "metrics")]
+        let proposed_at = matches!(request, Request::Propose(_)).then(std::time::Instant::now);
         let input = |caller| Input::Request(request, caller);
-        self.ask(self.admit().await?, input).await
+        let result = self.ask(self.admit().await?, input).await;
+        #[cfg(feature = "metrics")]
+        if let (Ok(_), Some(at)) = (&result, proposed_at) {
+            let metrics = self.0.host.metrics();
+            metrics.record(|m| m.commit_seconds.record(at.elapsed()));
+        }
+        result.map_err(|error| self.counted(error))
+    }
+
+    /// Counts a failed request in the metrics.
+    fn counted(&self, error: RequestError) -> RequestError {
+        #[cfg(feature = "metrics")]
+        self.0.host.metrics().count_failure(&error);
+        error
     }
 
     /// Waits for a place for a request.
     async fn admit(&self) -> Result<Permit, RequestError> {
         let permit = Arc::clone(&self.0.mailbox.permits).acquire_owned().await;
-        permit.map(Arc::new).map_err(|_| self.stopped_error())
+        permit
+            .map(Arc::new)
+            .map_err(|_| self.counted(self.stopped_error()))
     }
 
     async fn ask(
@@ -197,8 +214,9 @@ impl<M: StateMachine> Node<M> {
         let input = |caller| Input::Read(consistency, caller);
         match self.ask(permit, input).await {
             // A failed read has no effect.
-            Err(RequestError::OutcomeUnknown) => Err(RequestError::Dropped),
-            result => result.map(|applied| applied.index),
+            Err(RequestError::OutcomeUnknown) => Err(self.counted(RequestError::Dropped)),
+            Err(error) => Err(self.counted(error)),
+            Ok(applied) => Ok(applied.index),
         }
     }
 

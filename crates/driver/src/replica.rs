@@ -448,3 +448,14 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 }
+
+#[cfg(feature = "metrics")]
+impl<S: LogStore, R> From<&Replica<S, R>> for crate::metrics::Sample {
+    fn from(replica: &Replica<S, R>) -> Self {
+        Self {
+            messages_dropped: replica.messages_dropped,
+            packets_refused: replica.packets_refused,
+            ..Self::from(&replica.peer)
+        }
+    }
+}

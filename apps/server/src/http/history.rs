@@ -1,16 +1,15 @@
 //! Metrics of the last five minutes, sampled every second.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_rocks_driver::{Leadership, Node, RaftStatus};
+use raft_rocks_driver::RaftStatus;
 use serde::Serialize;
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval};
 use utoipa::ToSchema;
 
-use crate::kv::{Machine, now};
+use crate::kv::now;
 use crate::service::frontend::Frontend;
 use crate::telemetry::latency::IntervalReader;
 use crate::telemetry::metrics;
@@ -45,15 +44,9 @@ pub struct Sample {
 #[derive(Default)]
 pub struct History {
     samples: Mutex<VecDeque<Sample>>,
-    leader_changes: AtomicU64,
 }
 
 impl History {
-    /// Returns the number of observed leader changes.
-    pub fn leader_changes(&self) -> u64 {
-        self.leader_changes.load(Ordering::Relaxed)
-    }
-
     /// Returns the samples after `at_ms`, the oldest first.
     pub fn since(&self, at_ms: u64) -> Vec<Sample> {
         let samples = self.samples.lock();
@@ -78,12 +71,10 @@ impl History {
         period.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // The first tick completes immediately.
         period.tick().await;
-        let mut last = Leadership::default();
         loop {
-            self.count_leader_changes(node, &mut last, &mut period)
-                .await;
+            period.tick().await;
             metrics::process().upkeep();
-            frontend.proposals().upkeep();
+            frontend.driver_metrics().upkeep();
             let Ok(status) = node.status().await else {
                 return;
             };
@@ -108,31 +99,6 @@ impl History {
                 commit,
                 applied,
             });
-        }
-    }
-
-    /// Counts leader changes until the next tick.
-    async fn count_leader_changes(
-        &self,
-        node: &Node<Machine>,
-        last: &mut Leadership,
-        period: &mut Interval,
-    ) {
-        let mut leaders = node.watch_leader();
-        loop {
-            let known = *leaders.borrow_and_update();
-            if known.leader.is_some() && (known.leader, known.term) != (last.leader, last.term) {
-                *last = known;
-                self.leader_changes.fetch_add(1, Ordering::Relaxed);
-            }
-            let changed = tokio::select! {
-                _ = period.tick() => return,
-                changed = leaders.changed() => changed,
-            };
-            if changed.is_err() {
-                // The node has stopped.
-                return;
-            }
         }
     }
 }

@@ -95,7 +95,7 @@ pub async fn metrics(Started(node): Started) -> Result<impl IntoResponse, ApiErr
     let text = render(&NodeMetrics {
         status: &status,
         proposals: node.frontend.proposals(),
-        leader_changes: node.history.leader_changes(),
+        driver: node.frontend.driver_metrics(),
         commands: node.clients.commands(),
         connections: node.clients.connections(),
         clock_ahead_ms: node.frontend.clock().ahead_ms(),

@@ -17,13 +17,14 @@ use super::server_task::ServerTask;
 use crate::kv::Machine;
 use crate::scrub::StoreObserver;
 use crate::settings::config::Settings;
-use crate::telemetry::metrics;
+use crate::telemetry::metrics::{self, DriverMetrics};
 
 type Current = Option<(Node<Machine>, StoreObserver)>;
 
 /// The driver's host with its server.
 pub(crate) struct Endpoint {
     host: Host,
+    pub(super) metrics: DriverMetrics,
     pub(super) address: SocketAddr,
     /// The id of `--id` or of the certificate.
     pub(super) id: Option<u64>,
@@ -59,7 +60,8 @@ impl Endpoint {
             TransportOptions::default(),
             tls.clone(),
         )?);
-        let host = Host::new(transport.clone(), options)?;
+        let (host, metrics) = DriverMetrics::of(|| Host::new(transport.clone(), options));
+        let host = host?;
         transport.report_to(host.transport_handle());
         let mut server = Server::new(host.transport_handle(), tls.clone());
         let invitations = config.await_invitation.then(Invitations::default);
@@ -72,6 +74,7 @@ impl Endpoint {
         drop(entered);
         Ok(Endpoint {
             host,
+            metrics,
             address,
             id,
             invitations,

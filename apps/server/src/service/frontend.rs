@@ -13,7 +13,7 @@ use crate::kv::{
 };
 use crate::service::leader_view::{LeaderClient, LeaderView};
 use crate::settings::config::{ReadConsistency, Redirect, Settings};
-use crate::telemetry::metrics::Proposals;
+use crate::telemetry::metrics::{DriverMetrics, Proposals};
 
 /// Time for the last attempt after the timeout of a request. A refusal takes much less.
 const GRACE: Duration = Duration::from_millis(250);
@@ -56,6 +56,7 @@ pub struct Frontend {
     settings: Arc<Settings>,
     started: Instant,
     proposals: Proposals,
+    driver_metrics: DriverMetrics,
     clock: Arc<ClusterClock>,
     leader: LeaderClient,
     /// The start of the last successful purge for a read; locked during a purge.
@@ -64,13 +65,19 @@ pub struct Frontend {
 
 impl Frontend {
     /// Creates the frontend of a node.
-    pub fn new(node: Node<Machine>, settings: Arc<Settings>, clock: Arc<ClusterClock>) -> Self {
+    pub fn new(
+        node: Node<Machine>,
+        settings: Arc<Settings>,
+        clock: Arc<ClusterClock>,
+        driver_metrics: DriverMetrics,
+    ) -> Self {
         Frontend {
             node,
             leader: LeaderClient::new(settings.tls.clone()),
             settings,
             started: Instant::now(),
             proposals: Proposals::default(),
+            driver_metrics,
             clock,
             last_purge: tokio::sync::Mutex::default(),
         }
@@ -99,6 +106,11 @@ impl Frontend {
     /// Returns the time since the node has started to serve clients.
     pub fn uptime(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    /// Returns the metrics of the node's driver.
+    pub fn driver_metrics(&self) -> &DriverMetrics {
+        &self.driver_metrics
     }
 
     /// Returns the metrics of the clients' changes.

@@ -1,7 +1,7 @@
 //! Metrics for Prometheus.
 //!
-//! The stores of all nodes in a process share one recorder. All other metrics belong to one node
-//! and are computed on request.
+//! The stores of all nodes in a process share one recorder. The host of each node has a recorder of its own for
+//! the metrics of the driver. The other metrics of a node are computed on request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,7 +23,6 @@ use crate::telemetry::latency::Latencies;
 /// The store's metric of sync latencies.
 const STORE_SYNC: &str = "raft_rocks_sync_seconds";
 const SYNC: &str = "raft_rocks_server_wal_fsync_duration_seconds";
-const COMMIT: &str = "raft_rocks_server_commit_duration_seconds";
 
 /// Buckets from memory access to client timeouts.
 const SECONDS: [f64; 14] = [
@@ -181,18 +180,12 @@ impl HistogramFn for SyncHistogram {
 
 /// Metrics of the changes that clients propose at one node.
 pub struct Proposals {
-    /// Latencies from the proposal to its result, of successful ones.
+    /// Latencies from the proposal to its successful result, with retries, for the status page.
     pub latencies: Latencies,
     failed: AtomicU64,
-    handle: PrometheusHandle,
 }
 
 impl Proposals {
-    /// Aggregates recorded values, like [`ProcessMetrics::upkeep`].
-    pub fn upkeep(&self) {
-        self.handle.run_upkeep();
-    }
-
     /// Counts a proposal that failed, or whose outcome is unknown.
     pub fn count_failure(&self) {
         self.failed.fetch_add(1, Ordering::Relaxed);
@@ -201,17 +194,28 @@ impl Proposals {
 
 impl Default for Proposals {
     fn default() -> Self {
-        let recorder = builder().build_recorder();
-        let exported = with_local_recorder(&recorder, || {
-            let help = "Time from a client's proposal at this node to its result.";
-            describe_histogram!(COMMIT, Unit::Seconds, help);
-            histogram!(COMMIT)
-        });
         Proposals {
-            latencies: Latencies::new(exported),
+            latencies: Latencies::new(Histogram::noop()),
             failed: AtomicU64::new(0),
-            handle: recorder.handle(),
         }
+    }
+}
+
+/// The metrics that the driver reports for one host.
+#[derive(Clone)]
+pub struct DriverMetrics(PrometheusHandle);
+
+impl DriverMetrics {
+    /// Runs `create_host` with a new recorder, and returns its result with the metrics of that host.
+    pub fn of<T>(create_host: impl FnOnce() -> T) -> (T, Self) {
+        let recorder = builder().build_recorder();
+        let host = with_local_recorder(&recorder, create_host);
+        (host, DriverMetrics(recorder.handle()))
+    }
+
+    /// Aggregates recorded values, like [`ProcessMetrics::upkeep`].
+    pub fn upkeep(&self) {
+        self.0.run_upkeep();
     }
 }
 
@@ -221,8 +225,8 @@ pub struct NodeMetrics<'a> {
     pub status: &'a NodeStatus,
     /// Its clients' changes.
     pub proposals: &'a Proposals,
-    /// Number of observed leader changes.
-    pub leader_changes: u64,
+    /// The metrics of its driver.
+    pub driver: &'a DriverMetrics,
     /// Number of completed commands of Redis clients.
     pub commands: u64,
     /// Open connections of Redis clients.
@@ -241,9 +245,9 @@ pub fn render(node: &NodeMetrics<'_>) -> String {
         gauges(node);
         peers(node.status);
     });
-    node.proposals.upkeep();
+    node.driver.upkeep();
     let mut text = process().render();
-    text.push_str(&node.proposals.handle.render());
+    text.push_str(&node.driver.0.render());
     text.push_str(&recorder.handle().render());
     text
 }
@@ -252,11 +256,6 @@ fn counters(node: &NodeMetrics<'_>) {
     let raft = &node.status.raft;
     let failed = node.proposals.failed.load(Ordering::Relaxed);
     for (name, value, help) in [
-        (
-            "raft_rocks_server_leader_changes_seen_total",
-            node.leader_changes,
-            "Number of leader changes that this node observed.",
-        ),
         (
             "raft_rocks_server_proposals_committed_total",
             raft.commit,
@@ -277,16 +276,6 @@ fn counters(node: &NodeMetrics<'_>) {
             node.commands,
             "Completed commands of Redis clients.",
         ),
-        (
-            "raft_rocks_server_messages_dropped_total",
-            node.status.messages_dropped,
-            "Messages of other nodes that were dropped because the queue was full.",
-        ),
-        (
-            "raft_rocks_server_packets_refused_total",
-            node.status.packets_refused,
-            "Refused packets of other clusters, replaced stores or removed nodes.",
-        ),
     ] {
         describe_counter!(name, Unit::Count, help);
         counter!(name).absolute(value);
@@ -302,12 +291,6 @@ fn gauges(node: &NodeMetrics<'_>) {
         "Time for which the oldest unfinished write has waited for the disk."
     );
     gauge!(stall).set(node.status.disk_stall.as_secs_f64());
-    let failures = "raft_rocks_server_snapshot_failures";
-    describe_gauge!(
-        failures,
-        "Attempts in a row that failed to make or send a snapshot."
-    );
-    gauge!(failures).set(raft.snapshot_failures);
     let ahead = "raft_rocks_server_clock_ahead_seconds";
     let help = "Time by which the node's clock is ahead of the other members; 0 if it is small.";
     describe_gauge!(ahead, Unit::Seconds, help);
@@ -317,16 +300,6 @@ fn gauges(node: &NodeMetrics<'_>) {
             "raft_rocks_server_clocks_disagree",
             flag(node.clocks_disagree),
             "1 if no majority of the members agrees on the time, otherwise 0.",
-        ),
-        (
-            "raft_rocks_server_has_leader",
-            flag(raft.leader.is_some()),
-            "1 if this node knows a leader, otherwise 0.",
-        ),
-        (
-            "raft_rocks_server_is_leader",
-            flag(raft.leader == Some(raft.id)),
-            "1 if this node is the leader, otherwise 0.",
         ),
         (
             "raft_rocks_server_proposals_pending",

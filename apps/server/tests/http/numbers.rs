@@ -38,16 +38,18 @@ async fn metrics_cover_store_and_server() {
     }
     let of_follower = metrics(&cluster, follower).await;
     let get = |name: &str| of_follower[&format!("raft_rocks_server_{name}")];
-    assert_eq!(get("has_leader"), 1.0);
-    assert_eq!(get("is_leader"), 0.0);
+    let driver = |name: &str| of_follower[&format!("raft_rocks_driver_{name}")];
+    assert_eq!(driver("groups"), 1.0);
+    assert_eq!(driver("groups_without_leader"), 0.0);
+    assert_eq!(driver("leaders"), 0.0);
     assert!(get("term") >= 1.0);
-    assert!(get("leader_changes_seen_total") >= 1.0);
+    assert!(driver("leader_changes_total") >= 1.0);
     assert!(get("proposals_committed_total") >= 20.0);
     assert!(get("proposals_applied_total") >= 1.0);
     assert_eq!(get("proposals_failed_total"), 0.0);
     assert_eq!(get("proposals_pending"), 0.0);
-    assert_eq!(get("commit_duration_seconds_count"), 20.0);
-    assert!(get("commit_duration_seconds_bucket{le=\"5\"}") >= 1.0);
+    assert_eq!(driver("commit_seconds_count"), 20.0);
+    assert!(driver("commit_seconds_bucket{le=\"5\"}") >= 1.0);
     assert!(get("wal_fsync_duration_seconds_count") >= 20.0);
     let first_index = cluster.nodes[&follower].node().status().await.unwrap();
     assert_eq!(get("log_first_index"), first_index.raft.first_index as f64);
@@ -63,13 +65,10 @@ async fn metrics_cover_store_and_server() {
     };
     assert_eq!(lag(&of_follower), 0);
     let of_leader = metrics(&cluster, leader).await;
-    assert_eq!(of_leader["raft_rocks_server_is_leader"], 1.0);
+    assert_eq!(of_leader["raft_rocks_driver_leaders"], 1.0);
     assert_eq!(lag(&of_leader), 2);
     // Only the follower has received proposals of clients.
-    assert_eq!(
-        of_leader["raft_rocks_server_commit_duration_seconds_count"],
-        0.0
-    );
+    assert_eq!(of_leader["raft_rocks_driver_commit_seconds_count"], 0.0);
     drop(client);
     cluster.shutdown().await;
 }

@@ -163,7 +163,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
     .await;
     assert_eq!(cluster.nodes[&2].node().leader().leader, None);
     let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
-    assert!(metrics.text().await.unwrap().contains("_has_leader 0"));
+    assert!(metrics.text().await.unwrap().contains("_without_leader 1"));
     let leader: Option<String> = cluster.client(2).await.run("RAFTLEADER").await;
     assert_eq!(leader, None);
     cluster.kill(2).await;

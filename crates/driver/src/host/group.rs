@@ -58,6 +58,9 @@ pub(super) struct Group<S: LogStore, M: StateMachine> {
     pub queues: [Jobs<Self>; 4],
     /// The outgoing streams by receiver, with their ids.
     pub outgoing: Mutex<HashMap<NodeId, (u64, mpsc::Sender<SnapshotFrame>)>>,
+    /// The last contribution to the metrics of the host.
+    #[cfg(feature = "metrics")]
+    pub sample: Mutex<crate::metrics::Sample>,
     pub store: S,
     /// The last field: it is dropped after all handles of the store.
     pub place: Registration,
@@ -166,7 +169,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 let ended = catch(name, || match job {
                     _ if is_closed && matches!(queue, Queue::Machine | Queue::Frames) => Ok(()),
                     Job::Apply(committed) => group.apply(committed),
-                    Job::Restore => group.report(group.applier.lock().restore()?),
+                    Job::Restore => group.restore(),
                     Job::Call(job) => job(&group),
                 });
                 ended.unwrap_or_else(|cause| group.place.mailbox.close(cause));
@@ -187,6 +190,17 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 jobs.push_front(Job::Apply(committed))
             });
         }
+        self.report(progress)
+    }
+
+    fn restore(self: &Arc<Self>) -> Result<()> {
+        let mut applier = self.applier.lock();
+        let progress = applier.restore()?;
+        #[cfg(feature = "metrics")]
+        self.place
+            .host
+            .metrics()
+            .record(|m| m.snapshots_restored.increment(1));
         self.report(progress)
     }
 
@@ -215,6 +229,11 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             });
             let outcome = outcome.inspect_err(|e| group.snapshot_failed("make a snapshot", e));
             let outcome = outcome.unwrap_or(SnapshotOutcome::Failed);
+            #[cfg(feature = "metrics")]
+            if outcome == SnapshotOutcome::Stored {
+                let metrics = group.place.host.metrics();
+                metrics.record(|m| m.snapshots_made.increment(1));
+            }
             group.place.mailbox.input(Input::SnapshotMade(outcome));
             Ok(())
         });

@@ -59,6 +59,8 @@ pub(crate) struct HostState {
     /// Packets in mailboxes.
     pub received: Arc<Budget>,
     pub packets_dropped: AtomicU64,
+    #[cfg(feature = "metrics")]
+    pub metrics: crate::metrics::Metrics,
     started: Instant,
 }
 
@@ -93,6 +95,8 @@ impl Host {
             memory: MemoryLimits::new(&options),
             received: Budget::new(options.received_bytes_max),
             packets_dropped: AtomicU64::new(0),
+            #[cfg(feature = "metrics")]
+            metrics: crate::metrics::Metrics::register(),
             started: Instant::now(),
             options,
         })))
@@ -151,6 +155,11 @@ impl Host {
         streams.retain(|_, places| Arc::strong_count(places) > 1);
         let places = streams.entry(address.to_owned());
         Arc::clone(places.or_insert_with(|| Arc::new(Semaphore::new(STREAMS_MAX))))
+    }
+
+    #[cfg(feature = "metrics")]
+    pub(crate) fn metrics(&self) -> &crate::metrics::Metrics {
+        &self.0.metrics
     }
 
     /// Returns the first tick after `now`.

@@ -75,6 +75,11 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                     group.place.group
                 );
             });
+            #[cfg(feature = "metrics")]
+            if sent.is_ok() {
+                let metrics = group.place.host.metrics();
+                metrics.record(|m| m.snapshots_sent.increment(1));
+            }
             group.outgoing.lock().remove(&to);
             let status = sent.map_or(SnapshotStatus::Failure, |()| SnapshotStatus::Finish);
             group.place.mailbox.input(Input::SnapshotSent(to, status));

@@ -70,6 +70,8 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
         incoming: Mutex::new(Incoming::new(store.clone())),
         queues: Default::default(),
         outgoing: Mutex::default(),
+        #[cfg(feature = "metrics")]
+        sample: Mutex::default(),
         store,
         place,
     });
@@ -141,6 +143,9 @@ impl<S: LogStore, M: StateMachine> Drop for Task<S, M> {
         // The streams end with their channels.
         group.outgoing.lock().clear();
         let output = group.replica.lock().stop();
+        // No turn follows, because the mailbox is closed.
+        #[cfg(feature = "metrics")]
+        group.update_metrics(Default::default());
         group.carry_out(output);
         group.release();
     }
@@ -191,6 +196,8 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             .ok()?;
         let due = replica.has_more().then_some(now).or(replica.deadline());
         let (due, is_holding) = (due.unwrap_or(Duration::MAX), replica.is_holding());
+        #[cfg(feature = "metrics")]
+        self.update_metrics((&*replica).into());
         drop(replica);
         self.carry_out(output);
         // A caller may have given up.
@@ -198,6 +205,13 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
             .into_iter()
             .for_each(|(sender, status)| drop(sender.send(status)));
         Some((due.saturating_sub(now), is_holding))
+    }
+
+    #[cfg(feature = "metrics")]
+    fn update_metrics(&self, mut sample: crate::metrics::Sample) {
+        let (host, mailbox) = (&self.place.host, &self.place.mailbox);
+        sample.messages_dropped += mailbox.messages_dropped.load(Ordering::Relaxed);
+        host.metrics().update(&mut self.sample.lock(), sample);
     }
 
     fn status(&self, replica: &Replica<S, Responder>) -> NodeStatus {

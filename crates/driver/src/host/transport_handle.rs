@@ -57,6 +57,8 @@ impl TransportHandle {
             // Groups that start, stop or move cause these.
             log::trace!("packet for group {}, which does not run here", packet.group);
             host.packets_dropped.fetch_add(1, Ordering::Relaxed);
+            #[cfg(feature = "metrics")]
+            host.metrics.record(|m| m.packets_dropped.increment(1));
             return Err(ReceiveError::UnknownGroup);
         }
         Ok(())

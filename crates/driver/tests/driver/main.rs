@@ -21,6 +21,8 @@ mod lifecycles;
 mod limits;
 mod machines;
 mod membership;
+#[cfg(feature = "metrics")]
+mod metrics;
 mod pitfalls;
 mod priorities;
 mod remedies;

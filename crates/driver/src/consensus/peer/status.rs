@@ -52,3 +52,21 @@ impl<S: LogStore> Peer<S> {
         }
     }
 }
+
+#[cfg(feature = "metrics")]
+impl<S: LogStore> From<&Peer<S>> for crate::metrics::Sample {
+    fn from(peer: &Peer<S>) -> Self {
+        let (raft, leader) = (&peer.raw.raft, peer.leader());
+        let has_campaigned = peer.is_leader() || raft.state == raft::StateRole::Candidate;
+        Self {
+            is_running: true,
+            is_leader: peer.is_leader(),
+            lacks_leader: leader.is_none(),
+            campaign_term: if has_campaigned { raft.term } else { 0 },
+            leader_term: leader.map_or(0, |_| raft.term),
+            apply_lag: raft.raft_log.committed.saturating_sub(peer.applied),
+            snapshot_failures: peer.snapshot_failures(),
+            ..Self::default()
+        }
+    }
+}
