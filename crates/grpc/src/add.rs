@@ -21,10 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Newcomer {
-    /// Address for the other nodes, `host:port`. The node waits for an invitation there, or is a
-    /// learner.
+    /// The `host:port` at which other nodes reach the node. It must wait for an invitation, or be a learner.
     pub address: String,
-    /// The node's id; `None`: its own setting, or else assigned by the leader.
+    /// The id of the node. With `None`, the node uses its configured id, or the leader assigns one.
     pub id: Option<u64>,
     /// Whether the node becomes a voter, or stays a learner.
     pub as_voter: bool,
@@ -155,7 +154,7 @@ impl AddError {
 /// requested, a voter.
 ///
 /// # Errors
-/// [`AddError`]; see [`is_outcome_unknown`](AddError::is_outcome_unknown).
+/// The node may still become a member if the [outcome is unknown](AddError::is_outcome_unknown).
 pub async fn add_member<M: StateMachine>(
     node: &Node<M>,
     tls: Option<&Tls>,

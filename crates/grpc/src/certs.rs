@@ -1,4 +1,5 @@
-//! A private authority and certificates. You can also use your own authority, with the same names.
+//! A private authority and certificates. You can also use your own authority, if its certificates name the cluster
+//! and the party in the same way.
 
 use std::fmt;
 
@@ -94,7 +95,7 @@ impl Authority {
     /// Loads an authority.
     ///
     /// # Errors
-    /// The name is invalid, or `pem` is no certificate with its key.
+    /// The name is invalid, or `pem` does not contain a certificate and its key.
     pub fn from_pem(cluster: &str, pem: Pem) -> Result<Self, CertsError> {
         check_name(cluster)?;
         let issuer = Issuer::from_ca_cert_pem(&pem.certificate, KeyPair::from_pem(&pem.key)?)?;
@@ -105,8 +106,7 @@ impl Authority {
         })
     }
 
-    /// Returns the authority's certificate, which every node needs, and its key, which no node
-    /// needs.
+    /// Returns the certificate and the key of the authority. Give the nodes only the certificate.
     pub fn pem(&self) -> &Pem {
         &self.pem
     }
@@ -127,8 +127,9 @@ impl Authority {
         self.sign(names, usages)
     }
 
-    /// Issues a certificate for a server that clients reach under these host names and IP addresses. It
-    /// belongs to no [`Party`], so that nodes refuse it.
+    /// Issues a certificate for a server that clients reach under these host names and IP addresses.
+    ///
+    /// The certificate names no [`Party`], so its owner cannot use it to connect to a node.
     ///
     /// # Errors
     /// A name is not ASCII, or key generation failed.

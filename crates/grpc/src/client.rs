@@ -38,8 +38,10 @@ const REDIRECTS_MAX: usize = 4;
 
 type VersionedCalls = Calls<InterceptedService<Channel, AddVersion>>;
 
-/// A connection to one node. Requests for the leader are forwarded by the node, or follow its
-/// redirect. Requests that the cluster cannot serve yet are retried until the timeout.
+/// A connection to one node.
+///
+/// If a request needs the leader, the node forwards it, or the client follows a redirect. The client retries
+/// requests that the cluster cannot serve yet, until its timeout.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), raft_rocks_grpc::ClientError> {
@@ -88,8 +90,9 @@ const ON_NODE: CallPolicy = CallPolicy {
 };
 
 impl ClusterClient {
-    /// Connects to the node whose address for other nodes is `address`, `host:port`. With `tls` the
-    /// node must have a certificate of the same cluster; clients use one for
+    /// Connects to a node at the `host:port` on which it listens for other nodes.
+    ///
+    /// With `tls`, the node must have a certificate of the same cluster. A client uses a certificate for
     /// [`Party::Client`](crate::Party::Client).
     ///
     /// # Errors
@@ -116,7 +119,7 @@ impl ClusterClient {
     /// Returns the state of the node.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn status(&mut self) -> Result<StatusResponse, ClientError> {
         self.request(ON_NODE, (), |mut calls, ()| async move {
             calls.status(Empty {}).await
@@ -128,7 +131,7 @@ impl ClusterClient {
     /// several times is applied once. [`read`](Self::read) returns an index for [`Session::since`].
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn propose(
         &mut self,
         command: impl Into<Vec<u8>>,
@@ -152,7 +155,7 @@ impl ClusterClient {
     /// bound of its applied index.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn read(&mut self, consistency: Consistency) -> Result<u64, ClientError> {
         let request = ReadRequest {
             consistency: consistency_to_proto(consistency).into(),
@@ -164,7 +167,7 @@ impl ClusterClient {
     /// Changes the membership; several changes are applied as one joint change.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn change_membership(
         &mut self,
         changes: Vec<MemberChange>,
@@ -206,7 +209,7 @@ impl ClusterClient {
     /// Transfers leadership to a voter and returns once it is the leader.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn transfer_leader(&mut self, to: u64) -> Result<(), ClientError> {
         let request = TransferLeaderRequest { to };
         let call = |mut calls: VersionedCalls, request| async move {
@@ -218,7 +221,7 @@ impl ClusterClient {
     /// Removes the node from its cluster.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn leave(&mut self) -> Result<(), ClientError> {
         let policy = CallPolicy {
             retry: true,
@@ -232,7 +235,7 @@ impl ClusterClient {
     /// the index of the last one.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
     pub async fn snapshot(&mut self) -> Result<(), ClientError> {
         let call = |mut calls: VersionedCalls, ()| async move { calls.snapshot(Empty {}).await };
         self.request(ON_NODE, (), call).await.map(drop)
@@ -241,7 +244,7 @@ impl ClusterClient {
     /// Makes the node read its whole store to find damage.
     ///
     /// # Errors
-    /// As [`status`](Self::status), or the node's program cannot do this.
+    /// As [`status`](Self::status), or the server has no [scrub function](crate::Server::with_scrub).
     pub async fn scrub(&mut self) -> Result<(), ClientError> {
         let call = |mut calls: VersionedCalls, ()| async move { calls.scrub(Empty {}).await };
         self.request(ON_NODE, (), call).await.map(drop)

@@ -14,8 +14,10 @@ use crate::call::Guard;
 use crate::proto::newcomer_server::Newcomer;
 use crate::proto::{self, AddResponse};
 
-/// An accepted invitation. Report its result with one of the consuming methods. If it is dropped instead, for
-/// instance with the future that joins, the outcome is unknown to its sender, and the node waits for another one.
+/// An accepted invitation.
+///
+/// Report the result with [`joined`](Self::joined) or another method that consumes the invitation. If you drop it
+/// instead, the sender gets an unknown outcome, and the node waits for another invitation.
 pub struct Invitation {
     /// The requested id, if any.
     pub id: Option<u64>,
@@ -86,7 +88,7 @@ impl Default for Invitations {
 }
 
 impl Invitations {
-    /// Waits for an invitation. Cancel safe.
+    /// Waits for an invitation. The future can be dropped without losing one.
     pub async fn next(&self) -> Invitation {
         let mut changes = self.state.subscribe();
         loop {
@@ -118,7 +120,7 @@ impl Invitations {
         }
     }
 
-    /// Whether the node still waits for an invitation.
+    /// Returns whether the node still waits for an invitation.
     pub fn is_waiting(&self) -> bool {
         matches!(*self.state.borrow(), InvitationState::Waiting)
     }

@@ -7,8 +7,9 @@
 //! - [`Server`] receives the packets and serves the `Cluster` service of a node.
 //! - [`ClusterClient`] is the client of this service. [`add_member`] adds a node that waits for an
 //!   invitation with [`Invitations`].
-//! - [`Tls`] authenticates both sides with certificates that name their cluster and node. A node's certificate can join
-//!   and read every group, also after a removal, unless a [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
+//! - [`Tls`] authenticates both sides with certificates that name their cluster and node. The owner of a node's
+//!   certificate can join and read every group, even after its removal, unless a
+//!   [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
 //!   `docs/reference/operations.md` lists its rights.
 //!
 //! `proto/raft_rocks.proto` describes the services.

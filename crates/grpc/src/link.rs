@@ -38,21 +38,21 @@ const STABLE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TransportOptions {
-    /// Queued packets per receiver and lane; further ones are refused. Default: 65,536.
+    /// The maximum number of queued packets per receiver and lane. Further packets are refused. Default: 65,536.
     pub packets_max: usize,
-    /// Bytes of queued messages per receiver. Default: 32 MiB.
+    /// The maximum bytes of queued messages per receiver. Default: 32 MiB.
     pub message_bytes_max: usize,
-    /// Bytes of queued snapshot chunks per receiver. Default: 8 MiB.
+    /// The maximum bytes of queued snapshot chunks per receiver. Default: 8 MiB.
     pub snapshot_bytes_max: usize,
     /// Timeout for connecting, and for the TLS handshake. Default: 2 s.
     pub connect_timeout: Duration,
-    /// Time without a response of the receiver's kernel after which a connection fails. Default: 4 s.
+    /// A connection fails if the receiver's operating system does not respond for this long. Default: 4 s.
     pub keep_alive: Duration,
-    /// Pause after the first failure. Default: 50 ms.
+    /// The pause before reconnecting after the first failure. It doubles with each further one. Default: 50 ms.
     pub reconnect_min: Duration,
-    /// Longest pause after repeated failures. Default: 2 s.
+    /// The longest pause before reconnecting. Default: 2 s.
     pub reconnect_max: Duration,
-    /// Time without packets after which a stream is closed. Default: 5 min.
+    /// A stream is closed after it has carried no packets for this long. Default: 5 min.
     pub idle: Duration,
 }
 

@@ -72,14 +72,16 @@ impl Listening {
     }
 }
 
-/// Creates a host that sends over gRPC and listens on [`HostOptions::address`]. Its groups and connections run on
-/// [`HostOptions::runtime`], or else on the current runtime, which must not block then.
+/// Creates a host that sends over gRPC and listens on [`HostOptions::address`].
 ///
-/// It serves the other hosts only. For the `Cluster` service, combine
+/// Its groups and connections run on [`HostOptions::runtime`], or else on the current runtime. Other tasks must not
+/// block that runtime, because they would delay heartbeats.
+///
+/// The port accepts only the packets of other hosts. For the `Cluster` service, combine
 /// [`GrpcTransport`] and [`Server`] yourself.
 ///
 /// # Errors
-/// Nothing has been started.
+/// The port, the certificate or an option is unusable, or a thread did not start. Nothing keeps running.
 pub async fn listen(
     options: HostOptions,
     tls: Option<Tls>,
@@ -90,11 +92,12 @@ pub async fn listen(
     listen_on(listener, options, tls)
 }
 
-/// Creates a host like [`listen`], whose [`HostOptions::address`] leads to this listener, for instance
-/// through a proxy.
+/// Creates a host like [`listen`], but on an existing listener.
+///
+/// Other hosts connect to [`HostOptions::address`], which must lead to this listener, for instance through a proxy.
 ///
 /// # Errors
-/// Nothing has been started.
+/// The port, the certificate or an option is unusable, or a thread did not start. Nothing keeps running.
 ///
 /// # Panics
 /// Panics outside of a tokio runtime, unless the options name one.

@@ -127,10 +127,10 @@ struct Credentials {
 }
 
 impl Tls {
-    /// Reads PEM files: the authority's certificate, the own certificate and its key.
+    /// Reads the certificate of the authority, the certificate of this party and its key from PEM files.
     ///
     /// # Errors
-    /// [`TlsError`].
+    /// [`ErrorKind::Failed`]: a file cannot be read. Otherwise as [`from_pem`](Tls::from_pem).
     pub fn read(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
         let read = |path: &Path| {
             fs::read_to_string(path).map_err(|cause| TlsError::File {
@@ -141,7 +141,7 @@ impl Tls {
         Tls::from_pem(&read(authority)?, &read(certificate)?, &read(key)?)
     }
 
-    /// Like [`read`](Tls::read), with the contents of the files.
+    /// Loads the certificates and the key like [`read`](Tls::read), but from PEM texts.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate names no [`Party`].
@@ -181,7 +181,7 @@ impl Tls {
         &self.cluster
     }
 
-    /// Returns the party in the own certificate.
+    /// Returns the party that this certificate names.
     pub fn party(&self) -> &Party {
         &self.party
     }

@@ -16,7 +16,7 @@ use crate::tls::{Party, Tls, TlsError};
 const LINKS_MAX: usize = 1024;
 
 /// Sends packets to other hosts, at their `host:port`. The packets of all groups share the connections,
-/// and those that wait leave in one write.
+/// and queued packets are sent together in one write.
 pub struct GrpcTransport {
     context: Arc<LinkContext>,
     links: Mutex<HashMap<Receiver, Link>>,

@@ -11,8 +11,8 @@
 //! assert_eq!(storage.rl().hard_state().term, 5);
 //! ```
 //!
-//! Each storage has a temporary directory, which its last clone deletes. Like `MemStorage`, it panics at
-//! mistakes of a test. It also panics at states that no node can have, such as entries of term 0, or a second
+//! Each storage has a temporary directory, which its last clone deletes. Like `MemStorage`, it panics when a test
+//! misuses it. It also panics at states that no node can have, such as entries of term 0, or a second
 //! vote in a term, because raft-rocks refuses to store them.
 //!
 //! In an application, use [`RaftMachineStorage`] itself.
@@ -119,8 +119,10 @@ impl MemStorage {
 }
 
 impl MemStorageCore {
-    /// Stores a hard state. Its commit index can belong to the snapshot or the entries that the test stores
-    /// next, so it is stored after them.
+    /// Stores a hard state.
+    ///
+    /// The commit index may refer to a snapshot or to entries that the test stores next. It is written as soon as
+    /// the log has reached it.
     pub fn set_hardstate(&mut self, hard_state: HardState) {
         let mut possible = hard_state.clone();
         possible.commit = self.storage.hard_state().commit;
@@ -152,7 +154,7 @@ impl MemStorageCore {
     /// Commits the entries up to `index`, and raises the term to that of the last one.
     ///
     /// # Errors
-    /// None: it panics without an entry at `index`.
+    /// It returns no error, but panics if the log has no entry at `index`.
     pub fn commit_to(&mut self, index: u64) -> Result<()> {
         let range = self.storage.log_range();
         assert!(range.contains(&index), "no entry {index} in {range:?}");
@@ -175,7 +177,7 @@ impl MemStorageCore {
     /// Commits the entries up to `index`, and stores a configuration.
     ///
     /// # Errors
-    /// None: it panics without an entry at `index`.
+    /// It returns no error, but panics if the log has no entry at `index`.
     pub fn commit_to_and_set_conf_states(
         &mut self,
         index: u64,
@@ -215,7 +217,7 @@ impl MemStorageCore {
     /// Removes the entries before `index`, which then count as applied.
     ///
     /// # Errors
-    /// None: it panics if the entries before `index` do not exist.
+    /// It returns no error, but panics if the entries before `index` do not exist.
     pub fn compact(&mut self, index: u64) -> Result<()> {
         if index > self.storage.log_range().start {
             self.store_commit();
@@ -239,7 +241,7 @@ impl MemStorageCore {
     /// conflict. Pass only the entries of a `Ready`.
     ///
     /// # Errors
-    /// None: it panics if the entries do not continue the log.
+    /// It returns no error, but panics if the entries do not continue the log.
     pub fn append(&mut self, entries: &[Entry]) -> Result<()> {
         if let Some(last) = entries.last() {
             let batch = self.storage.batch().truncate(last.index.saturating_add(1));

@@ -40,13 +40,13 @@ pub trait Codec<T>: Debug + Send + Sync + 'static {
     /// Encodes an entry with its log id.
     ///
     /// # Errors
-    /// The entry has no encoding. The storage refuses it, and openraft stops the node.
+    /// The entry cannot be encoded. The storage refuses it, and openraft stops the node.
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>>;
 
-    /// Decodes an entry of this or an earlier version of the application. Its checksum is verified.
+    /// Decodes an entry of this or an earlier version of the application. The store has verified its checksum.
     ///
     /// # Errors
-    /// The bytes are no value of this type.
+    /// The bytes do not encode a value of this type.
     fn decode(&self, bytes: &[u8]) -> io::Result<T>;
 }
 

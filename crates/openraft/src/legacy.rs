@@ -12,7 +12,9 @@ use openraft::{
 
 use crate::v0_9::StorageResult;
 
-/// An implementation of openraft 0.9's deprecated [`RaftStorage`], as a state machine and as the source of a copy.
+/// Adapts an implementation of openraft 0.9's deprecated [`RaftStorage`].
+///
+/// The adapter serves as the state machine of a node, and as the source from which its log is copied.
 ///
 /// The application keeps its implementation, and imports the trait from `openraft::storage`.
 ///

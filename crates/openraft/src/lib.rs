@@ -77,23 +77,24 @@
 //! - After a failed write or sync, the storage acknowledges nothing and refuses all writes. openraft stops the
 //!   node, and no node starts on the group while its store stays open. Shut down the nodes of all groups, drop all
 //!   handles of the store, and open it again; that fails with [`Locked`](raft_rocks::Error::Locked) until the
-//!   tasks of openraft have ended. Errors contain the one of raft-rocks.
+//!   tasks of openraft have ended. Each storage error contains the error of raft-rocks.
 //!
 //! [`save_committed`]: openraft::storage::RaftLogStorage::save_committed
 //! [`purge`]: openraft::storage::RaftLogStorage::purge
 //!
 //! # Limits
 //!
-//! - By default an entry is stored with the first of [`MessagePack`], RON and [`Postcard`] that keeps its
-//!   structure. If none does, as with ambiguous untagged variants, it is stored and read as another value. That
-//!   case and the use of postcard each log one warning per process. The comparison does not see differences
+//! - By default the storage tries [`MessagePack`], RON and [`Postcard`] in this order, and uses the first codec
+//!   that reads an entry back with the same structure. If none does, as with ambiguous untagged variants, the entry
+//!   is still stored, and is later read as a different value. That case and the use of postcard each log one
+//!   warning per process. The comparison does not see differences
 //!   that `Serialize` hides, such as skipped fields, and does not run for other codecs.
 //! - [`append`] refuses an entry that cannot be read again at all, and openraft then stops the node: check all
 //!   variants of your type in a test.
 //! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node stops
 //!   in between, delete its data and let it join again, unless the leader sends the snapshot once more.
-//! - Entries that are no longer in the cache are read from the disk on the calling thread, and writes
-//!   block it while [`write_queue_bytes`](raft_rocks::StoreOptions::write_queue_bytes) are not durable.
+//! - Entries that are no longer in the cache are read from the disk on the calling thread. Writes block that thread
+//!   while the [write queue](raft_rocks::StoreOptions::write_queue_bytes) is full.
 //! - `raft_rocks::tools` cannot copy damaged entries from another member: that needs a single
 //!   leader per term, but openraft can have several.
 //! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.

@@ -102,7 +102,7 @@ fn saturated(term: impl RaftTerm) -> u64 {
     term.as_u64().unwrap_or(u64::MAX)
 }
 
-/// A [`RaftTypeConfig`] whose log ids have a [`LeaderTerm`]. It is implemented for all of them.
+/// A [`RaftTypeConfig`] whose log ids have a [`LeaderTerm`]. Each such type implements this trait.
 pub trait SupportedConfig: RaftTypeConfig<LeaderId: RaftLeaderId<Committed: LeaderTerm>> {}
 
 impl<C: RaftTypeConfig<LeaderId: RaftLeaderId<Committed: LeaderTerm>>> SupportedConfig for C {}
@@ -130,7 +130,7 @@ impl<C: SupportedConfig> Types for TypesOf<C> {
 
 /// The durable log of an openraft 0.10 node. A clone is another handle of the same log.
 ///
-/// Votes and truncations are durable when the call returns, and entries when openraft's callback
+/// Votes and truncations are durable when the call returns. Entries are durable when openraft's callback
 /// runs. openraft 0.10 does not wait for one append before the next, so appends share syncs, also
 /// with other groups of the store. Each [`io::Error`] of the storage contains an [`Error`].
 #[derive(Clone, Debug)]

@@ -44,7 +44,7 @@ impl<C: RaftTypeConfig> Types for TypesOf<C> {
 
 /// The durable log of an openraft 0.9 node. A clone is another handle of the same log.
 ///
-/// Votes and truncations are durable when the call returns, and entries when openraft's callback
+/// Votes and truncations are durable when the call returns. Entries are durable when openraft's callback
 /// runs. Entries that are appended at the same time, also in other groups of the store, share a
 /// sync.
 #[derive(Clone, Debug)]
@@ -92,8 +92,9 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// Call it before the node starts, and only with the types that wrote them: with other types it can
     /// replace one command by another, irreversibly.
     ///
-    /// Returns whether no such entry remains, so that the types may change. They remain until they are purged
-    /// if the log has more than 64 MiB from the first one on, or if only postcard can store them.
+    /// Returns whether no such entry remains, so that the types may change. Nothing is converted if the log has
+    /// more than 64 MiB from the first postcard entry on. Entries that only postcard can store also remain. In both
+    /// cases, wait until they are purged.
     ///
     /// # Errors
     /// [`Error::InvalidOptions`]: an entry does not fit the types or the codec; nothing was written.
