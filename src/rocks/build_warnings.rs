@@ -15,7 +15,7 @@ pub(crate) fn log_once(database: &Path) {
         if has_fast_crc(database) == Some(false) {
             log::warn!(
                 "the linked RocksDB computes checksums without the CPU's CRC instructions, which slows \
-                 every append; see \"CPU features\" in the README of raft-rocks"
+                 every append; see \"Sizing and tuning\" in the guide of raft-rocks"
             );
         }
         if cfg!(target_os = "macos") && !has_full_fsync(option_env!("CXXFLAGS")) {
