@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Reason, Result};
 use crate::memory::MemoryBudget;
 
 /// When writes are synced.
@@ -271,7 +273,7 @@ pub(crate) const GROUP_ZERO_COLUMN_FAMILY: &str = "raft-rocks-entries";
 pub(crate) const SEGMENT_COLUMN_FAMILY: &str = "raft-rocks-segments";
 
 /// The column families that a store reserves in its own database: those of snapshots and metadata, of the
-/// [states](STATE_COLUMN_FAMILY), of the entries of group 0, and of the entries of all other groups.
+/// small states, of the entries of group 0, and of the entries of all other groups.
 pub const COLUMN_FAMILIES: [&str; 4] = [
     RAFT_COLUMN_FAMILY,
     STATE_COLUMN_FAMILY,
@@ -388,7 +390,7 @@ impl StoreOptions {
     /// Checks the ranges of all fields.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`] has the first field that is out of range.
+    /// [`ErrorKind::InvalidInput`] has the first field that is out of range.
     pub fn validate(&self) -> Result<()> {
         let interval = match self.fsync {
             FsyncPolicy::Interval(interval) => interval,
@@ -413,7 +415,7 @@ impl StoreOptions {
             None => Ok(()),
             Some((field, _, reason)) => {
                 let reason = reason.to_owned();
-                Err(Error::InvalidOptions { field, reason })
+                Err(Error(Reason::InvalidArgument { field, reason }))
             }
         }
     }
@@ -427,7 +429,7 @@ mod tests {
         let mut options = StoreOptions::default();
         change(&mut options);
         match options.validate() {
-            Err(Error::InvalidOptions { field, .. }) => field,
+            Err(Error(Reason::InvalidArgument { field, .. })) => field,
             other => panic!("not refused: {other:?}"),
         }
     }

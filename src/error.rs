@@ -1,23 +1,234 @@
 //! The error type of the crate.
 //!
-//! The fields of an error are its evidence, and its text ends with the remedy.
-//! [`Error::is_retryable`], [`Error::is_fatal`] and [`Error::is_damage`] classify each variant by
-//! name, so that a new one does not compile without a class. `docs/reference/errors.md` lists all errors; a
-//! test keeps it up to date.
+//! Applications see an [`ErrorKind`] and a text. Only the crates of this project match on the [`Reason`], so
+//! reasons and their fields can change in any release.
+//! A test keeps the table of errors in the reference up to date.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 /// The result of an operation of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The reason why an operation was refused or failed, and the remedy.
+/// An operation that was refused or has failed.
+///
+/// Code decides on the [`kind`](Self::kind). The text is for people and may change: it says what has failed, gives
+/// the evidence, and ends with the remedy. It includes the message of the system or of RocksDB, so the error has no
+/// [`source`](std::error::Error::source) that a report would print a second time.
+///
+/// ```
+/// use raft_rocks::{ErrorKind, RaftMachineStorage, StoreOptions};
+///
+/// # let dir = tempfile::tempdir()?;
+/// match RaftMachineStorage::open_existing(dir.path(), StoreOptions::default()) {
+///     Ok(storage) => println!("the log has the entries {:?}", storage.log_range()),
+///     Err(error) if error.kind() == ErrorKind::NotFound => eprintln!("{error}"),
+///     Err(error) => return Err(error.into()),
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+pub struct Error(#[doc(hidden)] pub Reason);
+
+/// The kinds of [`Error`] that callers handle differently.
+///
+/// A write that returns any other kind than [`Failed`](Self::Failed) has changed nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// An option or argument is invalid, or the call would break a rule of Raft or of the store.
+    InvalidInput,
+    /// The store has moved on: the index is compacted, the snapshot or the applied index is older than the stored
+    /// one, or the group was destroyed.
+    OutOfDate,
+    /// The group already has a log or a configuration.
+    AlreadyExists,
+    /// The store, the directory of its WAL, or the staged file of a snapshot does not exist.
+    NotFound,
+    /// Another process or handle has the store open.
+    Locked,
+    /// The disk or a quota has too little space to open the store. A write to the WAL that finds the disk full is
+    /// [`Failed`](Self::Failed), and one to a snapshot file is [`Io`](Self::Io).
+    StorageFull,
+    /// The system has refused an operation, such as writing a snapshot file or starting a thread. The store is sound.
+    Io,
+    /// RocksDB has failed to open, read, write or sync, or the store's files were deleted. Whether a failed write is
+    /// on the disk is unknown, so the store is then *poisoned*: it refuses all later writes with this kind. Stop the
+    /// node, drop all handles, and open the store again.
+    Failed,
+    /// Stored data is damaged, or acknowledged writes are lost. The store has to be repaired or replaced.
+    Corruption,
+    /// This version cannot read the store, because another version of the crate or of RocksDB has written it.
+    Unsupported,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Includes the text, because `unwrap` and a `main` that returns the error print only this.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {self}", self.kind())
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// Returns whether the disk, or the quota of a user or directory, is full.
+pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
+    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+impl Error {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        match &self.0 {
+            Reason::BatchRefused { source, .. } => source.kind(),
+            Reason::Rocks {
+                op: RocksOp::Checkpoint,
+                ..
+            } => ErrorKind::Io,
+            Reason::Io { .. } | Reason::Thread { .. } | Reason::RandomSource { .. } => {
+                ErrorKind::Io
+            }
+            Reason::Locked { .. } => ErrorKind::Locked,
+            Reason::NoSpace { .. } => ErrorKind::StorageFull,
+            Reason::StoreMissing { .. }
+            | Reason::WalDirMissing { .. }
+            | Reason::SnapshotNotStaged { .. } => ErrorKind::NotFound,
+            Reason::SyncMarker { .. } | Reason::Rocks { .. } | Reason::Poisoned { .. } => {
+                ErrorKind::Failed
+            }
+            Reason::UnsupportedFormat { .. } | Reason::UnsupportedRocksDb { .. } => {
+                ErrorKind::Unsupported
+            }
+            Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. } => {
+                ErrorKind::Corruption
+            }
+            Reason::Compacted { .. }
+            | Reason::AppliedOutOfDate { .. }
+            | Reason::SnapshotOutOfDate { .. }
+            | Reason::GroupDestroyed { .. } => ErrorKind::OutOfDate,
+            Reason::AlreadyInitialized { .. } => ErrorKind::AlreadyExists,
+            Reason::InvalidArgument { .. }
+            | Reason::ForeignDirectory { .. }
+            | Reason::StillOpen { .. }
+            | Reason::Gap { .. }
+            | Reason::Unavailable { .. }
+            | Reason::EntryTerm { .. }
+            | Reason::CommittedEntry { .. }
+            | Reason::AlreadyInLog { .. }
+            | Reason::IncompleteReady { .. }
+            | Reason::ConfStateMissing { .. }
+            | Reason::HardStateOutOfDate { .. }
+            | Reason::AlreadyVoted { .. }
+            | Reason::ConfChangeSkipped { .. }
+            | Reason::Inconsistent { .. }
+            | Reason::InvalidSnapshot { .. }
+            | Reason::StagedSnapshotMismatch { .. }
+            | Reason::SnapshotPayloadMismatch
+            | Reason::SyncRequired
+            | Reason::CalledFromCallback
+            | Reason::ColumnFamily { .. }
+            | Reason::TooLong { .. }
+            | Reason::CompactUnsafe { .. } => ErrorKind::InvalidInput,
+        }
+    }
+
+    /// Returns whether the same call can succeed later without repairing or reopening the store. These are the kinds
+    /// `Io`, `Locked`, `NotFound` and `StorageFull`.
+    pub fn is_retryable(&self) -> bool {
+        use ErrorKind::{Io, Locked, NotFound, StorageFull};
+        matches!(self.kind(), Io | Locked | NotFound | StorageFull)
+    }
+
+    /// Returns whether the node must stop acknowledging and voting with this store, because the state on disk is
+    /// unknown or wrong. These are the kinds `Failed`, `Corruption` and `Unsupported`.
+    pub fn is_fatal(&self) -> bool {
+        use ErrorKind::{Corruption, Failed, Unsupported};
+        matches!(self.kind(), Failed | Corruption | Unsupported)
+    }
+
+    /// Returns whether the error proves that stored data is damaged or lost, which is the kind `Corruption`. After
+    /// [`ErrorKind::Failed`], only the next open shows whether there is damage.
+    pub fn is_damage(&self) -> bool {
+        self.kind() == ErrorKind::Corruption
+    }
+
+    /// Returns the group whose part has made the store refuse a [`StoreBatch`](crate::StoreBatch).
+    pub fn group(&self) -> Option<u64> {
+        match self.0 {
+            Reason::BatchRefused { group, .. } => Some(group),
+            _ => None,
+        }
+    }
+
+    /// Returns the system's error if a call outside RocksDB has failed. RocksDB reports its failures only as text.
+    pub fn io_error(&self) -> Option<&io::Error> {
+        match &self.0 {
+            Reason::Io { source, .. }
+            | Reason::SyncMarker { source, .. }
+            | Reason::Thread { source, .. }
+            | Reason::RandomSource { source } => Some(source),
+            Reason::BatchRefused { source, .. } => source.io_error(),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a full disk or quota may be the cause. RocksDB reports only an I/O error, so
+    /// the caller has to measure the space.
+    pub(crate) fn may_be_full_disk(&self) -> bool {
+        match &self.0 {
+            Reason::Io { source, .. } | Reason::SyncMarker { source, .. } => {
+                is_out_of_space(source)
+            }
+            Reason::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::IOError,
+            _ => false,
+        }
+    }
+
+    pub(crate) fn in_batch(self, group: u64) -> Self {
+        let source = Box::new(self);
+        Error(Reason::BatchRefused { group, source })
+    }
+
+    pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {
+        Error(Reason::Io {
+            op,
+            path: path.to_path_buf(),
+            source,
+        })
+    }
+
+    pub(crate) fn rocks(op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Self {
+        move |source| Error(Reason::Rocks { op, source })
+    }
+
+    pub(crate) fn corruption(
+        kind: CorruptionKind,
+        key: impl Into<String>,
+        expected: impl Into<String>,
+        found: impl Into<String>,
+    ) -> Self {
+        Error(Reason::Corruption {
+            kind,
+            key: key.into(),
+            expected: expected.into(),
+            found: found.into(),
+        })
+    }
+}
+
+/// The reason of an [`Error`]. Its fields are the evidence, and its text ends with the remedy.
 ///
 /// Unless a variant says otherwise, nothing was written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Error {
+pub enum Reason {
     /// A file operation outside RocksDB failed, such as reading a log or writing a snapshot.
     #[error("cannot {op} {}: {source}; check the disk and its permissions, then try again", path.display())]
     Io {
@@ -121,7 +332,7 @@ pub enum Error {
     /// The disk or a quota has too little space for an open, even without the reserve. No data is
     /// lost. The open may have left files, which the next one deletes.
     #[error(
-        "disk or quota full: the store can use {free} bytes in {}, but opening it may need {needed}; make room, then open it again", path.display()
+        "disk or quota full: the store can use {free} bytes in {}, but opening it may need {needed}; free disk space, then open it again", path.display()
     )]
     NoSpace {
         /// The directory on this disk.
@@ -192,7 +403,7 @@ pub enum Error {
 
     /// An option or argument has an invalid value.
     #[error("invalid {field}: {reason}")]
-    InvalidOptions {
+    InvalidArgument {
         /// The field of [`StoreOptions`](crate::StoreOptions), or the argument.
         field: &'static str,
         /// The fault, and the valid values.
@@ -286,7 +497,7 @@ pub enum Error {
     /// A `Ready` has no entries, but shows that it had some.
     #[error(
         "incomplete Ready: it has no entries and the log ends at {last}, but it {evidence}; write each Ready once, \
-         before take_entries or with batch().ready(&ready).entries(&taken)"
+         before take_entries or with batch().ready(&ready).append(&taken)"
     )]
     IncompleteReady {
         /// The last index of the log.
@@ -346,7 +557,7 @@ pub enum Error {
     /// would never apply that change, and would count votes with the old members.
     #[error(
         "applied index {applied} skips the configuration change at {change}; pass that entry to apply_conf_change, \
-         and record the index with the result in Batch::conf_state or set_conf_state"
+         and record the index with the result in set_conf_state"
     )]
     ConfChangeSkipped {
         /// The index to be stored.
@@ -482,7 +693,7 @@ pub enum Error {
         group: u64,
     },
 
-    /// A part of a [`StoreBatch`](crate::StoreBatch) is invalid, so no part was written. The error has the class
+    /// A part of a [`StoreBatch`](crate::StoreBatch) is invalid, so no part was written. The error has the kind
     /// of its source.
     #[error("no group of the batch was written, because of group {group}: {source}")]
     BatchRefused {
@@ -493,13 +704,7 @@ pub enum Error {
     },
 }
 
-/// Returns whether the disk, or the quota of a user or directory, is full.
-pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
-    use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded)
-}
-
-/// The data for which a directory is [refused](Error::ForeignDirectory).
+/// The data for which a directory is [refused](Reason::ForeignDirectory).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ForeignKind {
@@ -625,133 +830,5 @@ impl fmt::Display for CorruptionKind {
             | CorruptionKind::SyncMarkerForeign => "sync marker",
             CorruptionKind::Database | CorruptionKind::CurrentMissing => "database",
         })
-    }
-}
-
-#[derive(PartialEq, Eq)]
-enum Class {
-    /// The same call can succeed later.
-    Retryable,
-    /// The call is wrong as it is; the store is sound.
-    Refused,
-    /// The state on disk is unknown, or this version cannot read it.
-    Fatal,
-    /// The state on disk is wrong.
-    Damage,
-}
-
-impl Error {
-    /// Returns whether the same call can succeed later without repairing or reopening the store.
-    pub fn is_retryable(&self) -> bool {
-        self.class() == Class::Retryable
-    }
-
-    /// Returns whether the node must stop acknowledging and voting with this store, because the
-    /// state on disk is unknown or wrong.
-    pub fn is_fatal(&self) -> bool {
-        matches!(self.class(), Class::Fatal | Class::Damage)
-    }
-
-    /// Returns whether the error proves that stored data is damaged, or that acknowledged writes are
-    /// lost. Such an error is also fatal, and does not pass: the store has to be replaced or
-    /// repaired.
-    ///
-    /// False for all errors with another cause or remedy: a file that cannot be read or written at
-    /// the moment, a full disk, invalid options, and a store of a newer version. Also false for
-    /// [`Error::Rocks`] and [`Error::Poisoned`], because only the next open shows the state on disk.
-    pub fn is_damage(&self) -> bool {
-        self.class() == Class::Damage
-    }
-
-    fn class(&self) -> Class {
-        match self {
-            Error::Io { .. }
-            | Error::Thread { .. }
-            | Error::RandomSource { .. }
-            | Error::Locked { .. }
-            | Error::NoSpace { .. }
-            | Error::StoreMissing { .. }
-            | Error::WalDirMissing { .. }
-            | Error::SnapshotNotStaged { .. }
-            | Error::Rocks {
-                op: RocksOp::Checkpoint,
-                ..
-            } => Class::Retryable,
-            Error::SyncMarker { .. }
-            | Error::Rocks { .. }
-            | Error::Poisoned { .. }
-            | Error::UnsupportedFormat { .. }
-            | Error::UnsupportedRocksDb { .. } => Class::Fatal,
-            Error::Corruption { .. } | Error::AcknowledgedWritesLost { .. } => Class::Damage,
-            Error::InvalidOptions { .. }
-            | Error::ForeignDirectory { .. }
-            | Error::StillOpen { .. }
-            | Error::Gap { .. }
-            | Error::Compacted { .. }
-            | Error::Unavailable { .. }
-            | Error::EntryTerm { .. }
-            | Error::CommittedEntry { .. }
-            | Error::AlreadyInLog { .. }
-            | Error::IncompleteReady { .. }
-            | Error::ConfStateMissing { .. }
-            | Error::HardStateOutOfDate { .. }
-            | Error::AlreadyVoted { .. }
-            | Error::AppliedOutOfDate { .. }
-            | Error::ConfChangeSkipped { .. }
-            | Error::Inconsistent { .. }
-            | Error::SnapshotOutOfDate { .. }
-            | Error::InvalidSnapshot { .. }
-            | Error::StagedSnapshotMismatch { .. }
-            | Error::SnapshotPayloadMismatch
-            | Error::SyncRequired
-            | Error::CalledFromCallback
-            | Error::ColumnFamily { .. }
-            | Error::TooLong { .. }
-            | Error::CompactUnsafe { .. }
-            | Error::AlreadyInitialized { .. }
-            | Error::GroupDestroyed { .. } => Class::Refused,
-            Error::BatchRefused { source, .. } => source.class(),
-        }
-    }
-
-    /// Returns whether a full disk or quota may be the cause. RocksDB reports only an I/O error, so
-    /// the caller has to measure the space.
-    pub(crate) fn may_be_full_disk(&self) -> bool {
-        match self {
-            Error::Io { source, .. } | Error::SyncMarker { source, .. } => is_out_of_space(source),
-            Error::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::IOError,
-            _ => false,
-        }
-    }
-
-    pub(crate) fn in_batch(self, group: u64) -> Self {
-        let source = Box::new(self);
-        Error::BatchRefused { group, source }
-    }
-
-    pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {
-        Error::Io {
-            op,
-            path: path.to_path_buf(),
-            source,
-        }
-    }
-
-    pub(crate) fn rocks(op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Self {
-        move |source| Error::Rocks { op, source }
-    }
-
-    pub(crate) fn corruption(
-        kind: CorruptionKind,
-        key: impl Into<String>,
-        expected: impl Into<String>,
-        found: impl Into<String>,
-    ) -> Self {
-        Error::Corruption {
-            kind,
-            key: key.into(),
-            expected: expected.into(),
-            found: found.into(),
-        }
     }
 }

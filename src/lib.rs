@@ -76,7 +76,7 @@
 //!    change that you apply, or a restarted node may wait for voters that were removed.
 //! 4. **Configurations.** Record the result of `apply_conf_change` together with the applied index:
 //!    with [`Batch::conf_state`], or in a snapshot. The store refuses an applied index that passes a
-//!    configuration change without a configuration ([`Error::ConfChangeSkipped`]).
+//!    configuration change without a configuration ([`ErrorKind::InvalidInput`]).
 //! 5. **Applied index.** Set `Config::applied` to [`applied_index`](RaftMachineStorage::applied_index),
 //!    and never record an index whose data a crash could lose:
 //!    - [Data in this store](recipes#data-in-the-store): write data and index in one
@@ -163,21 +163,29 @@ pub use crate::format::{keys, record};
 pub use crate::log::group_commit::queue::{Backlog, CommitStats};
 pub use crate::log::scrub::ScrubStatus;
 pub use crate::rocks::db::health::TableDamage;
-pub use crate::rocks::db::health::scrub::ScrubPosition;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::db::wal::Counters;
 pub use config::{
-    COLUMN_FAMILIES, DamageCallback, DamageReport, FsyncPolicy, STATE_COLUMN_FAMILY,
-    SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
+    COLUMN_FAMILIES, DamageCallback, DamageReport, FsyncPolicy, SnapshotPayload, StoreOptions,
+    SyncMarkerPolicy, VerifyOnOpen,
 };
-pub use error::{CorruptionKind, Error, ForeignKind, Result, RocksOp};
+pub use error::{Error, ErrorKind, Result};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;
 pub use rocksdb;
 pub use storage::sizes::{DiskUsage, GroupSize};
 pub use storage::store_batch::StoreBatch;
-pub use storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
+
+/// Types for the other crates of this project, which depend on an exact version of this one. They can change in any
+/// release, and so can the hidden methods.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::config::STATE_COLUMN_FAMILY;
+    pub use crate::error::{CorruptionKind, ForeignKind, Reason, RocksOp};
+    pub use crate::rocks::db::health::scrub::ScrubPosition;
+    pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
+}
 
 /// Compiles the examples in these documents.
 #[cfg(doctest)]

@@ -23,7 +23,7 @@ use raft::{GetEntriesContext, Ready};
 
 use self::groups::Groups;
 use crate::config::StoreOptions;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
@@ -114,8 +114,8 @@ impl RaftStore {
     /// with its first write.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the group's records are damaged or contradict each other.
-    /// [`Error::Rocks`], [`Error::Io`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the group's records are damaged or contradict each other.
+    /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
     pub fn group(&self, id: u64) -> Result<RaftMachineStorage> {
         self.inner.commits.check_thread()?;
         let group = self.inner.groups.get(id, || {
@@ -139,7 +139,7 @@ impl RaftStore {
     /// Returns the ids of the stored groups, ascending.
     ///
     /// # Errors
-    /// [`Error::Rocks`]: reading failed.
+    /// [`ErrorKind::Failed`]: reading failed.
     pub fn groups(&self) -> Result<Vec<u64>> {
         self.inner.db.tables.groups()
     }
@@ -147,7 +147,7 @@ impl RaftStore {
     /// Makes all earlier writes durable, under every fsync policy.
     ///
     /// # Errors
-    /// [`Error::Rocks`]: the sync failed, and the store is poisoned. [`Error::Poisoned`]: an
+    /// [`ErrorKind::Failed`]: the sync failed, and the store is poisoned. [`ErrorKind::Failed`]: an
     /// earlier write or sync failed.
     pub fn sync(&self) -> Result<()> {
         self.inner.commits.barrier(batch::Sync::Force)
@@ -168,8 +168,8 @@ impl RaftStore {
     /// Dropping the last handle syncs and closes the store too, but writes no tables and cannot return an error.
     ///
     /// # Errors
-    /// [`Error::StillOpen`]: other handles or staged snapshots exist; the store is closed when
-    /// the last of them is dropped. [`Error::Poisoned`]: also if its files were deleted. Otherwise as [`RaftStore::sync`].
+    /// [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist; the store is closed when
+    /// the last of them is dropped. [`ErrorKind::Failed`]: also if its files were deleted. Otherwise as [`RaftStore::sync`].
     pub fn close(self) -> Result<()> {
         // The sync counts as a write.
         let synced_writes = self.commit_stats().writes + 1;
@@ -200,11 +200,11 @@ impl RaftStore {
         if stores + groups + snapshots == 0 {
             return Ok(());
         }
-        Err(Error::StillOpen {
+        Err(Error(Reason::StillOpen {
             stores,
             groups,
             snapshots,
-        })
+        }))
     }
 
     /// Returns a reader of the application's column families. Write to them with
@@ -215,6 +215,7 @@ impl RaftStore {
 
     /// Returns the database itself, for tests that damage or flush it.
     #[cfg(feature = "tools")]
+    #[doc(hidden)]
     pub fn raw_database(&self) -> &crate::rocks::db::Database {
         self.inner.db.families.rocks()
     }
@@ -225,6 +226,7 @@ impl RaftStore {
     /// # Errors
     /// As [`sync`](Self::sync).
     #[cfg(feature = "tools")]
+    #[doc(hidden)]
     pub fn seal_segment(&self) -> Result<()> {
         self.inner.db.wal.seal()
     }
@@ -233,6 +235,7 @@ impl RaftStore {
     /// tests; feature `tools`.
     #[cfg(feature = "tools")]
     #[must_use]
+    #[doc(hidden)]
     pub fn pause_reclaiming(&self) -> impl Sized {
         self.inner.db.space.compactions.checkpoint.lock()
     }
@@ -244,6 +247,7 @@ impl RaftStore {
     }
 
     /// Returns [`StoreOptions::write_queue_bytes`]: the bytes of the backlog at which writes wait.
+    #[doc(hidden)]
     pub fn write_queue_bytes(&self) -> usize {
         self.inner.commits.bytes_max()
     }
@@ -276,8 +280,8 @@ impl fmt::Debug for RaftStore {
 /// configurations are durable when the call returns. A write of the commit or applied index alone
 /// is not synced, because a restarted node learns them again.
 ///
-/// Every write can return [`Error::Poisoned`] (nothing was written), [`Error::Rocks`] (the outcome
-/// is unknown, and the store is poisoned) and [`Error::GroupDestroyed`].
+/// Every write can return [`ErrorKind::Failed`] (nothing was written), [`ErrorKind::Failed`] (the outcome
+/// is unknown, and the store is poisoned) and [`ErrorKind::OutOfDate`].
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.
@@ -376,10 +380,10 @@ impl RaftMachineStorage {
     /// `Ready`, such as entries of a term that the hard state lacks, and each write costs a sync.
     ///
     /// # Errors
-    /// [`Error::Gap`]: the entries start past the log's end, or skip an index.
-    /// [`Error::Compacted`]: they start before the log. [`Error::EntryTerm`],
-    /// [`Error::CommittedEntry`]: terms decrease, or a committed entry would change.
-    /// [`Error::AlreadyInLog`]: the log contains them and later ones. Nothing was written.
+    /// [`ErrorKind::InvalidInput`]: the entries start past the log's end, or skip an index.
+    /// [`ErrorKind::OutOfDate`]: they start before the log. [`ErrorKind::InvalidInput`],
+    /// [`ErrorKind::InvalidInput`]: terms decrease, or a committed entry would change.
+    /// [`ErrorKind::InvalidInput`]: the log contains them and later ones. Nothing was written.
     pub fn append(&self, entries: &[Entry]) -> Result<()> {
         self.batch().entries(entries).write()
     }
@@ -390,8 +394,8 @@ impl RaftMachineStorage {
     /// at once.
     ///
     /// # Errors
-    /// [`Error::HardStateOutOfDate`], [`Error::AlreadyVoted`]: the term would fall or its vote change.
-    /// [`Error::Unavailable`]: the commit is past the log. Nothing was written.
+    /// [`ErrorKind::InvalidInput`], [`ErrorKind::InvalidInput`]: the term would fall or its vote change.
+    /// [`ErrorKind::InvalidInput`]: the commit is past the log. Nothing was written.
     pub fn set_hard_state(&self, hard_state: &HardState) -> Result<()> {
         self.batch().hard_state(hard_state).write()
     }
@@ -402,7 +406,7 @@ impl RaftMachineStorage {
     /// unchanged configuration.
     ///
     /// # Errors
-    /// [`Error::AppliedOutOfDate`]: the index would decrease. [`Error::Unavailable`]: it is past the
+    /// [`ErrorKind::OutOfDate`]: the index would decrease. [`ErrorKind::InvalidInput`]: it is past the
     /// log. Nothing was written.
     pub fn set_conf_state(&self, conf_state: &ConfState, applied: u64) -> Result<()> {
         self.batch().conf_state(conf_state, applied).write()
@@ -412,7 +416,7 @@ impl RaftMachineStorage {
     /// [`write_ready`](Self::write_ready) need not call it.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: `index` is past the log. Nothing was written.
+    /// [`ErrorKind::InvalidInput`]: `index` is past the log. Nothing was written.
     pub fn set_commit(&self, index: u64) -> Result<()> {
         self.batch().commit_index(index).write()
     }
@@ -421,8 +425,8 @@ impl RaftMachineStorage {
     /// as committed. Write the machine's data in the same [`batch`](Self::batch), or before.
     ///
     /// # Errors
-    /// [`Error::AppliedOutOfDate`]: the index would decrease. [`Error::Unavailable`]: it is past the
-    /// log. [`Error::ConfChangeSkipped`]: the entries include a configuration change, which needs
+    /// [`ErrorKind::OutOfDate`]: the index would decrease. [`ErrorKind::InvalidInput`]: it is past the
+    /// log. [`ErrorKind::InvalidInput`]: the entries include a configuration change, which needs
     /// [`set_conf_state`](Self::set_conf_state). Nothing was written.
     pub fn set_applied(&self, index: u64) -> Result<()> {
         self.batch().applied_index(index).write()
@@ -436,8 +440,8 @@ impl RaftMachineStorage {
     /// new node: create one after each added node, or [register a producer](Self::set_snapshot_producer).
     ///
     /// # Errors
-    /// [`Error::AlreadyInitialized`]: the group has a configuration or a log. [`Error::InvalidOptions`]: the
-    /// configuration is joint, has no voter, or has the id 0 or an id twice. [`Error::Io`]: the file of large
+    /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. [`ErrorKind::InvalidInput`]: the
+    /// configuration is joint, has no voter, or has the id 0 or an id twice. [`ErrorKind::Io`]: the file of large
     /// `data` could not be written. Nothing was written.
     pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
         self.batch().bootstrap(conf_state, data).write()
@@ -449,11 +453,11 @@ impl RaftMachineStorage {
     /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not in the log. A
     /// new node that gets the log from index 1 therefore knows only the later changes, can take itself for the only
     /// voter, and commits other entries than the group. [`write_ready`](Self::write_ready) refuses that log on a node
-    /// without a configuration ([`Error::ConfStateMissing`]), but [`append`](Self::append) cannot. If a group began this way, create a snapshot and
+    /// without a configuration ([`ErrorKind::InvalidInput`]), but [`append`](Self::append) cannot. If a group began this way, create a snapshot and
     /// [`compact`](Self::compact) at least entry 1 on every member before you add a node.
     ///
     /// # Errors
-    /// [`Error::AlreadyInitialized`]: the group has a configuration or a log. Nothing was written.
+    /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
     pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
         self.batch().initialize(conf_state).write()
     }
@@ -463,7 +467,7 @@ impl RaftMachineStorage {
     /// full disk. The space of the entries returns in the background, without further writes.
     ///
     /// # Errors
-    /// [`Error::CompactUnsafe`]: `to` is past `applied + 1`, or `to - 1` is past the stored
+    /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
     /// snapshot and no producer is registered. Nothing was written.
     pub fn compact(&self, to: u64) -> Result<()> {
         self.batch().compact(to).write_beside()?;
@@ -476,8 +480,8 @@ impl RaftMachineStorage {
     /// with its configuration.
     ///
     /// # Errors
-    /// [`Error::SnapshotOutOfDate`]: the stored snapshot is newer. [`Error::Compacted`],
-    /// [`Error::Unavailable`]: `index` is not in the log, so its term is unknown. [`Error::Io`]:
+    /// [`ErrorKind::OutOfDate`]: the stored snapshot is newer. [`ErrorKind::OutOfDate`],
+    /// [`ErrorKind::InvalidInput`]: `index` is not in the log, so its term is unknown. [`ErrorKind::Io`]:
     /// the file could not be written. Nothing was changed.
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
         let mut metadata = SnapshotMetadata::default();
@@ -493,7 +497,7 @@ impl RaftMachineStorage {
         self.group.log.state(|state| {
             let current = state.snapshot_index().max(1);
             if index < current {
-                return Err(Error::SnapshotOutOfDate { index, current });
+                return Err(Error(Reason::SnapshotOutOfDate { index, current }));
             }
             state.term(index)
         })
@@ -504,7 +508,7 @@ impl RaftMachineStorage {
     /// to [`Batch::staged_snapshot`], with the metadata of the received snapshot.
     ///
     /// # Errors
-    /// [`Error::Io`]: the file could not be created.
+    /// [`ErrorKind::Io`]: the file could not be created.
     pub fn stage_snapshot(
         &self,
         index: u64,
@@ -519,7 +523,7 @@ impl RaftMachineStorage {
     /// Stores a staged file as [`create_snapshot`](Self::create_snapshot) stores data.
     ///
     /// # Errors
-    /// As there; [`Error::StagedSnapshotMismatch`], [`Error::InvalidSnapshot`]: the file was staged for
+    /// As there; [`ErrorKind::InvalidInput`], [`ErrorKind::InvalidInput`]: the file was staged for
     /// another group, or with another term than the log's. A refused file is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
         staged.check_group(self.group_id())?;
@@ -533,10 +537,10 @@ impl RaftMachineStorage {
     /// [`create_snapshot`](Self::create_snapshot). The stored snapshot itself changes nothing, and succeeds.
     ///
     /// # Errors
-    /// [`Error::SnapshotOutOfDate`]: the commit is past it. [`Error::InvalidSnapshot`]: it is empty,
+    /// [`ErrorKind::OutOfDate`]: the commit is past it. [`ErrorKind::InvalidInput`]: it is empty,
     /// or its term contradicts the committed entries.
-    /// [`Error::AlreadyInLog`]: the log contains its last entry and later ones.
-    /// [`Error::SnapshotNotStaged`]: it is a reference, see [`Batch::staged_snapshot`]. Nothing
+    /// [`ErrorKind::InvalidInput`]: the log contains its last entry and later ones.
+    /// [`ErrorKind::NotFound`]: it is a reference, see [`Batch::staged_snapshot`]. Nothing
     /// was written.
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         if self.is_stored(snapshot) {
@@ -549,7 +553,7 @@ impl RaftMachineStorage {
     /// Opens the stored snapshot's data for reading; `None` when there is no snapshot.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the snapshot file is damaged. [`Error::Io`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the snapshot file is damaged. [`ErrorKind::Io`]: reading failed.
     pub fn open_snapshot(&self) -> Result<Option<SnapshotReader>> {
         self.group.log.open_snapshot()
     }
@@ -585,7 +589,7 @@ impl RaftMachineStorage {
     /// the store open.
     ///
     /// # Errors
-    /// [`Error::Thread`]: the thread did not start.
+    /// [`ErrorKind::Io`]: the thread did not start.
     pub fn set_async_fetch(
         &self,
         on_fetched: Option<Arc<dyn Fn(GetEntriesContext) + Send + std::marker::Sync>>,
@@ -641,7 +645,7 @@ impl RaftMachineStorage {
     /// Returns the term at `index`, from memory. The term before the first entry is known too.
     ///
     /// # Errors
-    /// [`Error::Compacted`]: `index` is below `log_range().start - 1`. [`Error::Unavailable`]: it
+    /// [`ErrorKind::OutOfDate`]: `index` is below `log_range().start - 1`. [`ErrorKind::InvalidInput`]: it
     /// is past the log.
     pub fn term_at(&self, index: u64) -> Result<u64> {
         self.group.log.state(|state| state.term(index))
@@ -649,6 +653,7 @@ impl RaftMachineStorage {
 
     /// Returns whether the entries from `index` on are all in memory, or there are none. Otherwise
     /// `RawNode::ready` may wait for the disk when it reads them. A write of any group can evict them later.
+    #[doc(hidden)]
     pub fn is_cached_from(&self, index: u64) -> bool {
         self.group.log.is_cached_from(index)
     }
@@ -660,8 +665,8 @@ impl RaftMachineStorage {
     /// what is kept for long.
     ///
     /// # Errors
-    /// [`Error::Compacted`]: the range starts before the log. [`Error::Unavailable`]: it ends past
-    /// the log, or before its own start. [`Error::Corruption`], [`Error::Rocks`]: an entry cannot
+    /// [`ErrorKind::OutOfDate`]: the range starts before the log. [`ErrorKind::InvalidInput`]: it ends past
+    /// the log, or before its own start. [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: an entry cannot
     /// be read.
     pub fn read_entries(
         &self,
@@ -680,8 +685,8 @@ impl RaftMachineStorage {
     /// [`initial_state`](raft::Storage::initial_state). Call it first on another thread if that of raft must not block.
     ///
     /// # Errors
-    /// [`Error::Poisoned`], [`Error::Rocks`]: a write or sync of any group has failed; drop all handles of the store,
-    /// and open its directory again. [`Error::GroupDestroyed`], [`Error::CalledFromCallback`].
+    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: a write or sync of any group has failed; drop all handles of the store,
+    /// and open its directory again. [`ErrorKind::OutOfDate`], [`ErrorKind::InvalidInput`].
     pub fn wait_until_durable(&self) -> Result<()> {
         self.group.log.wait_until_durable()
     }
@@ -795,6 +800,6 @@ mod tests {
         let group = failing_store(dir.path()).group(1).unwrap();
         group.batch().truncate(2).write().unwrap_err();
         let error = group.read_entries(2..3, None).unwrap_err();
-        assert!(matches!(error, Error::Poisoned { .. }), "{error}");
+        assert!(matches!(error, Error(Reason::Poisoned { .. })), "{error}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::thread::{Builder, JoinHandle, current};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 
 /// Starts a thread that the system shows under `name`.
 pub(crate) fn spawn(
@@ -10,7 +10,7 @@ pub(crate) fn spawn(
     run: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>> {
     let started = Builder::new().name(name.to_owned()).spawn(run);
-    started.map_err(|source| Error::Thread { name, source })
+    started.map_err(|source| Error(Reason::Thread { name, source }))
 }
 
 /// Waits for the end of a thread, unless it is the calling one: a callback may drop the last handle of its store.

@@ -11,7 +11,7 @@ mod healing;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, create_whole,
     default_snapshot_dir, forget_file, list, remove_dir, remove_file,
@@ -73,8 +73,8 @@ impl View {
     /// default one; `scratch` is an empty directory for copies of logs.
     ///
     /// # Errors
-    /// [`Error::Locked`]: the store is in use. [`Error::StoreMissing`], [`Error::ForeignDirectory`]: there is no store.
-    /// [`Error::Io`]: its files cannot be read. Damage to the store is no error: [`refusal`](View::refusal) returns it.
+    /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store.
+    /// [`ErrorKind::Io`]: its files cannot be read. Damage to the store is no error: [`refusal`](View::refusal) returns it.
     pub fn open(dir: &Path, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
         require_store(dir)?;
         let lock = Lock::shared(&dir.join(LOCK_FILE))?;
@@ -153,7 +153,7 @@ impl View {
     /// Returns the sync marker, `None` if the store has none.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the marker has no valid slot. [`Error::Io`].
+    /// [`ErrorKind::Corruption`]: the marker has no valid slot. [`ErrorKind::Io`].
     pub fn sync_marker(&self) -> Result<Option<SyncMarker>> {
         let found = sync_marker::read(&self.dir)?;
         Ok(found.map(|(record, _)| SyncMarker {
@@ -165,7 +165,7 @@ impl View {
     /// Returns the groups that have a key, in ascending order.
     ///
     /// # Errors
-    /// [`Error::Rocks`], [`Error::Corruption`]: RocksDB cannot read them.
+    /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: RocksDB cannot read them.
     pub fn groups(&self) -> Result<Vec<u64>> {
         // The states may be readable in a store whose other tables are not, and which no repair of a group helps.
         self.get(crate::format::keys::FORMAT)?;
@@ -213,7 +213,7 @@ impl View {
     /// Returns the value of a key in a column family of the application.
     ///
     /// # Errors
-    /// [`Error::ColumnFamily`]: there is none of this name. Otherwise as [`View::groups`].
+    /// [`ErrorKind::InvalidInput`]: there is none of this name. Otherwise as [`View::groups`].
     pub fn application_value(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
         DatabaseReader::new(self.db()?).get(family, key)
     }
@@ -221,7 +221,7 @@ impl View {
     /// Returns the value of a metadata record of a group.
     ///
     /// # Errors
-    /// [`Error::Rocks`], [`Error::Corruption`]: it cannot be read.
+    /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: it cannot be read.
     pub fn metadata(&self, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
         metadata::get(self.db()?, group, name)
     }
@@ -245,7 +245,7 @@ impl View {
     /// Checks the complete file of a snapshot, if the snapshot has one.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the file is missing or damaged. [`Error::Io`].
+    /// [`ErrorKind::Corruption`]: the file is missing or damaged. [`ErrorKind::Io`].
     pub fn check_snapshot(&self, group: u64, record: &SnapshotRecord) -> Result<()> {
         reader::verify(&self.snapshots, group, record, true)
     }
@@ -289,13 +289,13 @@ impl Locked {
     /// Locks the store in `dir`.
     ///
     /// # Errors
-    /// [`Error::Locked`]: the store is in use. [`Error::StoreMissing`], [`Error::ForeignDirectory`]: there is no store,
-    /// and no lock file was created. [`Error::Io`].
+    /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store,
+    /// and no lock file was created. [`ErrorKind::Io`].
     pub fn take(dir: &Path) -> Result<Locked> {
         require_store(dir)?;
         let dir = &canonical(dir)?;
         // The original of a copy may be using the logs. The view reports their other problems.
-        if let Err(e @ Error::Locked { .. }) = wal_dir::lock(dir) {
+        if let Err(e @ Error(Reason::Locked { .. })) = wal_dir::lock(dir) {
             return Err(e);
         }
         Ok(Locked {
@@ -316,7 +316,7 @@ impl Locked {
     /// Write-ahead logs outside of the store get next to the copied tables. Uses hard links for immutable files if possible: tables and snapshots.
     ///
     /// # Errors
-    /// [`Error::Io`]: `dir` may hold a partial copy.
+    /// [`ErrorKind::Io`]: `dir` may hold a partial copy.
     pub fn copy_to(&self, dir: &Path) -> Result<()> {
         check_destination("dir", dir)?;
         copy::copy_store(&self.dir, dir)
@@ -325,7 +325,7 @@ impl Locked {
     /// Writes a `CURRENT` that names `manifest`.
     ///
     /// # Errors
-    /// [`Error::Io`]: nothing was changed.
+    /// [`ErrorKind::Io`]: nothing was changed.
     pub fn write_current(&self, manifest: &str) -> Result<()> {
         write_current(&self.dir.join(DATABASE_DIR), manifest)
     }
@@ -334,8 +334,8 @@ impl Locked {
     /// a new sync marker and a new store id. Later checks cannot detect the lost writes any more.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: RocksDB cannot read the database, or its column families are of
-    /// different times; nothing was changed. [`Error::Rocks`], [`Error::Io`]: some changes may be
+    /// [`ErrorKind::Corruption`]: RocksDB cannot read the database, or its column families are of
+    /// different times; nothing was changed. [`ErrorKind::Failed`], [`ErrorKind::Io`]: some changes may be
     /// complete; the next open either refuses the store or accepts the reduced one.
     pub fn accept_loss(&self, view: &View) -> Result<()> {
         salvage::check_acceptable(&self.dir, &view.view)?;
@@ -371,7 +371,7 @@ impl Editor {
     /// Creates a store in `dir`, which must be missing or empty.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: `dir` is not empty. Otherwise as
+    /// [`ErrorKind::InvalidInput`]: `dir` is not empty. Otherwise as
     /// [`RaftStore::open`](crate::RaftStore::open).
     pub fn create(dir: &Path) -> Result<Editor> {
         check_vacant(dir, "dir")?;
@@ -394,7 +394,7 @@ impl Editor {
     /// Returns the value of a metadata record of a group.
     ///
     /// # Errors
-    /// [`Error::Rocks`], [`Error::Corruption`]: it cannot be read.
+    /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: it cannot be read.
     pub fn metadata(&self, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
         metadata::get(&self.db, group, name)
     }
@@ -403,8 +403,8 @@ impl Editor {
     /// sound. Another node of the group can supply them.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: something else is damaged too, such as a state record, so that the group
-    /// cannot be healed this way. [`Error::Rocks`], [`Error::Io`]: reading failed.
+    /// [`ErrorKind::Corruption`]: something else is damaged too, such as a state record, so that the group
+    /// cannot be healed this way. [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
     pub fn damaged_entries(&self, group: u64) -> Result<Vec<DamagedEntries>> {
         healing::damaged_entries(&self.db, &self.snapshots, group)
     }
@@ -431,7 +431,7 @@ impl Editor {
     /// none. A damaged anchor has the term 0.
     ///
     /// # Errors
-    /// [`Error::Corruption`], [`Error::Rocks`]: the group has no readable state.
+    /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group has no readable state.
     pub fn supply(
         &self,
         group: u64,
@@ -447,8 +447,8 @@ impl Editor {
     /// come from the same cluster.
     ///
     /// # Errors
-    /// [`HealError`]: nothing was written. After [`HealError::Store`] with [`Error::Rocks`],
-    /// [`Error::SyncMarker`] or [`Error::Poisoned`], the result is known after reopening.
+    /// [`HealError`]: nothing was written. After [`HealError::Store`] with [`ErrorKind::Failed`],
+    /// [`ErrorKind::Failed`] or [`ErrorKind::Failed`], the result is known after reopening.
     pub fn heal(
         &self,
         group: u64,
@@ -462,7 +462,7 @@ impl Editor {
     /// [replace](Self::heal) the entries that cannot be read.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No record is
+    /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No record is
     /// lost.
     pub fn replace_damaged_tables(self) -> Result<bool> {
         healing::replace_damaged_tables(&self.dir, self.db)
@@ -477,7 +477,7 @@ impl Editor {
     /// the snapshot covers are deleted.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: damaged data is needed, or something else is damaged; nothing was
+    /// [`ErrorKind::Corruption`]: damaged data is needed, or something else is damaged; nothing was
     /// written. Otherwise as [`Editor::write`].
     pub fn discard_unneeded(&self, group: u64, is_machine_in_store: bool) -> Result<bool> {
         healing::discard_unneeded(&self.db, &self.snapshots, group, is_machine_in_store)
@@ -486,7 +486,7 @@ impl Editor {
     /// Applies `changes` in order, in one atomic and synced write.
     ///
     /// # Errors
-    /// [`Error::Rocks`], [`Error::SyncMarker`], [`Error::Poisoned`]: the result is known after
+    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the result is known after
     /// reopening.
     pub fn write(&self, changes: &[Change]) -> Result<()> {
         let mut staged = BatchEncoder::default();
@@ -513,8 +513,8 @@ fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
 /// Returns the directory of a store's write-ahead logs.
 ///
 /// # Errors
-/// [`Error::WalDirMissing`]; [`Error::InvalidOptions`]: the store is a copy of the one that they belong to.
-/// [`Error::Corruption`], [`Error::Io`].
+/// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy of the one that they belong to.
+/// [`ErrorKind::Corruption`], [`ErrorKind::Io`].
 pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
@@ -541,7 +541,7 @@ pub fn forget_cached_pages(dir: &Path) {
 /// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
 ///
 /// # Errors
-/// [`Error::ForeignDirectory`]: nothing was deleted. [`Error::Io`]: some files may be deleted.
+/// [`ErrorKind::InvalidInput`]: nothing was deleted. [`ErrorKind::Io`]: some files may be deleted.
 pub fn delete(dir: &Path) -> Result<()> {
     // An unfinished copy cannot be classified.
     if let Ok(contents) = classify(dir) {
@@ -560,7 +560,7 @@ pub fn delete(dir: &Path) -> Result<()> {
 /// another path; an incomplete store never opens.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`]: `dir` is not empty. [`Error::Locked`], [`Error::Io`]. The error of `fill`,
+/// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Locked`], [`ErrorKind::Io`]. The error of `fill`,
 /// whose files are deleted.
 pub fn create<E: From<Error>>(
     dir: &Path,
@@ -588,9 +588,9 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 /// a new node id: under the old id the node may vote twice.
 ///
 /// # Errors
-/// [`Error::Corruption`], [`Error::AcknowledgedWritesLost`]: the backup is damaged.
-/// [`Error::StoreMissing`], [`Error::ForeignDirectory`]: `backup` is none.
-/// [`Error::InvalidOptions`]: `dir` is not empty. [`Error::Io`], [`Error::Rocks`]. `dir` was not
+/// [`ErrorKind::Corruption`], [`ErrorKind::Corruption`]: the backup is damaged.
+/// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: `backup` is none.
+/// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Io`], [`ErrorKind::Failed`]. `dir` was not
 /// created.
 pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
     create(dir, |partial| {

@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 
 /// The RocksDB database in a store directory.
 pub(crate) const DATABASE_DIR: &str = "db";
@@ -89,9 +89,9 @@ impl Lock {
 
     fn check(path: &Path, locked: std::result::Result<(), TryLockError>) -> Result<()> {
         locked.map_err(|e| match e {
-            TryLockError::WouldBlock => Error::Locked {
+            TryLockError::WouldBlock => Error(Reason::Locked {
                 path: path.to_path_buf(),
-            },
+            }),
             TryLockError::Error(e) => Error::io("lock", path, e),
         })
     }
@@ -117,7 +117,9 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
 /// Returns the paths in a directory, none if it does not exist.
 pub(crate) fn list_if_present(dir: &Path) -> Result<Vec<PathBuf>> {
     match list(dir) {
-        Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(Error(Reason::Io { source, .. })) if source.kind() == ErrorKind::NotFound => {
+            Ok(Vec::new())
+        }
         listed => listed,
     }
 }
@@ -146,7 +148,7 @@ pub(crate) fn check_vacant(dir: &Path, field: &'static str) -> Result<()> {
         "{} is not empty; name a new or empty directory",
         dir.display()
     );
-    Err(Error::InvalidOptions { field, reason })
+    Err(Error(Reason::InvalidArgument { field, reason }))
 }
 
 /// Refuses a directory that [`create_whole`] has not finished.
@@ -154,13 +156,13 @@ pub(crate) fn check_whole(dir: &Path) -> Result<()> {
     if !dir.join(PARTIAL).exists() {
         return Ok(());
     }
-    Err(Error::InvalidOptions {
+    Err(Error(Reason::InvalidArgument {
         field: "dir",
         reason: format!(
             "{} holds an unfinished copy of a store; empty it and make the copy again",
             dir.display()
         ),
-    })
+    }))
 }
 
 /// Fills a missing or empty directory whole or not at all: `fill` writes to another path.

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::error::{Error, Result, is_out_of_space};
+use crate::error::{Error, Reason, Result, is_out_of_space};
 use crate::files::fs::{list_if_present, remove_file, sync_dir};
 
 /// The name of the file.
@@ -52,7 +52,7 @@ impl Reserve {
     /// Deletes the file if an open that writes `tables_len` bytes of tables needs more than the free space.
     ///
     /// # Errors
-    /// [`Error::Io`]: the file cannot be deleted.
+    /// [`Reason::Io`]: the file cannot be deleted.
     pub(crate) fn make_room(dir: &Path, tables_len: u64, bytes: u64) -> Result<Reserve> {
         let reserve = Reserve {
             dir: dir.to_path_buf(),
@@ -74,14 +74,14 @@ impl Reserve {
     /// Calls `open`. If it fails for lack of space, deletes the file and calls `open` again.
     ///
     /// # Errors
-    /// [`Error::NoSpace`]: even without the file, there is too little space. Otherwise the error of
+    /// [`Reason::NoSpace`]: even without the file, there is too little space. Otherwise the error of
     /// `open`.
     fn open_with_room<T>(&self, open: impl Fn() -> Result<T>) -> Result<T> {
         let failed = |error| match self.shortage(&error) {
             Some(free) => {
                 log::error!("{error}");
                 let (path, needed) = (self.dir.clone(), self.needed);
-                Error::NoSpace { path, needed, free }
+                Error(Reason::NoSpace { path, needed, free })
             }
             None => error,
         };
@@ -241,7 +241,7 @@ pub(crate) fn free_for_root(dir: &Path) -> u64 {
 /// Returns the total length of the files with an extension in a directory.
 ///
 /// # Errors
-/// [`Error::Io`]: the files cannot be listed.
+/// [`Reason::Io`]: the files cannot be listed.
 pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
     let mut len = 0u64;
     for file in list_if_present(dir)? {
@@ -395,7 +395,7 @@ mod tests {
         ] {
             let failed: Result<()> =
                 reserve.open_with_room(|| Err(Error::io("create", dir.path(), kind.into())));
-            assert!(matches!(failed, Err(Error::Io { .. })), "{kind}");
+            assert!(matches!(failed, Err(Error(Reason::Io { .. }))), "{kind}");
             assert!(taken(dir.path()) >= Some(BYTES), "{kind}");
         }
     }

@@ -30,7 +30,9 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir, remove_file};
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
@@ -83,12 +85,12 @@ impl SnapshotReference {
     /// Decodes the data of a received snapshot.
     ///
     /// # Errors
-    /// [`Error::SnapshotPayloadMismatch`]: `data` is no reference; the sender uses
+    /// [`ErrorKind::InvalidInput`]: `data` is no reference; the sender uses
     /// [`SnapshotPayload::Inline`](crate::SnapshotPayload::Inline).
     pub fn from_bytes(data: &[u8]) -> Result<Self> {
         data.strip_prefix(REFERENCE_MAGIC)
             .and_then(|rest| SnapshotReference::decode(rest).ok())
-            .ok_or(Error::SnapshotPayloadMismatch)
+            .ok_or(Error(Reason::SnapshotPayloadMismatch))
     }
 }
 

@@ -31,7 +31,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::config::SyncMarkerPolicy;
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::write_whole;
 use crate::thread::spawn;
 use slot::{FILE_LEN, RECORD_LEN, Record, Slot};
@@ -48,8 +48,8 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 /// Reads a store's sync marker; `None` if there is no file.
 ///
 /// # Errors
-/// [`Error::Corruption`]: neither slot is valid. [`Error::UnsupportedFormat`]: a newer version wrote
-/// the file. [`Error::Io`]: the file cannot be read.
+/// [`Reason::Corruption`]: neither slot is valid. [`Reason::UnsupportedFormat`]: a newer version wrote
+/// the file. [`Reason::Io`]: the file cannot be read.
 pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
     let path = path(dir);
     let bytes = match fs::read(&path) {
@@ -59,10 +59,10 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
     };
     let newest = Record::newest(&bytes).ok_or_else(|| {
         if let Some(found) = Record::newer_version(&bytes) {
-            return Error::UnsupportedFormat {
+            return Error(Reason::UnsupportedFormat {
                 found: found.into(),
                 supported: slot::VERSION_WITH_WAL_DIR.into(),
-            };
+            });
         }
         let found = format!("{} bytes without one", bytes.len());
         let path = path.display().to_string();
@@ -143,7 +143,7 @@ impl SyncMarker {
     /// Records that a completed sync covered `sequence`: the write preceded the start of the sync.
     ///
     /// # Errors
-    /// [`Error::SyncMarker`]: the store must not acknowledge anything from now on.
+    /// [`Reason::SyncMarker`]: the store must not acknowledge anything from now on.
     pub(crate) fn record(&self, sequence: u64) -> Result<()> {
         let shared = &*self.shared;
         let mut state = shared.state.lock();
@@ -229,7 +229,7 @@ impl Shared {
 
     fn failed(&self, op: &'static str, source: io::Error) -> Error {
         let path = self.path.clone();
-        Error::SyncMarker { op, path, source }
+        Error(Reason::SyncMarker { op, path, source })
     }
 
     fn write(&self, record: &[u8; RECORD_LEN], slot: Slot) -> Result<()> {
@@ -350,7 +350,7 @@ mod tests {
             let marker = SyncMarker::read_only(dir.path(), policy).unwrap();
             assert!(matches!(
                 marker.record(1),
-                Err(Error::SyncMarker { op: "write", .. })
+                Err(Error(Reason::SyncMarker { op: "write", .. }))
             ));
         }
         let marker = SyncMarker::create(dir.path(), ID, SyncMarkerPolicy::Background).unwrap();
@@ -358,7 +358,7 @@ mod tests {
         marker.shared.state.lock().failure = Some(lost);
         assert!(matches!(
             marker.record(1),
-            Err(Error::Io { op: "sync", .. })
+            Err(Error(Reason::Io { op: "sync", .. }))
         ));
     }
 
@@ -370,10 +370,10 @@ mod tests {
         assert!(
             matches!(
                 error,
-                Error::Corruption {
+                Error(Reason::Corruption {
                     kind: CorruptionKind::SyncMarker,
                     ..
-                }
+                })
             ),
             "{error}"
         );
@@ -388,7 +388,7 @@ mod tests {
         fs::write(path(dir.path()), bytes).unwrap();
         let error = read(dir.path()).unwrap_err();
         assert!(
-            matches!(error, Error::UnsupportedFormat { found: 9, .. }),
+            matches!(error, Error(Reason::UnsupportedFormat { found: 9, .. })),
             "{error}"
         );
     }

@@ -23,7 +23,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
     DATABASE_DIR, Lock, canonical, list_if_present, make_dir, remove_dir, remove_file, sync_dir,
     write_whole,
@@ -40,14 +40,14 @@ const PREFIX: &str = "raft-rocks-";
 /// Returns the directory of the store's logs.
 ///
 /// # Errors
-/// [`Error::WalDirMissing`]; [`Error::InvalidOptions`]: they belong to another store, of which this is a copy.
-/// [`Error::Corruption`], [`Error::Io`].
+/// [`Reason::WalDirMissing`]; [`Reason::InvalidArgument`]: they belong to another store, of which this is a copy.
+/// [`Reason::Corruption`], [`Reason::Io`].
 pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     let Some(path) = outside(dir)? else {
         return Ok(dir.join(DATABASE_DIR));
     };
     if !is_dir(&path)? {
-        return Err(Error::WalDirMissing { path });
+        return Err(Error(Reason::WalDirMissing { path }));
     }
     Owner::of(dir)?.check(&path)?;
     Ok(path)
@@ -56,7 +56,7 @@ pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
 /// Locks the logs if they are outside of the store's directory, whose lock a copy does not share.
 ///
 /// # Errors
-/// [`Error::Locked`]; otherwise as [`find`].
+/// [`Reason::Locked`]; otherwise as [`find`].
 pub(crate) fn lock(dir: &Path) -> Result<Option<Lock>> {
     outside(dir)?
         .map(|_| Lock::directory(&find(dir)?))
@@ -66,7 +66,7 @@ pub(crate) fn lock(dir: &Path) -> Result<Option<Lock>> {
 /// Returns the directory of the logs if it is not that of the database. It may be missing.
 ///
 /// # Errors
-/// [`Error::Corruption`]: the file does not name such a directory. [`Error::Io`].
+/// [`Reason::Corruption`]: the file does not name such a directory. [`Reason::Io`].
 pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     let file = dir.join(FILE);
     let expected = "the directory of the write-ahead logs";
@@ -96,7 +96,7 @@ pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
 /// them again after their device was mounted elsewhere.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`]: the logs are outside, but `wanted` names no directory. Otherwise as
+/// [`Reason::InvalidArgument`]: the logs are outside, but `wanted` names no directory. Otherwise as
 /// [`find`].
 pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<PathBuf>> {
     let outside = outside(dir)?;
@@ -108,7 +108,7 @@ pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<Pa
     {
         let moved = wanted.join(path.file_name().unwrap_or_default());
         if !is_dir(&moved)? {
-            return Err(Error::WalDirMissing { path: path.clone() });
+            return Err(Error(Reason::WalDirMissing { path: path.clone() }));
         }
         Owner::of(dir)?.claim(&moved)?;
         write(dir, &canonical(&moved)?)?;
@@ -132,7 +132,7 @@ pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<Pa
 /// writes, and `marker` is the last record of its sync marker.
 ///
 /// # Errors
-/// [`Error::Io`], [`Error::RandomSource`]: the store uses the old directory or the new one.
+/// [`Reason::Io`], [`Reason::RandomSource`]: the store uses the old directory or the new one.
 pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
     let (old, database) = (outside(dir)?, dir.join(DATABASE_DIR));
     if is_database(dir, to)? {
@@ -142,7 +142,8 @@ pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
         sync_dir(dir)?;
     } else {
         let mut id = [0; 16];
-        getrandom::getrandom(&mut id).map_err(|e| Error::RandomSource { source: e.into() })?;
+        getrandom::getrandom(&mut id)
+            .map_err(|e| Error(Reason::RandomSource { source: e.into() }))?;
         let path = to.join(format!("{PREFIX}{:032x}", u128::from_be_bytes(id)));
         // The permissions of the store's directory do not protect this one.
         let created = fs::DirBuilder::new().mode(0o700).create(&path);
@@ -249,7 +250,7 @@ impl Owner {
         if id == self.id.as_bytes() && !Owner::of(&path).is_ok_and(is_original) {
             return Ok(Some(path));
         }
-        Err(Error::InvalidOptions {
+        Err(Error(Reason::InvalidArgument {
             field: "wal_dir",
             reason: format!(
                 "the write-ahead logs in {} belong to the store in {}, and this is a copy; copy stores \
@@ -258,7 +259,7 @@ impl Owner {
                 path.display(),
                 file.display()
             ),
-        })
+        }))
     }
 }
 
@@ -269,7 +270,7 @@ fn damaged(file: &Path, expected: &str, found: &[u8]) -> Error {
 }
 
 fn not_named(dir: &Path, path: &Path) -> Error {
-    Error::InvalidOptions {
+    Error(Reason::InvalidArgument {
         field: "wal_dir",
         reason: format!(
             "the write-ahead logs of this store are in {}; name {}, or {} to move them back",
@@ -277,7 +278,7 @@ fn not_named(dir: &Path, path: &Path) -> Error {
             path.parent().unwrap_or(path).display(),
             dir.join(DATABASE_DIR).display()
         ),
-    }
+    })
 }
 
 fn write(dir: &Path, path: &Path) -> Result<()> {

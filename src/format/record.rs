@@ -30,7 +30,9 @@ use bytes::Bytes;
 use prost::Message;
 use raft::eraftpb;
 
-use crate::error::{CorruptionKind, Error};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{CorruptionKind, Error, Reason};
 use crate::format::compression::decompress;
 use crate::format::crc;
 use crate::format::keys::Meta;
@@ -540,7 +542,7 @@ pub fn decode_format(bytes: &[u8]) -> Result<StoreFormat, Damage> {
 /// Replaces the content of `out` with an encoded entry.
 ///
 /// # Errors
-/// [`Error::TooLong`] if the context is 4 GiB or longer; `out` is then empty.
+/// [`ErrorKind::InvalidInput`] if the context is 4 GiB or longer; `out` is then empty.
 pub fn encode_entry(group: u64, entry: &eraftpb::Entry, out: &mut Vec<u8>) -> Result<(), Error> {
     out.clear();
     append_entry(group, entry, None, out)
@@ -556,7 +558,7 @@ pub(crate) fn entry_len(entry: &eraftpb::Entry, compressed: Option<&[u8]>) -> us
 /// Appends an encoded entry to `out`. `compressed` replaces its data.
 ///
 /// # Errors
-/// [`Error::TooLong`] if the context is 4 GiB or longer; `out` is then unchanged.
+/// [`Reason::TooLong`] if the context is 4 GiB or longer; `out` is then unchanged.
 #[inline(always)]
 pub(crate) fn append_entry(
     group: u64,
@@ -566,9 +568,11 @@ pub(crate) fn append_entry(
 ) -> Result<(), Error> {
     let context: &[u8] = &entry.context;
     let data: &[u8] = compressed.unwrap_or(&entry.data);
-    let context_len = u32::try_from(context.len()).map_err(|_| Error::TooLong {
-        what: "context",
-        len: entry.context.len(),
+    let context_len = u32::try_from(context.len()).map_err(|_| {
+        Error(Reason::TooLong {
+            what: "context",
+            len: entry.context.len(),
+        })
     })?;
     let kind = KIND_ENTRY + entry_type_code(entry.get_entry_type());
     let mut flags = if sync_log(entry) { FLAG_SYNC_LOG } else { 0 };

@@ -18,7 +18,7 @@ use raft::eraftpb::{Entry, EntryType, SnapshotMetadata};
 use smallvec::SmallVec;
 
 use self::ready::Expectations;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::writer::StagedSnapshot;
 use crate::format::keys;
 use crate::format::record::{
@@ -349,7 +349,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
         .as_ref()
         .map(|snapshot| (snapshot.record.index, snapshot.record.term));
     draft.apply(write, rest)?;
-    let inconsistent = |(expected, found)| Error::Inconsistent { expected, found };
+    let inconsistent = |(expected, found)| Error(Reason::Inconsistent { expected, found });
     draft.next.check().map_err(inconsistent)?;
     if !is_deliberate {
         check_keeps_acknowledged(state, &draft.next, installed)?;
@@ -394,11 +394,11 @@ fn check_keeps_acknowledged(
         && index == old.commit()
         && old.terms.term(index) != Some(term)
     {
-        return Err(Error::InvalidSnapshot { index, term });
+        return Err(Error(Reason::InvalidSnapshot { index, term }));
     }
     let (index, last) = (next.last_index(), old.last_index());
     if index < last && old.terms.term(index) == Some(next.terms.last_term()) {
-        return Err(Error::AlreadyInLog { index, last });
+        return Err(Error(Reason::AlreadyInLog { index, last }));
     }
     Ok(())
 }
@@ -460,7 +460,7 @@ impl Draft<'_> {
         }
         let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
         if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
-            return Err(Error::ConfStateMissing { group: self.group });
+            return Err(Error(Reason::ConfStateMissing { group: self.group }));
         }
         for entries in std::iter::once(&write.entries).chain(&rest.runs) {
             self.append(entries)?;
@@ -501,7 +501,7 @@ impl Draft<'_> {
     fn initialize(&mut self, conf_state: ConfState) -> Result<()> {
         let state = &self.next;
         if *state.conf_state != ConfState::default() || state.last_index() != 0 {
-            return Err(Error::AlreadyInitialized { group: self.group });
+            return Err(Error(Reason::AlreadyInitialized { group: self.group }));
         }
         self.next.conf_state = Arc::new(conf_state);
         Ok(())
@@ -511,19 +511,19 @@ impl Draft<'_> {
     fn install(&mut self, record: SnapshotRecord) -> Result<()> {
         if !(1..=INDEX_MAX).contains(&record.index) || record.term == 0 {
             let (index, term) = (record.index, record.term);
-            return Err(Error::InvalidSnapshot { index, term });
+            return Err(Error(Reason::InvalidSnapshot { index, term }));
         }
         if record.index < self.next.commit() {
             let current = self.next.commit();
-            return Err(Error::SnapshotOutOfDate {
+            return Err(Error(Reason::SnapshotOutOfDate {
                 index: record.index,
                 current,
-            });
+            }));
         }
         // The snapshot contains the committed entry, and terms never decrease.
         if Some(record.term) < self.next.terms.term(self.next.commit()) {
             let (index, term) = (record.index, record.term);
-            return Err(Error::InvalidSnapshot { index, term });
+            return Err(Error(Reason::InvalidSnapshot { index, term }));
         }
         // Tombstones that all began at index 0 would overlap, and RocksDB keeps a fragment for each pair of those.
         self.delete_entries(self.next.first_index()..self.highest + 1, POINT_DELETES_MAX)?;
@@ -548,7 +548,7 @@ impl Draft<'_> {
     fn truncate(&mut self, from: u64) -> Result<()> {
         let first = self.next.first_index();
         if from < first {
-            return Err(Error::Compacted { index: from, first });
+            return Err(Error(Reason::Compacted { index: from, first }));
         }
         if from <= self.next.last_index() {
             self.keep_up_to(from - 1);
@@ -578,17 +578,17 @@ impl Draft<'_> {
         let (mut last, mut last_term) = (first.index - 1, self.next.terms.last_term());
         for entry in entries {
             if entry.index != last + 1 || entry.index > INDEX_MAX {
-                return Err(Error::Gap {
+                return Err(Error(Reason::Gap {
                     last,
                     first: entry.index,
-                });
+                }));
             }
             if entry.term == 0 || entry.term < last_term {
-                return Err(Error::EntryTerm {
+                return Err(Error(Reason::EntryTerm {
                     index: entry.index,
                     term: entry.term,
                     previous: last_term,
-                });
+                }));
             }
             if is_conf_change(entry) && entry.index > self.next.applied {
                 self.next.unapplied_changes.push(entry.index);
@@ -623,10 +623,10 @@ impl Draft<'_> {
     fn check_follows(&self, index: u64) -> Result<()> {
         let (first, last) = (self.next.first_index(), self.next.last_index());
         if index < first {
-            return Err(Error::Compacted { index, first });
+            return Err(Error(Reason::Compacted { index, first }));
         }
         if index > last + 1 {
-            return Err(Error::Gap { last, first: index });
+            return Err(Error(Reason::Gap { last, first: index }));
         }
         Ok(())
     }
@@ -639,7 +639,7 @@ impl Draft<'_> {
         for entry in overlap {
             if self.next.terms.term(entry.index) != Some(entry.term) {
                 let (index, term) = (entry.index, entry.term);
-                return Err(Error::CommittedEntry { index, term });
+                return Err(Error(Reason::CommittedEntry { index, term }));
             }
         }
         Ok(())
@@ -649,14 +649,14 @@ impl Draft<'_> {
         let old = &self.next.hard_state;
         if new.term < old.term {
             let (term, current) = (new.term, old.term);
-            return Err(Error::HardStateOutOfDate { term, current });
+            return Err(Error(Reason::HardStateOutOfDate { term, current }));
         }
         if new.term == old.term && old.vote != 0 && new.vote != old.vote {
-            return Err(Error::AlreadyVoted {
+            return Err(Error(Reason::AlreadyVoted {
                 term: old.term,
                 voted_for: old.vote,
                 vote: new.vote,
-            });
+            }));
         }
         self.next.hard_state.term = new.term;
         self.next.hard_state.vote = new.vote;
@@ -694,13 +694,13 @@ impl Draft<'_> {
     fn set_applied(&mut self, applied: u64) -> Result<()> {
         if applied < self.next.applied {
             let current = self.next.applied;
-            return Err(Error::AppliedOutOfDate { applied, current });
+            return Err(Error(Reason::AppliedOutOfDate { applied, current }));
         }
         self.raise_commit(applied)?;
         if let Some(&change) = self.next.unapplied_changes.first()
             && change <= applied
         {
-            return Err(Error::ConfChangeSkipped { applied, change });
+            return Err(Error(Reason::ConfChangeSkipped { applied, change }));
         }
         self.next.applied = applied;
         Ok(())
@@ -709,7 +709,7 @@ impl Draft<'_> {
     fn check_in_log(&self, index: u64) -> Result<()> {
         let last = self.next.last_index();
         if index > last {
-            Err(Error::Unavailable { index, last })
+            Err(Error(Reason::Unavailable { index, last }))
         } else {
             Ok(())
         }
@@ -718,15 +718,15 @@ impl Draft<'_> {
     fn create(&mut self, record: SnapshotRecord) -> Result<()> {
         let current = self.next.snapshot_index().max(1);
         if record.index < current {
-            return Err(Error::SnapshotOutOfDate {
+            return Err(Error(Reason::SnapshotOutOfDate {
                 index: record.index,
                 current,
-            });
+            }));
         }
         let term = self.next.term(record.index)?;
         if term != record.term {
             let (index, term) = (record.index, record.term);
-            return Err(Error::InvalidSnapshot { index, term });
+            return Err(Error(Reason::InvalidSnapshot { index, term }));
         }
         if record.index >= self.next.applied {
             // The application had applied these entries when it took the snapshot.
@@ -747,11 +747,11 @@ impl Draft<'_> {
         let (applied, snapshot) = (self.next.applied, self.next.snapshot_index());
         let truncated = to - 1;
         if truncated > applied || (truncated > snapshot && !has_producer) {
-            return Err(Error::CompactUnsafe {
+            return Err(Error(Reason::CompactUnsafe {
                 to,
                 applied,
                 snapshot,
-            });
+            }));
         }
         self.delete_entries(first..to, POINT_DELETES_MAX)?;
         self.next.terms.compact(truncated);

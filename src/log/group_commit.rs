@@ -17,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::config::{FsyncPolicy, StoreOptions};
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::Sync;
 use crate::metrics;
@@ -218,7 +218,7 @@ impl GroupCommit {
     /// Reserves capacity for changes of this size. This is the first step of every write, before it locks a group.
     ///
     /// # Errors
-    /// [`Error::Poisoned`], [`Error::CalledFromCallback`]: nothing was or will be written.
+    /// [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing was or will be written.
     #[inline]
     pub(crate) fn reserve(&self, bytes: usize, submission: Submission) -> Result<Reserved<'_>> {
         self.check_thread()?;
@@ -251,10 +251,10 @@ impl GroupCommit {
     /// Refuses a call from the thread that acknowledges writes, which would wait for itself.
     ///
     /// # Errors
-    /// [`Error::CalledFromCallback`].
+    /// [`Reason::CalledFromCallback`].
     pub(crate) fn check_thread(&self) -> Result<()> {
         if is_current(&self.committer) {
-            return Err(Error::CalledFromCallback);
+            return Err(Error(Reason::CalledFromCallback));
         }
         Ok(())
     }
@@ -306,9 +306,9 @@ impl Reserved<'_> {
     /// requires it. Without changes, it waits for the earlier writes.
     ///
     /// # Errors
-    /// - [`Error::Rocks`]: the write or its sync failed. Whether the changes are on disk is
+    /// - [`Reason::Rocks`]: the write or its sync failed. Whether the changes are on disk is
     ///   unknown; the store is poisoned.
-    /// - [`Error::Poisoned`]: another write or sync failed. Nothing was written if it failed before
+    /// - [`Reason::Poisoned`]: another write or sync failed. Nothing was written if it failed before
     ///   this call; otherwise the outcome is unknown.
     pub(crate) fn commit(
         self,
@@ -324,7 +324,7 @@ impl Reserved<'_> {
     /// callbacks of all earlier writes.
     ///
     /// # Errors
-    /// [`Error::Poisoned`]: nothing was or will be written. `on_durable` is returned uncalled, so
+    /// [`Reason::Poisoned`]: nothing was or will be written. `on_durable` is returned uncalled, so
     /// that the caller can drop it without holding a lock.
     pub(crate) fn submit(
         self,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::format::record::{ConfState, CreationId, HardState, SnapshotRecord};
 use crate::log::term_index::TermIndex;
 
@@ -71,18 +71,18 @@ impl GroupState {
     /// Returns the term at `index`, which must lie in `[first_index - 1, last_index]`.
     ///
     /// # Errors
-    /// [`Error::Compacted`] below this range, [`Error::Unavailable`] above it.
+    /// [`Reason::Compacted`] below this range, [`Reason::Unavailable`] above it.
     pub(crate) fn term(&self, index: u64) -> Result<u64> {
         match self.terms.term(index) {
             Some(term) => Ok(term),
-            None if index < self.first_index() => Err(Error::Compacted {
+            None if index < self.first_index() => Err(Error(Reason::Compacted {
                 index,
                 first: self.first_index(),
-            }),
-            None => Err(Error::Unavailable {
+            })),
+            None => Err(Error(Reason::Unavailable {
                 index,
                 last: self.last_index(),
-            }),
+            })),
         }
     }
 

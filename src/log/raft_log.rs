@@ -27,7 +27,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use raft::eraftpb::{self, SnapshotMetadata};
 
 use crate::config::StoreOptions;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reader::{SnapshotReader, read_all};
 use crate::files::snapshot::writer::SnapshotWriter;
 use crate::files::snapshot::{SnapshotDir, SnapshotId};
@@ -301,7 +301,7 @@ impl RaftLog {
     /// Waits until everything that the group shows is durable and acknowledged.
     ///
     /// # Errors
-    /// As [`GroupCommit::barrier`], also if the store was poisoned by another group; [`Error::GroupDestroyed`].
+    /// As [`GroupCommit::barrier`], also if the store was poisoned by another group; [`Reason::GroupDestroyed`].
     pub(crate) fn wait_until_durable(&self) -> Result<()> {
         self.commits.check_thread()?;
         // A blocking write on another thread is published only after its sync.
@@ -321,7 +321,7 @@ impl RaftLog {
     /// Commits one write atomically, then publishes the new state in memory.
     ///
     /// # Errors
-    /// A refused write changes nothing. For [`Error::Rocks`] and [`Error::Poisoned`], see
+    /// A refused write changes nothing. For [`Reason::Rocks`] and [`Reason::Poisoned`], see
     /// [`Reserved::commit`].
     pub(crate) fn write(&self, write: Write<'_>) -> Result<()> {
         let (reserved, _writer, staged) = self.begin(write, Submission::Bounded)?;
@@ -527,7 +527,7 @@ impl RaftLog {
 
     pub(crate) fn check_alive(&self) -> Result<()> {
         if self.destroyed.load(Ordering::Acquire) {
-            return Err(Error::GroupDestroyed { group: self.group });
+            return Err(Error(Reason::GroupDestroyed { group: self.group }));
         }
         Ok(())
     }

@@ -2,14 +2,14 @@
 //!
 //! A node that lost entries or a vote must not take part in elections. Each record is therefore
 //! checked against its checksum and its key, and all of them against the invariants of
-//! [`GroupState`]. A violation is an [`Error::Corruption`] that names the key.
+//! [`GroupState`]. A violation is an [`Reason::Corruption`] that names the key.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use raft::eraftpb::EntryType;
 
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
 use crate::format::keys::{self, Key, Meta};
@@ -38,7 +38,7 @@ struct Scanned {
 /// Loads the state of a group, which is empty if the group has no records.
 ///
 /// # Errors
-/// [`Error::Corruption`] for the first violation. Nothing was written.
+/// [`Reason::Corruption`] for the first violation. Nothing was written.
 pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
     let state = load_with(db, group, |before, last, applied| {
         let known = match depth {
@@ -325,7 +325,7 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
 /// Returns whether RocksDB cannot read a table.
 fn is_unreadable(error: &Error) -> bool {
     let kind = CorruptionKind::Database;
-    matches!(error, Error::Corruption { kind: found, .. } if *found == kind)
+    matches!(error, Error(Reason::Corruption { kind: found, .. }) if *found == kind)
 }
 
 /// Reads the term of one entry.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{DB, DBRecoveryMode};
 
 use crate::config::{COLUMN_FAMILIES, STATE_COLUMN_FAMILY, StoreOptions};
-use crate::error::{CorruptionKind, Error, Result, RocksOp};
+use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, was_opened};
 use crate::files::sync_marker::{self, slot};
 use crate::files::wal_dir;
@@ -21,7 +21,7 @@ use crate::rocks::{format_record, manifest};
 /// RocksDB would create a new database over any other files.
 ///
 /// # Errors
-/// [`Error::Corruption`], [`Error::AcknowledgedWritesLost`]: there was a database.
+/// [`Reason::Corruption`], [`Reason::AcknowledgedWritesLost`]: there was a database.
 pub(super) fn check_absent(dir: &Path, marker: Option<&slot::Record>) -> Result<()> {
     let path = dir.join(DATABASE_DIR);
     for file in list_if_present(&path)? {
@@ -165,8 +165,8 @@ impl<'a> Check<'a> {
     /// Returns the last synced sequence number, `None` for a store that predates sync markers.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the sync marker is missing or belongs to another store, or a family is missing.
-    /// [`Error::UnsupportedFormat`].
+    /// [`Reason::Corruption`]: the sync marker is missing or belongs to another store, or a family is missing.
+    /// [`Reason::UnsupportedFormat`].
     fn synced(&self, rocks: &DB) -> Result<Option<u64>> {
         let format = rocks
             .get(keys::FORMAT)
@@ -316,7 +316,7 @@ pub(super) fn list_families(path: &Path) -> Result<Vec<String>> {
 fn check_synced(recovered: u64, synced: Option<u64>) -> Result<()> {
     match synced {
         Some(synced) if recovered < synced => {
-            Err(Error::AcknowledgedWritesLost { synced, recovered })
+            Err(Error(Reason::AcknowledgedWritesLost { synced, recovered }))
         }
         _ => Ok(()),
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::DBRecoveryMode;
 
 use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
-use crate::error::{Error, ForeignKind, Result};
+use crate::error::{Error, ForeignKind, Reason, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, check_whole, default_snapshot_dir, list_if_present,
     was_opened,
@@ -50,14 +50,14 @@ impl Contents {
     /// Returns whether there is a store; `dir` is the directory with these contents.
     ///
     /// # Errors
-    /// [`Error::ForeignDirectory`].
+    /// [`ErrorKind::InvalidInput`].
     pub fn has_store(self, dir: &Path) -> Result<bool> {
         match self {
             Contents::Store => Ok(true),
             Contents::Nothing | Contents::InterruptedCreation => Ok(false),
             Contents::Foreign { kind, found } => {
                 let path = dir.to_owned();
-                Err(Error::ForeignDirectory { path, kind, found })
+                Err(Error(Reason::ForeignDirectory { path, kind, found }))
             }
         }
     }
@@ -73,13 +73,15 @@ pub(crate) enum IfMissing {
 /// Returns what a directory holds. Changes nothing, and also works while a store is open there.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`]: a backup, restore or import into the directory is unfinished. [`Error::Io`].
+/// [`ErrorKind::InvalidInput`]: a backup, restore or import into the directory is unfinished. [`ErrorKind::Io`].
 pub fn classify(dir: &Path) -> Result<Contents> {
     check_whole(dir)?;
     let path = dir.join(DATABASE_DIR);
     // Before the marker: a concurrent creation writes them in the other order.
     let files = match list_if_present(&path) {
-        Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotADirectory => Vec::new(),
+        Err(Error(Reason::Io { source, .. })) if source.kind() == ErrorKind::NotADirectory => {
+            Vec::new()
+        }
         listed => listed?,
     };
     let marker = match Marker::read(dir)? {
@@ -114,18 +116,20 @@ pub fn classify(dir: &Path) -> Result<Contents> {
 /// Refuses a directory without a store.
 ///
 /// # Errors
-/// [`Error::StoreMissing`], [`Error::ForeignDirectory`]; otherwise as [`classify`].
+/// [`Reason::StoreMissing`], [`Reason::ForeignDirectory`]; otherwise as [`classify`].
 pub(crate) fn require_store(dir: &Path) -> Result<()> {
     let path = dir.to_owned();
     let has_store = classify(dir)?.has_store(dir)?;
-    has_store.then_some(()).ok_or(Error::StoreMissing { path })
+    has_store
+        .then_some(())
+        .ok_or(Error(Reason::StoreMissing { path }))
 }
 
 /// Refuses the value of the option `field` if its directory holds another log, or is a part of another store than that
 /// in `store`. Subdirectories are not examined: the store's own files are in one, or have distinct names.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`], [`Error::Io`].
+/// [`Reason::InvalidArgument`], [`Reason::Io`].
 pub(crate) fn check_beside(field: &'static str, dir: &Path, store: Option<&Path>) -> Result<()> {
     // A directory that does not exist yet holds nothing.
     let Ok(resolved) = dir.canonicalize() else {
@@ -146,14 +150,14 @@ pub(crate) fn check_beside(field: &'static str, dir: &Path, store: Option<&Path>
     found.map_or(Ok(()), |(kind, found)| {
         let (dir, found) = (dir.display(), found.display());
         let reason = format!("{dir} {kind} ({found}); name a directory for this store alone");
-        Err(Error::InvalidOptions { field, reason })
+        Err(Error(Reason::InvalidArgument { field, reason }))
     })
 }
 
 /// Refuses the destination of a copy if it holds a store or foreign data, and says which.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`].
+/// [`Reason::InvalidArgument`].
 pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
     let found = match classify(dir) {
         Ok(Contents::Store) => "holds a store".to_owned(),
@@ -162,7 +166,7 @@ pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
         _ => return Ok(()),
     };
     let reason = format!("{} {found}; name a new or empty directory", dir.display());
-    Err(Error::InvalidOptions { field, reason })
+    Err(Error(Reason::InvalidArgument { field, reason }))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -184,7 +188,7 @@ impl Marker {
         match sync_marker::read(dir) {
             Ok(None) => Ok(Marker::Absent),
             Ok(Some((record, _))) if record.sequence == 0 => Ok(Marker::Unsynced),
-            Ok(Some(_)) | Err(Error::UnsupportedFormat { .. }) => Ok(Marker::Synced),
+            Ok(Some(_)) | Err(Error(Reason::UnsupportedFormat { .. })) => Ok(Marker::Synced),
             Err(e) if e.is_damage() => Ok(Marker::Damaged),
             Err(e) => Err(e),
         }
@@ -223,8 +227,8 @@ impl Database {
         }
         match Database::read(path) {
             Ok(found) => Ok(found),
-            Err(Error::Io { op, path, source }) if source.kind() != ErrorKind::NotFound => {
-                Err(Error::Io { op, path, source })
+            Err(Error(Reason::Io { op, path, source })) if source.kind() != ErrorKind::NotFound => {
+                Err(Error(Reason::Io { op, path, source }))
             }
             Err(_) => Ok(Database::Unreadable),
         }

@@ -51,7 +51,7 @@ impl OldTables {
     /// Deletes these tables from the closed database at `path`. All their records are in newer tables.
     ///
     /// # Errors
-    /// [`Error::Corruption`], [`Error::Rocks`]: some of them may be left. The store is sound except for
+    /// [`Reason::Corruption`], [`Reason::Rocks`]: some of them may be left. The store is sound except for
     /// the damaged one.
     pub(super) fn delete(&self, path: &Path, logs: &Path) -> Result<()> {
         let rocks = open_fifo(path, logs, self.family)?;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use rocksdb::{DB, ErrorKind, WriteBatch};
 
 use self::table::{Class, Rows, classes};
-use crate::error::{Error, Result, RocksOp};
+use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::list_if_present;
 use crate::rocks::options::database_error;
 
@@ -31,7 +31,7 @@ type Section<'a> = BTreeMap<&'a str, &'a str>;
 /// Checks the options of the open database at `path` for a store in `family`.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`]; [`Error::Io`]: the options cannot be read.
+/// [`Reason::InvalidArgument`]; [`Reason::Io`]: the options cannot be read.
 pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()> {
     let bytes = match newest_options(path)? {
         Some(file) => std::fs::read(&file).map_err(|e| Error::io("read", &file, e))?,
@@ -91,7 +91,7 @@ fn check_requirement(field: &'static str, header: &str, section: &Section<'_>) -
         let reason = format!(
             "[{header}] has partition_filters, for which RocksDB's documentation requires index_type={required}; set it"
         );
-        return Err(Error::InvalidOptions { field, reason });
+        return Err(Error(Reason::InvalidArgument { field, reason }));
     }
     Ok(())
 }
@@ -112,7 +112,7 @@ fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> R
                 "[{header}] has {check}=true and memtable_factory={memtable}: reads then miss the latest writes; \
                  open the database with {check}=false"
             );
-            Err(Error::InvalidOptions { field, reason })
+            Err(Error(Reason::InvalidArgument { field, reason }))
         }
         _ => Ok(()),
     }
@@ -152,7 +152,7 @@ impl<'a> Doubts<'a> {
             if matches!(class, Class::Unsafe(..)) {
                 let tested = tested.join(" or ");
                 let reason = format!("{risk}; open the database with {name}={tested}");
-                return Err(Error::InvalidOptions { field, reason });
+                return Err(Error(Reason::InvalidArgument { field, reason }));
             }
             self.add(name, risk);
         }
@@ -168,14 +168,14 @@ impl<'a> Doubts<'a> {
             return Ok(());
         }
         let (names, risks): (Vec<_>, Vec<_>) = self.risks.into_iter().unzip();
-        Err(Error::InvalidOptions {
+        Err(Error(Reason::InvalidArgument {
             field: "accepted_db_options",
             reason: format!(
                 "{}; open the database with RocksDB's defaults, or accept the risk with \
                  StoreOptions::with_accepted_db_options({names:?})",
                 risks.join("; ")
             ),
-        })
+        }))
     }
 }
 
@@ -183,7 +183,7 @@ impl<'a> Doubts<'a> {
 /// compaction of a log would fail and poison the store. Returns whether the database is writable.
 ///
 /// # Errors
-/// [`Error::InvalidOptions`]: RocksDB has refused the batch before writing it. [`Error::Rocks`].
+/// [`Reason::InvalidArgument`]: RocksDB has refused the batch before writing it. [`Reason::Rocks`].
 pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
     let mut batch = WriteBatch::default();
     if let Some(family) = rocks.cf_handle(family) {
@@ -195,12 +195,12 @@ pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
         Err(e) if !is_unsupported(&e) => Err(database_error(RocksOp::Write, rocks.path())(e)),
         // The database is read-only, so the store can be read and acknowledges no write.
         Err(_) if rocks.flush_wal(true).is_err_and(|e| is_unsupported(&e)) => Ok(false),
-        Err(e) => Err(Error::InvalidOptions {
+        Err(e) => Err(Error(Reason::InvalidArgument {
             field: "db",
             reason: format!(
                 "RocksDB refuses to delete a range of entries ({e}); open the database without row_cache"
             ),
-        }),
+        })),
     }
 }
 

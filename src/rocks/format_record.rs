@@ -1,12 +1,12 @@
 //! The format record: a store's format version and id.
 
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::record::{self, StoreFormat};
 
 /// Returns the id of a new store or group.
 pub(crate) fn random_id() -> Result<[u8; 16]> {
     let mut id = [0; 16];
-    getrandom::getrandom(&mut id).map_err(|e| Error::RandomSource { source: e.into() })?;
+    getrandom::getrandom(&mut id).map_err(|e| Error(Reason::RandomSource { source: e.into() }))?;
     Ok(id)
 }
 
@@ -24,16 +24,16 @@ pub(super) fn generate() -> Result<StoreFormat> {
 /// Decodes the record.
 ///
 /// # Errors
-/// [`Error::UnsupportedFormat`]; [`Error::Corruption`]: the record is damaged.
+/// [`Reason::UnsupportedFormat`]; [`Reason::Corruption`]: the record is damaged.
 pub(super) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
         .map_err(|damage| damage.at(CorruptionKind::FormatRecord, "/format"))?;
     let supported = record::STORE_VERSION;
     if !(1..=supported).contains(&format.version) {
-        return Err(Error::UnsupportedFormat {
+        return Err(Error(Reason::UnsupportedFormat {
             found: format.version,
             supported,
-        });
+        }));
     }
     Ok(format)
 }

@@ -192,7 +192,7 @@ pub(crate) struct Recoverable {
 /// `flushed`.
 ///
 /// # Errors
-/// [`Error::Corruption`]: a gap that no power cut leaves. Each log is synced before the next one
+/// [`Reason::Corruption`]: a gap that no power cut leaves. Each log is synced before the next one
 /// gets a record, so only the last one can be torn. A log is deleted only after the MANIFEST has
 /// durably recorded the tables with its writes.
 pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Result<Recoverable> {

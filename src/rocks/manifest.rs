@@ -4,18 +4,18 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::rocks::version_edit::ManifestState;
 use crate::rocks::wal_scan;
 
 /// Returns whether the file `CURRENT` exists and names anything. An empty one is as good as none.
 ///
 /// # Errors
-/// [`Error::Io`]: the file cannot be read, which is no proof that the database is gone.
+/// [`Reason::Io`]: the file cannot be read, which is no proof that the database is gone.
 pub(super) fn has_current(path: &Path) -> Result<bool> {
     match read(&path.join("CURRENT")) {
         Ok(name) => Ok(!name.trim_ascii().is_empty()),
-        Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(false),
+        Err(Error(Reason::Io { source, .. })) if source.kind() == ErrorKind::NotFound => Ok(false),
         Err(e) => Err(e),
     }
 }
@@ -24,7 +24,7 @@ pub(super) fn has_current(path: &Path) -> Result<bool> {
 /// that makes RocksDB loop forever. RocksDB itself detects any other damage.
 ///
 /// # Errors
-/// [`Error::Corruption`] names the file. [`Error::Io`]: a file cannot be read.
+/// [`Reason::Corruption`] names the file. [`Reason::Io`]: a file cannot be read.
 pub(super) fn check(path: &Path) -> Result<()> {
     let manifest = current_manifest(path)?;
     if !is_file(&manifest)? {
@@ -48,8 +48,8 @@ pub(super) fn check(path: &Path) -> Result<()> {
 /// column families. `CURRENT` names a MANIFEST only after that state has been synced.
 ///
 /// # Errors
-/// [`Error::Corruption`]: RocksDB 11.8 does not write such a MANIFEST; perhaps another version does
-/// ([`rocksdb_version`](super::rocksdb_version)). [`Error::Io`].
+/// [`Reason::Corruption`]: RocksDB 11.8 does not write such a MANIFEST; perhaps another version does
+/// ([`rocksdb_version`](super::rocksdb_version)). [`Reason::Io`].
 pub(super) fn state(path: &Path) -> Result<ManifestState> {
     let manifest = current_manifest(path)?;
     let corrupt = |offset, expected: &str, found: &str| corrupt(&manifest, offset, expected, found);
@@ -75,7 +75,7 @@ pub(super) fn state(path: &Path) -> Result<ManifestState> {
 /// Returns whether the MANIFEST has a valid record that RocksDB 11.8 does not write.
 ///
 /// # Errors
-/// [`Error::Io`]: a file cannot be read.
+/// [`Reason::Io`]: a file cannot be read.
 pub(super) fn is_foreign(path: &Path) -> Result<bool> {
     if !has_current(path)? {
         return Ok(false);
@@ -131,7 +131,7 @@ pub(super) struct TornTail {
 /// Cuts off a torn tail. Returns `None` if there is none or if valid records follow, which is damage.
 ///
 /// # Errors
-/// [`Error::Io`]: a file could not be read or cut.
+/// [`Reason::Io`]: a file could not be read or cut.
 pub(super) fn cut_torn_tail(path: &Path) -> Result<Option<TornTail>> {
     let manifest = current_manifest(path)?;
     if !is_file(&manifest)? {
@@ -159,7 +159,7 @@ impl TornTail {
     /// Restores the file, because another check refuses the database.
     ///
     /// # Errors
-    /// [`Error::Io`]: the file could not be written.
+    /// [`Reason::Io`]: the file could not be written.
     pub(super) fn restore(&self) -> Result<()> {
         self.change("write", |file| {
             file.seek(SeekFrom::Start(self.start))?;

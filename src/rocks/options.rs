@@ -10,7 +10,7 @@ use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
     StoreOptions,
 };
-use crate::error::{CorruptionKind, Error, Result, RocksOp};
+use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::format::keys;
 use crate::memory::MemoryBudget;
 use crate::rocks::compatibility;
@@ -224,11 +224,11 @@ pub(super) fn open_read_only(
         .map_err(database_error(RocksOp::Open, path))
 }
 
-/// Converts an error of the database at `path`; damage becomes [`Error::Corruption`].
+/// Converts an error of the database at `path`; damage becomes [`Reason::Corruption`].
 pub(super) fn database_error(op: RocksOp, path: &Path) -> impl FnOnce(rocksdb::Error) -> Error {
     move |source| {
         if source.kind() != rocksdb::ErrorKind::Corruption {
-            return Error::Rocks { op, source };
+            return Error(Reason::Rocks { op, source });
         }
         let (key, found) = (path.display().to_string(), source.to_string());
         Error::corruption(CorruptionKind::Database, key, "valid files", found)

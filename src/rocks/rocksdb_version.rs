@@ -15,7 +15,7 @@ use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::list_if_present;
 use crate::rocks::compatibility::VERSION;
 use crate::rocks::{foreign, live_logs, manifest};
@@ -26,22 +26,22 @@ const TABLE_FORMAT: u32 = 7;
 /// `kBlockBasedTableMagicNumber`, after the format at the end of each table.
 const TABLE_MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 
-/// Converts the error of a failed open to [`Error::UnsupportedRocksDb`] if a newer RocksDB has
+/// Converts the error of a failed open to [`Reason::UnsupportedRocksDb`] if a newer RocksDB has
 /// written to the database at `path`, so that the error does not prove damage.
 /// Its logs are in `logs`.
 pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
     // RocksDB reports some features of later versions as unsupported, and others as damage.
-    let is_unsupported = matches!(&error, Error::Rocks { source, .. }
+    let is_unsupported = matches!(&error, Error(Reason::Rocks { source, .. })
         if source.kind() == rocksdb::ErrorKind::NotSupported);
     if !error.is_damage() && !is_unsupported {
         return error;
     }
     match newer_version(path, logs) {
-        Ok(Some(found)) => Error::UnsupportedRocksDb {
+        Ok(Some(found)) => Error(Reason::UnsupportedRocksDb {
             found,
             supported: VERSION.to_owned(),
             reason: reason(&error),
-        },
+        }),
         Ok(None) => error,
         // Without the evidence, the damage is not proven either.
         Err(e) => {
@@ -120,16 +120,16 @@ fn display(version: [u32; 3]) -> String {
 /// Describes the failed check without its remedy, which assumes damage.
 fn reason(error: &Error) -> String {
     match error {
-        Error::Corruption {
+        Error(Reason::Corruption {
             kind,
             key,
             expected,
             found,
-        } => format!("{kind} at {key}: expected {expected}, found {found}"),
-        Error::AcknowledgedWritesLost { synced, recovered } => {
+        }) => format!("{kind} at {key}: expected {expected}, found {found}"),
+        Error(Reason::AcknowledgedWritesLost { synced, recovered }) => {
             format!("write-ahead log: expected sequence numbers up to {synced}, found {recovered}")
         }
-        Error::Rocks { source, .. } => source.to_string(),
+        Error(Reason::Rocks { source, .. }) => source.to_string(),
         other => other.to_string(),
     }
 }
@@ -165,14 +165,14 @@ mod tests {
         let unsupported = || {
             let source = db.merge("key", "without an operator").unwrap_err();
             let op = RocksOp::Read;
-            explain(dir.path(), dir.path(), Error::Rocks { op, source })
+            explain(dir.path(), dir.path(), Error(Reason::Rocks { op, source }))
         };
-        assert!(matches!(unsupported(), Error::Rocks { .. }));
+        assert!(matches!(unsupported(), Error(Reason::Rocks { .. })));
         let newer = "rocksdb_version=99.0.0\n";
         std::fs::write(dir.path().join("OPTIONS-999999"), newer).unwrap();
         let error = unsupported();
         assert!(
-            matches!(&error, Error::UnsupportedRocksDb { found, .. } if found == "99.0.0"),
+            matches!(&error, Error(Reason::UnsupportedRocksDb { found, .. }) if found == "99.0.0"),
             "{error}"
         );
     }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use super::RaftStore;
-use crate::error::{Error, Result, RocksOp};
+use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::{create_whole, default_snapshot_dir, list, make_dir, remove_dir, sync_dir};
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
@@ -23,7 +23,7 @@ impl RaftStore {
     /// node id, can refuse to start on a restored store.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the format record is damaged. [`Error::Rocks`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the format record is damaged. [`ErrorKind::Failed`]: reading failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
         self.inner.db.tables.store_id()
     }
@@ -38,9 +38,9 @@ impl RaftStore {
     /// `raft_rocks::tools::restore`: under its old id the node could vote twice.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: the database is not the store's own
-    /// ([`with_db`](RaftStore::with_db)), or `dir` is not empty. [`Error::Poisoned`],
-    /// [`Error::Rocks`], [`Error::Io`]: no backup was made; its parts are deleted.
+    /// [`ErrorKind::InvalidInput`]: the database is not the store's own
+    /// ([`with_db`](RaftStore::with_db)), or `dir` is not empty. [`ErrorKind::Failed`],
+    /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made; its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
         self.inner.db.wal.synced()?;
@@ -49,7 +49,7 @@ impl RaftStore {
             let mut attempts = 1..ATTEMPTS;
             loop {
                 match self.copy_to(partial) {
-                    Err(Error::Rocks { op, .. })
+                    Err(Error(Reason::Rocks { op, .. }))
                         if op == RocksOp::Checkpoint && attempts.next().is_some() => {}
                     copied => return copied,
                 }

@@ -8,7 +8,7 @@ use raft::Ready;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 
 use crate::config::SnapshotPayload;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;
 use crate::log::batch::{Compact, IncomingSnapshot, Rest, Write};
@@ -22,7 +22,7 @@ use crate::rocks::db::tables::application::ApplicationPut;
 /// index, compaction. [`StoreBatch`](crate::StoreBatch) writes the batches of several groups at once.
 ///
 /// A snapshot or entries delete the log after them. If they do not conflict with that log, the write fails
-/// with [`Error::AlreadyInLog`], unless it has a [`ready`](Batch::ready), a
+/// with [`ErrorKind::InvalidInput`], unless it has a [`ready`](Batch::ready), a
 /// [`hard_state`](Batch::hard_state) that changes the stored one, as that of a `Ready` does, or a
 /// [`truncate`](Batch::truncate).
 #[must_use = "nothing is written before `write` is called"]
@@ -61,7 +61,7 @@ impl<'a> Batch<'a> {
     /// ones with [`entries`](Batch::entries). A configuration change among the entries proves that the previous
     /// one is committed, so the write raises the stored commit index to that one.
     ///
-    /// The write fails with [`Error::IncompleteReady`] if the `Ready` shows that entries are missing. The store
+    /// The write fails with [`ErrorKind::InvalidInput`] if the `Ready` shows that entries are missing. The store
     /// cannot notice that if the `Ready` also has a snapshot, a new term or a vote, and its response was taken
     /// or acknowledges only indexes that the old log has too.
     #[inline]
@@ -106,8 +106,8 @@ impl<'a> Batch<'a> {
     /// no truncation, because new entries replace the old ones. Raft never writes another entry with
     /// the index and term of a removed one; if you do, concurrent reads can return the old one.
     ///
-    /// The write fails with [`Error::Compacted`] if `index` lies before the log, and with
-    /// [`Error::Inconsistent`] if it would remove a committed entry.
+    /// The write fails with [`ErrorKind::OutOfDate`] if `index` lies before the log, and with
+    /// [`ErrorKind::InvalidInput`] if it would remove a committed entry.
     pub fn truncate(mut self, index: u64) -> Self {
         self.write.rest().truncate = Some(index);
         self
@@ -140,7 +140,7 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Records the applied index. The write fails with [`Error::ConfChangeSkipped`] if the index passes a
+    /// Records the applied index. The write fails with [`ErrorKind::InvalidInput`] if the index passes a
     /// configuration change that no [`conf_state`](Batch::conf_state) covers.
     pub fn applied_index(mut self, index: u64) -> Self {
         self.write.rest().applied = Some(index);
@@ -150,7 +150,7 @@ impl<'a> Batch<'a> {
     /// Removes the entries before `to`, which becomes the first index; does nothing when they are gone
     /// already. The term at `to - 1` stays readable.
     ///
-    /// The write fails with [`Error::CompactUnsafe`] if `to` is past `applied + 1`, or `to - 1` past
+    /// The write fails with [`ErrorKind::InvalidInput`] if `to` is past `applied + 1`, or `to - 1` past
     /// the stored snapshot and no producer is registered.
     pub fn compact(mut self, to: u64) -> Self {
         let has_producer = self.has_producer.load(Ordering::Acquire);
@@ -212,7 +212,7 @@ impl<'a> Batch<'a> {
     ///
     /// # Errors
     /// Those of the methods of [`RaftMachineStorage`](crate::RaftMachineStorage) that write one
-    /// part, and [`Error::Poisoned`]: nothing was written. [`Error::Rocks`]: the write or its sync
+    /// part, and [`ErrorKind::Failed`]: nothing was written. [`ErrorKind::Failed`]: the write or its sync
     /// failed; the outcome is unknown until the store is reopened, so acknowledge nothing.
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
@@ -242,7 +242,7 @@ impl<'a> Batch<'a> {
     /// memtable, for the switch to a new write-ahead log.
     ///
     /// # Errors
-    /// [`Error::SyncRequired`]: the batch has an initial configuration, a snapshot, a truncation, entries, a hard
+    /// [`ErrorKind::InvalidInput`]: the batch has an initial configuration, a snapshot, a truncation, entries, a hard
     /// state or [`must_sync`](Batch::must_sync). Otherwise as [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
         let (write, rest) = (&self.write, self.write.rest.as_deref());
@@ -253,7 +253,7 @@ impl<'a> Batch<'a> {
             || write.hard_state.is_some()
             || write.must_sync;
         if promised {
-            return Err(Error::SyncRequired);
+            return Err(Error(Reason::SyncRequired));
         }
         self.prepare()?;
         self.log.write_unsynced(self.write)
@@ -274,7 +274,7 @@ impl<'a> Batch<'a> {
     /// [`RaftStore::backlog`]: crate::RaftStore::backlog
     ///
     /// # Errors
-    /// As [`write`](Batch::write), but for [`Error::Rocks`], which `on_durable` gets. After an
+    /// As [`write`](Batch::write), but for [`ErrorKind::Failed`], which `on_durable` gets. After an
     /// error nothing is written, and `on_durable` is not called.
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
@@ -333,11 +333,11 @@ impl<'a> Batch<'a> {
         let valid_ids: BTreeSet<_> = ids.iter().filter(|id| **id != 0).collect();
         let simple = ConfState::from((first.voters.clone(), first.learners.clone()));
         if first.voters.is_empty() || valid_ids.len() != ids.len() || first != simple {
-            return Err(Error::InvalidOptions {
+            return Err(Error(Reason::InvalidArgument {
                 field: "conf_state",
                 reason: "pass at least one voter, any learners, and nothing else; ids are distinct and not 0"
                     .to_owned(),
-            });
+            }));
         }
         let mut metadata = SnapshotMetadata::default();
         (metadata.index, metadata.term) = (1, 1);
@@ -352,7 +352,7 @@ impl<'a> Batch<'a> {
         let staged = self.staged.take();
         if self.payload == SnapshotPayload::Inline {
             if staged.is_some() {
-                return Err(Error::SnapshotPayloadMismatch);
+                return Err(Error(Reason::SnapshotPayloadMismatch));
             }
             return self.log.stage_incoming(metadata, &snapshot.data);
         }
@@ -362,7 +362,7 @@ impl<'a> Batch<'a> {
         }
         let reference = SnapshotReference::from_bytes(&snapshot.data)?;
         let Some(staged) = staged else {
-            return Err(Error::SnapshotNotStaged { index, term });
+            return Err(Error(Reason::SnapshotNotStaged { index, term }));
         };
         staged.check_group(self.log.group())?;
         if staged.reference() != reference || (reference.index, reference.term) != (index, term) {

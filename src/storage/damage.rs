@@ -14,8 +14,9 @@ impl RaftStore {
     /// Blocks in the page cache are not read from the disk.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::Error::Corruption): a table is damaged.
-    /// [`Error::Rocks`](crate::Error::Rocks): a table could not be read.
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a table is damaged.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): a table could not be read.
+    #[doc(hidden)]
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
         self.inner.db.health.scrub(from, bytes_max)
     }
@@ -38,6 +39,7 @@ impl RaftStore {
 
     /// Reports damage that the store may not have seen, such as that of a read through RocksDB's own handle.
     /// The background scrub then confirms it. Unlike a request, a report does not restart a pass without pauses.
+    #[doc(hidden)]
     pub fn suspect_damage(&self) {
         self.inner.db.health.found_damage(None, None);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{RaftMachineStorage, RaftStore};
 use crate::config::StoreOptions;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
     canonical, default_snapshot_dir, list_if_present, snapshot_dir_of_family, write_whole,
 };
@@ -25,14 +25,14 @@ impl RaftStore {
     /// that has run before should use [`open_existing`](Self::open_existing).
     ///
     /// # Errors
-    /// [`Error::ForeignDirectory`]: `dir` holds other data and no store; nothing was changed.
-    /// [`Error::Locked`]: another process, or another handle in this one, has the store open.
-    /// [`Error::NoSpace`]: the disk is full, and the reserve is used up.
-    /// [`Error::AcknowledgedWritesLost`]: the log ends before the last recorded sync.
-    /// [`Error::UnsupportedFormat`], [`Error::UnsupportedRocksDb`]: a newer version wrote the store;
+    /// [`ErrorKind::InvalidInput`]: `dir` holds other data and no store; nothing was changed.
+    /// [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
+    /// [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
+    /// [`ErrorKind::Corruption`]: the log ends before the last recorded sync.
+    /// [`ErrorKind::Unsupported`], [`ErrorKind::Unsupported`]: a newer version wrote the store;
     /// nothing was changed.
-    /// [`Error::Corruption`], [`Error::Rocks`], [`Error::Io`]: a file is damaged or unreadable.
-    /// [`Error::InvalidOptions`]: no data was changed.
+    /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file is damaged or unreadable.
+    /// [`ErrorKind::InvalidInput`]: no data was changed.
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, IfMissing::Create)
     }
@@ -41,7 +41,7 @@ impl RaftStore {
     /// store would let the node vote a second time.
     ///
     /// # Errors
-    /// [`Error::StoreMissing`]: nothing was created. Otherwise as [`open`](Self::open).
+    /// [`ErrorKind::NotFound`]: nothing was created. Otherwise as [`open`](Self::open).
     pub fn open_existing(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, IfMissing::Refuse)
     }
@@ -58,8 +58,8 @@ impl RaftStore {
     /// After large deletions the store flushes and compacts this family; a close waits for that.
     ///
     /// # Errors
-    /// As [`RaftStore::open`]; [`Error::Locked`]: another store uses the same column family or
-    /// snapshot directory. [`Error::InvalidOptions`]: the database has no such column family, an
+    /// As [`RaftStore::open`]; [`ErrorKind::Locked`]: another store uses the same column family or
+    /// snapshot directory. [`ErrorKind::InvalidInput`]: the database has no such column family, an
     /// option is refused, or a store was poisoned since the database was opened; nothing was written. If the error's
     /// field is `accepted_db_options`, [`StoreOptions::accepted_db_options`] can accept the option.
     pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
@@ -69,7 +69,7 @@ impl RaftStore {
     /// Opens the store in a column family as [`with_db`](Self::with_db) does, and never creates one.
     ///
     /// # Errors
-    /// [`Error::StoreMissing`]: the family is empty; nothing was written. Otherwise as [`with_db`](Self::with_db).
+    /// [`ErrorKind::NotFound`]: the family is empty; nothing was written. Otherwise as [`with_db`](Self::with_db).
     pub fn with_existing_db(
         db: Arc<Database>,
         column_family: &str,
@@ -111,7 +111,7 @@ impl RaftMachineStorage {
     /// Opens or creates the store in `dir` and its group 0, for a node with one group.
     ///
     /// # Errors
-    /// As [`RaftStore::open`] and [`RaftStore::group`]. [`Error::InvalidOptions`]: the store has other groups but no
+    /// As [`RaftStore::open`] and [`RaftStore::group`]. [`ErrorKind::InvalidInput`]: the store has other groups but no
     /// group 0, so the node's log and vote are probably in one of those.
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, IfMissing::Create)
@@ -120,7 +120,7 @@ impl RaftMachineStorage {
     /// Opens the store in `dir` and its group 0, and never creates a store.
     ///
     /// # Errors
-    /// [`Error::StoreMissing`]: nothing was created. Otherwise as [`open`](Self::open).
+    /// [`ErrorKind::NotFound`]: nothing was created. Otherwise as [`open`](Self::open).
     pub fn open_existing(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, IfMissing::Refuse)
     }
@@ -140,10 +140,10 @@ fn open_group_zero(
              call group({other})",
             dir.display()
         );
-        return Err(Error::InvalidOptions {
+        return Err(Error(Reason::InvalidArgument {
             field: "dir",
             reason,
-        });
+        }));
     }
     Ok(storage)
 }
@@ -197,7 +197,7 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
             dir.display()
         );
         let field = "snapshot_dir";
-        return Err(Error::InvalidOptions { field, reason });
+        return Err(Error(Reason::InvalidArgument { field, reason }));
     }
     let snapshots = SnapshotDir::open(dir)?;
     // A full disk must not prevent the open.

@@ -8,7 +8,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::{RaftMachineStorage, SnapshotRequest};
 use crate::config::SnapshotPayload;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reference_of;
 use crate::format::record::{ConfState, SnapshotRecord};
 use crate::log::async_fetch::{FetchOutcome, Fetches};
@@ -55,7 +55,7 @@ impl raft::Storage for RaftMachineStorage {
             {
                 Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
             }
-            Err(Error::Unavailable { index, last }) => {
+            Err(Error(Reason::Unavailable { index, last })) => {
                 panic!("entries [{low}, {high}) reach {index}, past the last index {last}")
             }
             Err(e) => Err(to_raft(e)),
@@ -196,9 +196,9 @@ fn is_receiver(conf: &ConfState, to: u64) -> bool {
 
 fn to_raft(error: Error) -> raft::Error {
     raft::Error::Store(match error {
-        Error::Compacted { .. } => StorageError::Compacted,
-        Error::Unavailable { .. } => StorageError::Unavailable,
-        Error::SnapshotOutOfDate { .. } => StorageError::SnapshotOutOfDate,
+        Error(Reason::Compacted { .. }) => StorageError::Compacted,
+        Error(Reason::Unavailable { .. }) => StorageError::Unavailable,
+        Error(Reason::SnapshotOutOfDate { .. }) => StorageError::SnapshotOutOfDate,
         other => StorageError::Other(Box::new(other)),
     })
 }

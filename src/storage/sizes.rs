@@ -49,7 +49,7 @@ impl RaftStore {
     /// and the write-ahead logs belong to the caller and count as 0.
     ///
     /// # Errors
-    /// [`Error::Io`](crate::Error::Io): a directory cannot be listed.
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io): a directory cannot be listed.
     pub fn disk_usage(&self) -> Result<DiskUsage> {
         let (db, snapshots) = (&self.inner.db, self.inner.snapshots.path());
         let (log_bytes, application_bytes) = db.families.table_file_bytes();
@@ -72,7 +72,7 @@ impl RaftStore {
     /// all entries after [`with_db`](Self::with_db).
     ///
     /// # Errors
-    /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption): reading failed.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed), [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.
     pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
         let (db, mut sizes) = (&self.inner.db, Vec::new());
         for group in db.tables.groups()? {

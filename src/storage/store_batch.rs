@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::RaftStore;
 use super::builder::Batch;
 use super::groups::Claim;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::log::batch::Write;
 use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
@@ -71,7 +71,7 @@ impl RaftStore {
     /// remain. The node forgets its vote, so it must not return to its group under the same id.
     ///
     /// # Errors
-    /// [`Error::Rocks`], [`Error::Poisoned`]: the outcome is unknown until the store is reopened.
+    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the outcome is unknown until the store is reopened.
     pub fn destroy_group(&self, id: u64) -> Result<()> {
         let mut batch = self.batch();
         batch.destroy_group(id);
@@ -123,9 +123,9 @@ impl StoreBatch {
     /// Writes all parts, or none. Syncs if any part needs it.
     ///
     /// # Errors
-    /// [`Error::BatchRefused`] names a group whose part is invalid, and has the error of [`Batch::write`] for
-    /// that part. [`Error::InvalidOptions`]: a batch of another store was merged. After these and
-    /// [`Error::Poisoned`], nothing was written. [`Error::Rocks`]: the write or its sync failed; the outcome is
+    /// [`ErrorKind::InvalidInput`] names a group whose part is invalid, and has the error of [`Batch::write`] for
+    /// that part. [`ErrorKind::InvalidInput`]: a batch of another store was merged. After these and
+    /// [`ErrorKind::Failed`], nothing was written. [`ErrorKind::Failed`]: the write or its sync failed; the outcome is
     /// unknown until the store is reopened, so acknowledge nothing.
     pub fn write(self) -> Result<()> {
         self.commit(|write, _| write.write())
@@ -137,7 +137,7 @@ impl StoreBatch {
     /// A destroyed group refuses writes at once. [`RaftStore::group`] waits until its destruction is durable.
     ///
     /// # Errors
-    /// As [`write`](Self::write), but for [`Error::Rocks`], which `on_durable` gets. After an error nothing is
+    /// As [`write`](Self::write), but for [`ErrorKind::Failed`], which `on_durable` gets. After an error nothing is
     /// written, and `on_durable` is not called.
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         // After an error this handle drops the callback, whose destructor may need the locks and the claim.
@@ -184,10 +184,10 @@ impl StoreBatch {
 }
 
 fn foreign() -> Error {
-    Error::InvalidOptions {
+    Error(Reason::InvalidArgument {
         field: "batch",
         reason: "a part belongs to another store; use one batch per store".to_owned(),
-    }
+    })
 }
 
 impl fmt::Debug for StoreBatch {

@@ -53,6 +53,7 @@ impl WeakStore {
 
 impl RaftStore {
     /// Returns a handle for an observer, which does not keep the store open.
+    #[doc(hidden)]
     pub fn downgrade(&self) -> WeakStore {
         WeakStore(Arc::downgrade(&self.inner))
     }
@@ -60,6 +61,7 @@ impl RaftStore {
 
 impl RaftMachineStorage {
     /// Returns a reader of this log for nodes whose entries are damaged.
+    #[doc(hidden)]
     pub fn entry_supplier(&self) -> EntrySupplier {
         EntrySupplier {
             log: Arc::downgrade(&self.group.log),

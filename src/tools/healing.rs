@@ -218,7 +218,7 @@ fn term_of(group: u64, index: u64, bytes: &[u8]) -> std::result::Result<u64, Hea
 /// Returns the damaged entries of a group in ascending order, none if the group is sound.
 ///
 /// # Errors
-/// [`Error::Corruption`]: something else is damaged.
+/// [`Reason::Corruption`]: something else is damaged.
 pub(super) fn damaged_entries(
     db: &Db,
     snapshots: &SnapshotDir,

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::statistics::Ticker;
 use raft_rocks::rocksdb::{self, CompactionDecision, DB, Env, ErrorKind, Options};
 use raft_rocks::{Error, RaftStore};
@@ -101,7 +102,7 @@ fn open(db: &Arc<DB>, accepted: &[&str]) -> raft_rocks::Result<RaftStore> {
 fn refusal(db: &Arc<DB>, name: &str, accepted: &[&str]) -> &'static str {
     let before = db.latest_sequence_number();
     let opened = open(db, accepted);
-    let Err(Error::InvalidOptions { field, reason }) = opened else {
+    let Err(Error(Reason::InvalidArgument { field, reason })) = opened else {
         panic!("{name} is not refused: {opened:?}");
     };
     assert!(reason.contains(name), "{name}: {reason}");

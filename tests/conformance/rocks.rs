@@ -233,7 +233,7 @@ impl AsyncStoreUnderTest for Rocks {
         self.broken = true;
         let db = self.storage().store().raw_database();
         match db.flush_cf(
-            &db.cf_handle(raft_rocks::STATE_COLUMN_FAMILY)
+            &db.cf_handle(raft_rocks::internal::STATE_COLUMN_FAMILY)
                 .ok_or("no states")?,
         ) {
             Err(_) => Ok(()),

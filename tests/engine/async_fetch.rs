@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use crate::common::{self, entries, unsynced};
 use raft::eraftpb::Entry;
 use raft::{Error, GetEntriesContext, Storage, StorageError};
+use raft_rocks::internal::Reason;
 use raft_rocks::{RaftMachineStorage, RaftStore};
 
 /// Returns a storage with an empty cache, and the channel of its notifier.
@@ -139,7 +140,7 @@ fn failed_fetch_is_reported_and_the_read_returns_its_error() {
     };
     let cause = cause.downcast_ref();
     assert!(
-        matches!(cause, Some(raft_rocks::Error::Corruption { .. })),
+        matches!(cause, Some(raft_rocks::Error(Reason::Corruption { .. }))),
         "{error}"
     );
 }

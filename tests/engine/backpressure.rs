@@ -6,6 +6,7 @@ use std::thread;
 use crate::common::{entries, entry, unsynced};
 use crate::group_commit::{hold_up, report};
 use raft::Storage;
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::until_blocking;
 
@@ -126,7 +127,10 @@ fn write_that_is_refused_after_its_wait_returns_its_room() {
         |storage| storage.batch().applied_index(2).write_unsynced(),
         || newer.submit_unbounded(drop).unwrap(),
     );
-    assert!(matches!(refused, Err(Error::AppliedOutOfDate { .. })));
+    assert!(matches!(
+        refused,
+        Err(Error(Reason::AppliedOutOfDate { .. }))
+    ));
     storage.sync().unwrap();
     assert_eq!(storage.store().backlog().bytes, 0);
 }
@@ -168,7 +172,7 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
         drop(release);
         writer.join().unwrap()
     });
-    assert!(matches!(refused, Err(Error::GroupDestroyed { .. })));
+    assert!(matches!(refused, Err(Error(Reason::GroupDestroyed { .. }))));
     assert_eq!(store.backlog().bytes, 0);
     drop(store);
     let store = RaftStore::open(dir.path(), small_queue()).unwrap();

@@ -6,6 +6,7 @@ use std::thread;
 
 use crate::common::{self, conf_state, entry, hard_state, snapshot_files, wal_files};
 use raft::Storage;
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 
 const PAIRS: u64 = 2;
@@ -224,7 +225,7 @@ fn sync_marker_covers_the_whole_backup() {
     file.set_len(len - 1).unwrap();
     let error = RaftStore::open(&backup, common::unsynced()).unwrap_err();
     assert!(
-        matches!(error, Error::AcknowledgedWritesLost { .. }),
+        matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"
     );
 }
@@ -239,10 +240,10 @@ fn failed_backup_overwrites_and_leaves_nothing() {
     assert!(
         matches!(
             error,
-            Error::InvalidOptions {
+            Error(Reason::InvalidArgument {
                 field: "backup",
                 ..
-            }
+            })
         ),
         "{error}"
     );
@@ -268,10 +269,10 @@ fn backup_refuses_a_database_of_the_application() {
     assert!(
         matches!(
             error,
-            Error::InvalidOptions {
+            Error(Reason::InvalidArgument {
                 field: "backup",
                 ..
-            }
+            })
         ),
         "{error}"
     );

@@ -6,6 +6,7 @@ use raft::eraftpb::{
     ConfChange, ConfChangeType, ConfState, Entry, EntryType, Message, MessageType,
 };
 use raft::{RawNode, Storage};
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftMessage, SnapshotRequest, VerifyOnOpen};
 use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
@@ -53,7 +54,10 @@ fn bootstrap_refuses_invalid_members_and_used_groups() {
     let (_dir, storage) = empty();
     for members in [(vec![], vec![1]), (vec![0], vec![]), (vec![1], vec![1])] {
         let error = storage.bootstrap(members, b"").unwrap_err();
-        assert!(matches!(error, Error::InvalidOptions { .. }), "{error}");
+        assert!(
+            matches!(error, Error(Reason::InvalidArgument { .. })),
+            "{error}"
+        );
     }
     let error = storage
         .apply_snapshot(&snapshot(0, 0, &[1], ""))
@@ -62,7 +66,10 @@ fn bootstrap_refuses_invalid_members_and_used_groups() {
     storage.bootstrap(([1], []), b"initial").unwrap();
     assert_eq!(storage.snapshot(0, 1), Ok(snapshot(1, 1, &[1], "initial")));
     let error = storage.bootstrap(([2], []), b"").unwrap_err();
-    assert!(matches!(error, Error::AlreadyInitialized { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::AlreadyInitialized { .. })),
+        "{error}"
+    );
 }
 
 #[test]
@@ -103,7 +110,7 @@ fn ready_without_its_taken_entries_is_refused() {
         }
         let error = storage.write_ready(&ready).unwrap_err();
         assert!(
-            matches!(error, Error::IncompleteReady { last: 10, .. }),
+            matches!(error, Error(Reason::IncompleteReady { last: 10, .. })),
             "{error}"
         );
         assert_eq!(storage.hard_state().term, 2);
@@ -126,7 +133,10 @@ fn ready_of_a_new_leader_without_its_entry_is_refused() {
     let mut ready = node.ready();
     ready.take_entries();
     let error = storage.write_ready(&ready).unwrap_err();
-    assert!(matches!(error, Error::IncompleteReady { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::IncompleteReady { .. })),
+        "{error}"
+    );
 }
 
 #[test]
@@ -139,7 +149,10 @@ fn snapshots_agree_with_configuration_and_committed_terms() {
     let error = storage
         .apply_snapshot(&snapshot(20, 1, &[1], ""))
         .unwrap_err();
-    assert!(matches!(error, Error::InvalidSnapshot { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::InvalidSnapshot { .. })),
+        "{error}"
+    );
 }
 
 #[test]
@@ -183,7 +196,10 @@ fn applied_index_does_not_skip_a_configuration_change() {
         let outdated = storage.batch().conf_state(&storage.conf_state(), 10);
         for refused in [storage.set_applied(11), outdated.applied_index(12).write()] {
             assert!(
-                matches!(refused, Err(Error::ConfChangeSkipped { change: 11, .. })),
+                matches!(
+                    refused,
+                    Err(Error(Reason::ConfChangeSkipped { change: 11, .. }))
+                ),
                 "{refused:?}"
             );
         }

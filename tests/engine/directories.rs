@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use raft_rocks::internal::{ForeignKind, Reason, STATE_COLUMN_FAMILY};
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::tools::{self, Contents, Locked, View};
-use raft_rocks::{
-    Error, ForeignKind, RaftMachineStorage, RaftStore, STATE_COLUMN_FAMILY, StoreOptions,
-};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::until_blocking;
 
 use crate::common::{
@@ -54,7 +53,7 @@ fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
         refusal(root, || tools::delete(dir)),
     ] {
         assert!(
-            matches!(error, Error::ForeignDirectory { kind, .. } if kind == expected),
+            matches!(error, Error(Reason::ForeignDirectory { kind, .. }) if kind == expected),
             "{expected:?}: {error}"
         );
     }
@@ -62,7 +61,7 @@ fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
 
 fn assert_invalid(error: &Error, expected: &str) {
     assert!(
-        matches!(error, Error::InvalidOptions { field, .. } if *field == expected),
+        matches!(error, Error(Reason::InvalidArgument { field, .. }) if *field == expected),
         "{error}"
     );
 }
@@ -261,7 +260,8 @@ fn parent_and_parts_of_a_store_are_refused_and_name_it() {
         (root.path().join("link"), ForeignKind::EnclosingStore),
     ] {
         assert_foreign(root.path(), &dir, kind);
-        let Err(Error::ForeignDirectory { found, .. }) = RaftStore::open(dir, unsynced()) else {
+        let Err(Error(Reason::ForeignDirectory { found, .. })) = RaftStore::open(dir, unsynced())
+        else {
             panic!("{kind:?}");
         };
         assert_has_vote(&found, unsynced());
@@ -302,7 +302,10 @@ fn interrupted_creation_without_a_marker_is_completed() {
     drop(database(&dir.path().join("db"), &[STATE_COLUMN_FAMILY]));
     fs::write(dir.path().join("lock"), "").unwrap();
     let error = refusal(dir.path(), || RaftStore::open_existing(&dir, unsynced()));
-    assert!(matches!(error, Error::StoreMissing { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::StoreMissing { .. })),
+        "{error}"
+    );
     make_store(dir.path(), unsynced());
 }
 
@@ -318,7 +321,7 @@ fn open_existing_creates_nothing() {
             RaftStore::open_existing(&dir, options.clone())
         });
         assert!(
-            matches!(&error, Error::StoreMissing { path } if *path == dir),
+            matches!(&error, Error(Reason::StoreMissing { path }) if *path == dir),
             "{error}"
         );
         fs::create_dir_all(&dir).unwrap();
@@ -335,7 +338,10 @@ fn with_existing_db_creates_nothing() {
     let db = database(&root.path().join("application"), &["raft"]);
     let open = || RaftStore::with_existing_db(Arc::clone(&db), "raft", unsynced());
     let error = refusal(root.path(), open);
-    assert!(matches!(error, Error::StoreMissing { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::StoreMissing { .. })),
+        "{error}"
+    );
     RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     open().unwrap();
 }
@@ -454,7 +460,7 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
 fn open_can_be_repeated_after_a_thread_did_not_start() {
     if std::env::var_os(CHILD).is_some() {
         let error = RaftStore::open("raft", unsynced()).unwrap_err();
-        assert!(matches!(error, Error::Thread { .. }), "{error}");
+        assert!(matches!(error, Error(Reason::Thread { .. })), "{error}");
         return;
     }
     let (root, stack) = (tempfile::tempdir().unwrap(), (1_u64 << 60).to_string());
@@ -472,7 +478,7 @@ fn open_can_be_repeated_after_its_path_was_unusable() {
     let (link, dir) = (root.path().join("link"), root.path().join("link/raft"));
     symlink(root.path().join("disk"), &link).unwrap();
     let error = refusal(root.path(), || RaftStore::open(&dir, unsynced()));
-    assert!(matches!(error, Error::Io { .. }), "{error}");
+    assert!(matches!(error, Error(Reason::Io { .. })), "{error}");
     fs::create_dir(root.path().join("disk")).unwrap();
     make_store(&dir, unsynced());
 }
@@ -480,8 +486,11 @@ fn open_can_be_repeated_after_its_path_was_unusable() {
 fn assert_poisoned(storage: RaftMachineStorage) {
     until_blocking("the store is poisoned", || storage.store().failure());
     let error = storage.set_hard_state(&hard_state(9, 1, 5)).unwrap_err();
-    assert!(matches!(error, Error::Poisoned { .. }), "{error}");
-    assert!(matches!(storage.close(), Err(Error::Poisoned { .. })));
+    assert!(matches!(error, Error(Reason::Poisoned { .. })), "{error}");
+    assert!(matches!(
+        storage.close(),
+        Err(Error(Reason::Poisoned { .. }))
+    ));
 }
 
 /// Every vote was acknowledged, although no restart would have found it.
@@ -519,7 +528,7 @@ fn store_is_poisoned_when_its_files_disappear() {
     stores.into_iter().for_each(assert_poisoned);
     // The remedy of the error creates no empty store, and finds a moved one that has returned.
     let reopened = RaftStore::open_existing(dir(0), unsynced());
-    assert!(matches!(reopened, Err(Error::StoreMissing { .. })));
+    assert!(matches!(reopened, Err(Error(Reason::StoreMissing { .. }))));
     fs::rename(dir(4).with_extension("moved"), dir(4)).unwrap();
     assert_has_vote(&dir(4), unsynced());
 }
@@ -529,7 +538,10 @@ fn close_reports_a_deletion_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
     dir.close().unwrap();
-    assert!(matches!(storage.close(), Err(Error::Poisoned { .. })));
+    assert!(matches!(
+        storage.close(),
+        Err(Error(Reason::Poisoned { .. }))
+    ));
 }
 
 #[test]

@@ -7,18 +7,21 @@ use std::fmt::Write as _;
 use std::io;
 
 use expect_test::expect_file;
-use raft_rocks::{CorruptionKind, Error, ForeignKind, RocksOp};
+use raft_rocks::Error;
+use raft_rocks::internal::{CorruptionKind, ForeignKind, Reason, RocksOp};
 
 const HEAD: &str = "# Errors
 
-This table lists all errors of the engine with an example of each text. *Retry*: the same
-call can succeed later (`Error::is_retryable`). *Refused*: the call is wrong, the store is sound.
-*Fatal*: the state on disk is unknown or wrong; the node must neither vote nor acknowledge until the
-store has been opened again or replaced (`Error::is_fatal`). *Damage*: fatal, and proof that stored data
-is damaged or lost (`Error::is_damage`). *Written*: what the failed call left on disk. Code decides on
-variants and fields; the texts may change.
+This table lists all errors of the engine with an example of each text. Code decides on `Error::kind`; the texts may
+change. The column *written* says what the failed call has left on the disk. The classes are:
 
-| error | class | written | text |
+- *retry*: the same call can succeed later (`Error::is_retryable`).
+- *refused*: the call is wrong or comes too late, and the store is sound.
+- *fatal*: the state on disk is unknown. The node must neither vote nor acknowledge until the store has been opened
+  again (`Error::is_fatal`).
+- *damage*: the error is fatal, and proves that stored data is damaged or lost (`Error::is_damage`).
+
+| kind | class | written | text |
 |---|---|---|---|
 ";
 
@@ -43,50 +46,50 @@ fn examples() -> Vec<(Error, &'static str)> {
     let path = || "data/raft".into();
     let text = str::to_owned;
     vec![
-        (Error::Io { op: "create", path: path(), source: full() }, "nothing of the call's own; a partial file is removed"),
-        (Error::Locked { path: path() }, NOTHING),
-        (Error::NoSpace { path: path(), needed: 70_000_000, free: 4096 }, "perhaps files that the next open removes"),
-        (Error::StoreMissing { path: path() }, NOTHING),
-        (Error::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }, NOTHING),
-        (Error::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }, NOTHING),
-        (Error::RandomSource { source: io::ErrorKind::Unsupported.into() }, NOTHING),
-        (Error::SnapshotNotStaged { index: 8, term: 2 }, NOTHING),
-        (Error::Rocks { op: RocksOp::Checkpoint, source: from_rocksdb() }, "no backup; the store is not affected"),
-        (Error::Rocks { op: RocksOp::Sync, source: from_rocksdb() }, UNKNOWN),
-        (Error::SyncMarker { op: "write", path: path(), source: full() }, UNKNOWN),
-        (Error::Poisoned { cause: "RocksDB cannot sync the write-ahead log: I/O error".into() }, "nothing; earlier submitted writes: unknown"),
-        (Error::Corruption { kind: CorruptionKind::Entry, key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }, NOTHING),
-        (Error::AcknowledgedWritesLost { synced: 12, recovered: 8 }, NOTHING),
-        (Error::UnsupportedFormat { found: 2, supported: 1 }, NOTHING),
-        (Error::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }, NOTHING),
-        (Error::InvalidOptions { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }, NOTHING),
-        (Error::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }, NOTHING),
-        (Error::StillOpen { stores: 1, groups: 2, snapshots: 0 }, "everything submitted so far"),
-        (Error::Gap { last: 4, first: 9 }, NOTHING),
-        (Error::Compacted { index: 3, first: 5 }, NOTHING),
-        (Error::Unavailable { index: 9, last: 4 }, NOTHING),
-        (Error::EntryTerm { index: 5, term: 1, previous: 2 }, NOTHING),
-        (Error::CommittedEntry { index: 3, term: 4 }, NOTHING),
-        (Error::AlreadyInLog { index: 7, last: 10 }, NOTHING),
-        (Error::IncompleteReady { last: 10, evidence: "acknowledges later ones" }, NOTHING),
-        (Error::ConfStateMissing { group: 1 }, NOTHING),
-        (Error::HardStateOutOfDate { term: 2, current: 3 }, NOTHING),
-        (Error::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }, NOTHING),
-        (Error::AppliedOutOfDate { applied: 4, current: 9 }, NOTHING),
-        (Error::ConfChangeSkipped { applied: 12, change: 11 }, NOTHING),
-        (Error::Inconsistent { expected: text("commit in 0..=4"), found: text("commit 5") }, NOTHING),
-        (Error::SnapshotOutOfDate { index: 4, current: 8 }, NOTHING),
-        (Error::InvalidSnapshot { index: 0, term: 0 }, NOTHING),
-        (Error::StagedSnapshotMismatch { group: 1, index: 8 }, NOTHING),
-        (Error::SnapshotPayloadMismatch, NOTHING),
-        (Error::SyncRequired, NOTHING),
-        (Error::CalledFromCallback, NOTHING),
-        (Error::ColumnFamily { family: text("kv") }, NOTHING),
-        (Error::TooLong { what: "value", len: 5_000_000_000 }, NOTHING),
-        (Error::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }, NOTHING),
-        (Error::AlreadyInitialized { group: 1 }, NOTHING),
-        (Error::GroupDestroyed { group: 1 }, NOTHING),
-        (Error::BatchRefused { group: 7, source: Error::Gap { last: 4, first: 9 }.into() }, "nothing; the class is that of the source"),
+        (Error(Reason::Io { op: "create", path: path(), source: full() }), "nothing of the call's own; a partial file is removed"),
+        (Error(Reason::Locked { path: path() }), NOTHING),
+        (Error(Reason::NoSpace { path: path(), needed: 70_000_000, free: 4096 }), "perhaps files that the next open removes"),
+        (Error(Reason::StoreMissing { path: path() }), NOTHING),
+        (Error(Reason::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }), NOTHING),
+        (Error(Reason::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }), NOTHING),
+        (Error(Reason::RandomSource { source: io::ErrorKind::Unsupported.into() }), NOTHING),
+        (Error(Reason::SnapshotNotStaged { index: 8, term: 2 }), NOTHING),
+        (Error(Reason::Rocks { op: RocksOp::Checkpoint, source: from_rocksdb() }), "no backup; the store is not affected"),
+        (Error(Reason::Rocks { op: RocksOp::Sync, source: from_rocksdb() }), UNKNOWN),
+        (Error(Reason::SyncMarker { op: "write", path: path(), source: full() }), UNKNOWN),
+        (Error(Reason::Poisoned { cause: "RocksDB cannot sync the write-ahead log: I/O error".into() }), "nothing; earlier submitted writes: unknown"),
+        (Error(Reason::Corruption { kind: CorruptionKind::Entry, key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }), NOTHING),
+        (Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }), NOTHING),
+        (Error(Reason::UnsupportedFormat { found: 2, supported: 1 }), NOTHING),
+        (Error(Reason::UnsupportedRocksDb { found: text("12.1.0"), supported: text("11.8.1"), reason: text("database at data/raft/db: expected valid files, found unknown ones") }), NOTHING),
+        (Error(Reason::InvalidArgument { field: "write_queue_bytes", reason: text("the minimum is 65536 (64 KiB)") }), NOTHING),
+        (Error(Reason::ForeignDirectory { path: path(), kind: ForeignKind::RaftEngine, found: "data/raft/0000000000000001.raftlog".into() }), NOTHING),
+        (Error(Reason::StillOpen { stores: 1, groups: 2, snapshots: 0 }), "everything submitted so far"),
+        (Error(Reason::Gap { last: 4, first: 9 }), NOTHING),
+        (Error(Reason::Compacted { index: 3, first: 5 }), NOTHING),
+        (Error(Reason::Unavailable { index: 9, last: 4 }), NOTHING),
+        (Error(Reason::EntryTerm { index: 5, term: 1, previous: 2 }), NOTHING),
+        (Error(Reason::CommittedEntry { index: 3, term: 4 }), NOTHING),
+        (Error(Reason::AlreadyInLog { index: 7, last: 10 }), NOTHING),
+        (Error(Reason::IncompleteReady { last: 10, evidence: "acknowledges later ones" }), NOTHING),
+        (Error(Reason::ConfStateMissing { group: 1 }), NOTHING),
+        (Error(Reason::HardStateOutOfDate { term: 2, current: 3 }), NOTHING),
+        (Error(Reason::AlreadyVoted { term: 3, voted_for: 1, vote: 2 }), NOTHING),
+        (Error(Reason::AppliedOutOfDate { applied: 4, current: 9 }), NOTHING),
+        (Error(Reason::ConfChangeSkipped { applied: 12, change: 11 }), NOTHING),
+        (Error(Reason::Inconsistent { expected: text("commit in 0..=4"), found: text("commit 5") }), NOTHING),
+        (Error(Reason::SnapshotOutOfDate { index: 4, current: 8 }), NOTHING),
+        (Error(Reason::InvalidSnapshot { index: 0, term: 0 }), NOTHING),
+        (Error(Reason::StagedSnapshotMismatch { group: 1, index: 8 }), NOTHING),
+        (Error(Reason::SnapshotPayloadMismatch), NOTHING),
+        (Error(Reason::SyncRequired), NOTHING),
+        (Error(Reason::CalledFromCallback), NOTHING),
+        (Error(Reason::ColumnFamily { family: text("kv") }), NOTHING),
+        (Error(Reason::TooLong { what: "value", len: 5_000_000_000 }), NOTHING),
+        (Error(Reason::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }), NOTHING),
+        (Error(Reason::AlreadyInitialized { group: 1 }), NOTHING),
+        (Error(Reason::GroupDestroyed { group: 1 }), NOTHING),
+        (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),
     ]
 }
 
@@ -103,20 +106,21 @@ fn error_table_matches_the_errors() {
             (false, true, true) => "damage",
             classes => panic!("{error} has contradicting classes: {classes:?}"),
         };
-        let debug = format!("{error:?}");
-        let name = debug.split([' ', '{']).next().unwrap();
-        names.push(name.to_owned());
+        names.push(std::mem::discriminant(&error.0));
+        assert!(error.source().is_none(), "a report would repeat the cause");
+        assert!(format!("{error:?}").contains(&error.to_string()));
         // RocksDB's text contains the path of a temporary directory.
         let text = match error {
-            Error::Rocks { op, source } => {
-                assert_eq!(error.source().unwrap().to_string(), source.to_string());
+            Error(Reason::Rocks { op, source }) => {
+                assert!(error.to_string().contains(source.as_ref()));
                 let text = error.to_string().replace(source.as_ref(), "I/O error: ..");
                 assert!(text.contains(&op.to_string()));
                 text
             }
             _ => error.to_string(),
         };
-        writeln!(table, "| `{name}` | {class} | {written} | {text} |").unwrap();
+        let kind = error.kind();
+        writeln!(table, "| `{kind:?}` | {class} | {written} | {text} |").unwrap();
     }
     names.dedup();
     let variants = include_str!("../../src/error.rs")
@@ -141,4 +145,17 @@ fn error_texts_have_the_same_form() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
+    let (op, path, source) = ("create", "file".into(), full());
+    let source = Box::new(Error(Reason::Io { op, path, source }));
+    assert_eq!(source.group(), None);
+    let error = Error(Reason::BatchRefused { group: 7, source });
+    assert_eq!(
+        (error.group(), error.kind()),
+        (Some(7), raft_rocks::ErrorKind::Io)
+    );
+    assert_eq!(error.io_error().unwrap().kind(), io::ErrorKind::StorageFull);
 }

@@ -8,11 +8,12 @@ use crate::common::{
     append_mib, compact_keeping, conf_state, copy_live, database_dir, entries, hard_state,
     snapshot, snapshot_files, tamper, unsynced,
 };
+use raft_rocks::internal::{Reason, STATE_COLUMN_FAMILY, ScrubPosition};
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use raft_rocks::rocksdb::{DB, IteratorMode, Options};
 use raft_rocks::tools::{Change, Locked, View};
-use raft_rocks::{Error, RaftStore, STATE_COLUMN_FAMILY, ScrubPosition, StoreOptions};
+use raft_rocks::{Error, RaftStore, StoreOptions};
 use raft_rocks_testkit::{Records, scratch, until_blocking};
 
 const FAMILIES: [&str; 4] = raft_rocks::COLUMN_FAMILIES;
@@ -171,7 +172,10 @@ fn caller_that_opens_a_stores_database_needs_both_families() {
     let (options, path) = (Options::default(), database_dir(dir.path()));
     let db = DB::open_for_read_only(&options, &path, false).unwrap();
     let error = RaftStore::with_db(Arc::new(db), "default", unsynced()).unwrap_err();
-    assert!(matches!(error, Error::InvalidOptions { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::InvalidArgument { .. })),
+        "{error}"
+    );
     let db = Arc::new(DB::open_cf(&options, path, FAMILIES).unwrap());
     let open = || RaftStore::with_db(Arc::clone(&db), "default", unsynced()).unwrap();
     let vote = hard_state(8, 1, 0);
@@ -184,7 +188,7 @@ fn application_cannot_write_states() {
     let dir = scratch().unwrap();
     let one = make_store(dir.path()).group(1).unwrap();
     let error = one.batch().put(STATE_COLUMN_FAMILY, "key", "").write();
-    assert!(matches!(error, Err(Error::ColumnFamily { .. })));
+    assert!(matches!(error, Err(Error(Reason::ColumnFamily { .. }))));
 }
 
 #[test]

@@ -8,9 +8,8 @@ use std::time::Duration;
 use crate::common::{self, entries, entry, hard_state, unsynced, unwritable};
 use raft::Storage;
 use raft::eraftpb::Snapshot;
-use raft_rocks::{
-    Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, RocksOp, StoreOptions,
-};
+use raft_rocks::internal::{Reason, RocksOp};
+use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions};
 
 fn counted() -> StoreOptions {
     let mut options = StoreOptions::default();
@@ -323,7 +322,7 @@ fn unsynced_write_refuses_raft_state() {
             .write_unsynced(),
     ];
     for result in refused {
-        assert!(matches!(result.unwrap_err(), Error::SyncRequired));
+        assert!(matches!(result.unwrap_err(), Error(Reason::SyncRequired)));
     }
     assert_eq!(
         (storage.last_index().unwrap(), storage.hard_state().term),
@@ -347,10 +346,10 @@ fn failed_unsynced_write_poisons_the_store() {
     assert!(
         matches!(
             failed,
-            Error::Rocks {
+            Error(Reason::Rocks {
                 op: RocksOp::Write,
                 ..
-            }
+            })
         ),
         "{failed}"
     );
@@ -359,7 +358,10 @@ fn failed_unsynced_write_poisons_the_store() {
         .applied_index(3)
         .write_unsynced()
         .unwrap_err();
-    assert!(matches!(refused, Error::Poisoned { .. }), "{refused}");
+    assert!(
+        matches!(refused, Error(Reason::Poisoned { .. })),
+        "{refused}"
+    );
 }
 
 /// Regression: `set_hard_state` returned at once if memory already held the vote, although the
@@ -405,7 +407,7 @@ fn refused_submission_changes_nothing_and_drops_its_callback() {
     let gap = entries(5..6, 1);
     let refused = storage.batch().entries(&gap).submit(callback).unwrap_err();
     assert!(
-        matches!(refused, Error::Gap { last: 0, first: 5 }),
+        matches!(refused, Error(Reason::Gap { last: 0, first: 5 })),
         "{refused}"
     );
     assert!(reports.recv().is_err(), "dropped, not called");
@@ -433,7 +435,10 @@ fn pending_writes_fail_in_order_after_a_write_error() {
         // The first write may fail before the last one is submitted.
         match storage.batch().entries(&append).submit(callback) {
             Ok(()) => accepted += 1,
-            Err(refused) => assert!(matches!(refused, Error::Poisoned { .. }), "{refused}"),
+            Err(refused) => assert!(
+                matches!(refused, Error(Reason::Poisoned { .. })),
+                "{refused}"
+            ),
         }
     }
     drop((release, sender));
@@ -445,16 +450,16 @@ fn pending_writes_fail_in_order_after_a_write_error() {
         let error = result.as_ref().unwrap_err();
         let cause = matches!(
             error,
-            Error::Rocks {
+            Error(Reason::Rocks {
                 op: RocksOp::Write,
                 ..
-            }
+            })
         );
-        let refusal = matches!(error, Error::Poisoned { .. });
+        let refusal = matches!(error, Error(Reason::Poisoned { .. }));
         assert!(if at == 0 { cause } else { refusal }, "{at}: {error}");
     }
     let late = store.group(1).unwrap().append(&entries(2..3, 1));
-    assert!(matches!(late.unwrap_err(), Error::Poisoned { .. }));
+    assert!(matches!(late.unwrap_err(), Error(Reason::Poisoned { .. })));
     let one = store.group(1).unwrap();
     assert_eq!((one.last_index().unwrap(), one.persisted_index()), (1, 0));
     let read = one.read_entries(1..2, None).unwrap();
@@ -485,7 +490,10 @@ fn callback_cannot_write_or_open_groups() {
     };
     storage.batch().submit(callback).unwrap();
     for error in reports.recv().unwrap() {
-        assert!(matches!(error, Error::CalledFromCallback), "{error}");
+        assert!(
+            matches!(error, Error(Reason::CalledFromCallback)),
+            "{error}"
+        );
     }
     assert_eq!(storage.last_index().unwrap(), 0);
     storage.append(&entries(1..2, 1)).unwrap();
@@ -565,7 +573,7 @@ fn drop_in_callback(policy: FsyncPolicy) {
     // The committer closes the store after the callback.
     let reopened = loop {
         match RaftMachineStorage::open(dir.path(), StoreOptions::default()) {
-            Err(Error::Locked { .. }) => thread::yield_now(),
+            Err(Error(Reason::Locked { .. })) => thread::yield_now(),
             other => break other,
         }
     };

@@ -10,11 +10,12 @@ use crate::common::{
     conf_state, copy_store, entries, entry, hard_state, snapshot_files, tamper, unsynced,
 };
 use raft::eraftpb::Entry;
+use raft_rocks::internal::{EntryId, Reason, ScrubPosition, SuppliedEntries};
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{self, LastIndex};
 use raft_rocks::rocksdb::IteratorMode;
 use raft_rocks::tools::{HealError, Locked};
-use raft_rocks::{EntryId, Error, RaftStore, ScrubPosition, StoreOptions, SuppliedEntries};
+use raft_rocks::{Error, RaftStore, StoreOptions};
 use raft_rocks_testkit::Records;
 
 const GROUP: u64 = 7;
@@ -294,7 +295,7 @@ fn entry_at_index_of_snapshot_has_its_term() {
     let other = supplied(4, &[entry(4, 2, "x")], (5, 2), 12);
     let refused = heal(&[4], &[other]).unwrap_err();
     assert!(
-        matches!(refused, HealError::Store(Error::Corruption { .. })),
+        matches!(refused, HealError::Store(Error(Reason::Corruption { .. }))),
         "{refused}"
     );
 }
@@ -433,7 +434,10 @@ fn supplier_returns_entries_before_its_own_damage() {
     assert_eq!(read(9..99).unwrap().unwrap().records.len(), 4);
     for beyond in [13, u64::MAX] {
         let missing = read(beyond..u64::MAX).unwrap_err();
-        assert!(matches!(missing, Error::Unavailable { .. }), "{missing}");
+        assert!(
+            matches!(missing, Error(Reason::Unavailable { .. })),
+            "{missing}"
+        );
     }
 }
 

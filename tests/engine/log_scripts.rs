@@ -121,7 +121,7 @@ impl Runner for Log {
 
     fn run(&mut self, step: &Step, _: &Context) -> Result<String, Box<dyn Error>> {
         self.perform(step)
-            .map_err(|error| format!("{error:?}").into())
+            .map_err(|error| format!("{:?}", error.0).into())
     }
 
     /// Shows the state after each block.

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::common::{self, copy_live, copy_store, database_dir, entries, hard_state};
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, Result, StoreOptions};
 
 const FAMILY: &str = "application";
@@ -111,7 +112,7 @@ fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usiz
 fn is_loss(error: &Error) -> bool {
     matches!(
         error,
-        Error::Corruption { .. } | Error::AcknowledgedWritesLost { .. }
+        Error(Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. })
     )
 }
 

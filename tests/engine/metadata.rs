@@ -1,6 +1,7 @@
 //! The creation id and the metadata records of a group.
 
-use raft_rocks::{CorruptionKind, Error, RaftMachineStorage, RaftStore, keys};
+use raft_rocks::internal::{CorruptionKind, Reason};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
 
 use crate::common::{entries, snapshot, unsynced};
 
@@ -35,7 +36,7 @@ fn metadata_and_creation_id_end_with_their_group_only() {
         assert_ne!(new.creation_id().unwrap(), created[at]);
         assert_eq!(new.metadata("vote").unwrap(), None);
         let stale = old.metadata("other");
-        assert!(matches!(stale, Err(Error::GroupDestroyed { .. })));
+        assert!(matches!(stale, Err(Error(Reason::GroupDestroyed { .. }))));
         store.destroy_group(id).unwrap();
     }
 }
@@ -48,7 +49,7 @@ fn prefix_selects_metadata_and_refused_write_changes_none() {
     all.iter().for_each(|name| put(&group, name));
     let gap = entries(5..6, 1);
     let refused = group.batch().delete_metadata("b").entries(&gap).write();
-    assert!(matches!(refused, Err(Error::Gap { .. })));
+    assert!(matches!(refused, Err(Error(Reason::Gap { .. }))));
     for (prefix, expected) in [
         (all[0], &all[..]),
         (all[1], &all[1..3]),
@@ -72,7 +73,7 @@ fn read_and_open_refuse_metadata_under_another_name() {
     group.close().unwrap();
     let open = RaftMachineStorage::open(dir.path(), unsynced()).unwrap_err();
     for error in [read, open] {
-        let Error::Corruption { kind, .. } = error else {
+        let Error(Reason::Corruption { kind, .. }) = error else {
             panic!("{error}");
         };
         assert_eq!(kind, CorruptionKind::Metadata);

@@ -6,11 +6,10 @@ use crate::common::{
     self, conf_state, database_dir, entries, hard_state, snapshot, tamper, unsynced,
 };
 use raft::Storage;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::record::{self, FirstIndex, HardState, LastIndex, UncommitIndex};
-use raft_rocks::{
-    CorruptionKind, Error, RaftMachineStorage, RaftStore, Result, StoreOptions, VerifyOnOpen,
-};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions, VerifyOnOpen};
 use raft_rocks_testkit::Records;
 
 /// Entries 3..=9 after a compaction to 3, with terms 2, 2, 2, 3, 3, 3, 3; commit 6, applied 5.
@@ -41,7 +40,7 @@ fn refused(key: &[u8], damage: impl FnOnce(&Records)) {
     let error = damaged(VerifyOnOpen::Full, damage).expect_err("the damage was not noticed");
     let named = keys::display(key);
     assert!(
-        matches!(&error, Error::Corruption { key, .. } if *key == named),
+        matches!(&error, Error(Reason::Corruption { key, .. }) if *key == named),
         "{named}: {error}"
     );
 }
@@ -214,10 +213,10 @@ fn open_refuses_a_commit_index_outside_the_log() {
         assert!(
             matches!(
                 error,
-                Error::Corruption {
+                Error(Reason::Corruption {
                     kind: CorruptionKind::Group,
                     ..
-                }
+                })
             ),
             "{error}"
         );
@@ -230,10 +229,10 @@ fn open_refuses_a_commit_index_below_the_applied_index() {
     assert!(
         matches!(
             error,
-            Error::Corruption {
+            Error(Reason::Corruption {
                 kind: CorruptionKind::Group,
                 ..
-            }
+            })
         ),
         "{error}"
     );
@@ -272,7 +271,7 @@ fn read_detects_damage_that_the_quick_open_skips() {
     let storage = open(dir.path(), VerifyOnOpen::Quick).unwrap();
     assert!(matches!(
         storage.read_entries(70..80, None),
-        Err(Error::Corruption { .. })
+        Err(Error(Reason::Corruption { .. }))
     ));
     assert_eq!(storage.read_entries(78..1001, None).unwrap().len(), 923);
     drop(storage);
@@ -298,10 +297,10 @@ fn open_refuses_a_newer_format_without_changes() {
     assert!(
         matches!(
             error,
-            Error::UnsupportedFormat {
+            Error(Reason::UnsupportedFormat {
                 found: 7,
                 supported: 6
-            }
+            })
         ),
         "{error}"
     );
@@ -336,7 +335,7 @@ fn open_refuses_a_locked_directory() {
     let first = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     let error = RaftStore::open(dir.path(), unsynced()).unwrap_err();
     assert!(
-        matches!(error, Error::Locked { .. }) && error.is_retryable(),
+        matches!(error, Error(Reason::Locked { .. })) && error.is_retryable(),
         "{error}"
     );
     let clone = first.clone();
@@ -400,10 +399,10 @@ fn open_refuses_a_snapshot_that_contradicts_the_log() {
     assert!(
         matches!(
             error,
-            Error::Corruption {
+            Error(Reason::Corruption {
                 kind: CorruptionKind::Group,
                 ..
-            }
+            })
         ),
         "{error}"
     );
@@ -425,10 +424,10 @@ fn open_refuses_a_damaged_snapshot_file() {
     assert!(
         matches!(
             error,
-            Error::Corruption {
+            Error(Reason::Corruption {
                 kind: CorruptionKind::SnapshotFile,
                 ..
-            }
+            })
         ),
         "{error}"
     );
@@ -454,7 +453,7 @@ fn open_refuses_a_database_without_current() {
         let error = open(dir.path(), VerifyOnOpen::Full).unwrap_err();
         let kind = CorruptionKind::CurrentMissing;
         assert!(
-            matches!(error, Error::Corruption { kind: found, .. } if found == kind),
+            matches!(error, Error(Reason::Corruption { kind: found, .. }) if found == kind),
             "{error}"
         );
     }
@@ -531,7 +530,7 @@ fn open_refuses_a_manifest_that_hangs_rocksdb() {
     let outcome = outcome.recv_timeout(std::time::Duration::from_secs(60));
     let error = outcome.expect("the open hangs").unwrap_err();
     assert!(
-        matches!(&error, Error::Corruption { key, .. } if key.contains("MANIFEST")),
+        matches!(&error, Error(Reason::Corruption { key, .. }) if key.contains("MANIFEST")),
         "{error}"
     );
 }
@@ -545,7 +544,7 @@ fn open_refuses_current_without_a_manifest_name() {
         std::fs::write(database_dir(dir.path()).join("CURRENT"), named).unwrap();
         let error = open(dir.path(), VerifyOnOpen::Full).map(drop).unwrap_err();
         assert!(
-            matches!(&error, Error::Corruption { key, .. } if key.contains("CURRENT")),
+            matches!(&error, Error(Reason::Corruption { key, .. }) if key.contains("CURRENT")),
             "{error}"
         );
     }
@@ -592,7 +591,7 @@ fn refused_open_leaves_a_torn_manifest_unchanged() {
     }
     let error = open(dir.path(), VerifyOnOpen::Full).map(drop).unwrap_err();
     assert!(
-        matches!(error, Error::AcknowledgedWritesLost { .. }),
+        matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"
     );
     assert_eq!(std::fs::read(&manifest).unwrap(), bytes);
@@ -610,10 +609,10 @@ fn open_refuses_damage_in_the_middle_of_the_manifest() {
     assert!(
         matches!(
             &error,
-            Error::Corruption {
+            Error(Reason::Corruption {
                 kind: CorruptionKind::Database,
                 ..
-            }
+            })
         ),
         "{error}"
     );

@@ -2,7 +2,8 @@
 
 use crate::common::{entries, hard_state, unsynced, unwritable};
 use raft::Storage;
-use raft_rocks::{Error, RaftMachineStorage, RocksOp};
+use raft_rocks::internal::{Reason, RocksOp};
+use raft_rocks::{Error, RaftMachineStorage};
 
 #[test]
 fn failed_write_poisons_the_store_until_it_is_reopened() {
@@ -18,10 +19,10 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     assert!(
         matches!(
             first,
-            Error::Rocks {
+            Error(Reason::Rocks {
                 op: RocksOp::Write,
                 ..
-            }
+            })
         ) && first.is_fatal(),
         "{first}"
     );
@@ -36,7 +37,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
         "reads still work"
     );
 
-    let poisoned = |error: Error| matches!(error, Error::Poisoned { .. });
+    let poisoned = |error: Error| matches!(error, Error(Reason::Poisoned { .. }));
     assert!(
         poisoned(one.append(&entries(4..6, 1)).unwrap_err()),
         "repeated write"
@@ -51,7 +52,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     );
     assert!(poisoned(store.sync().unwrap_err()), "a sync");
     assert!(poisoned(store.destroy_group(2).unwrap_err()));
-    let Err(Error::Poisoned { cause }) = one.set_commit(2) else {
+    let Err(Error(Reason::Poisoned { cause })) = one.set_commit(2) else {
         panic!("the store is not poisoned");
     };
     assert_eq!(*cause, *first.to_string(), "the first failure");

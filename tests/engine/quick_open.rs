@@ -7,9 +7,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex};
 
 use raft::{GetEntriesContext, Storage, StorageError};
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{
-    CorruptionKind, DamageReport, Error, RaftMachineStorage, RaftStore, ScrubStatus, StoreOptions,
-    keys,
+    DamageReport, Error, RaftMachineStorage, RaftStore, ScrubStatus, StoreOptions, keys,
 };
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
@@ -72,7 +72,7 @@ fn scrub(store: &RaftStore) -> ScrubStatus {
 fn refusal(dir: &Path, group: u64, options: StoreOptions) -> Option<CorruptionKind> {
     match RaftStore::open(dir, options).unwrap().group(group) {
         Ok(_) => None,
-        Err(Error::Corruption { kind, .. }) => Some(kind),
+        Err(Error(Reason::Corruption { kind, .. })) => Some(kind),
         Err(e) => panic!("{e}"),
     }
 }
@@ -248,7 +248,10 @@ fn reader_of_a_snapshot_reports_damage_and_records_io_errors() {
     );
     std::fs::rename(&file, &aside).unwrap();
     std::fs::create_dir(&file).unwrap();
-    assert!(matches!(group.open_snapshot(), Err(Error::Io { .. })));
+    assert!(matches!(
+        group.open_snapshot(),
+        Err(Error(Reason::Io { .. }))
+    ));
     assert!(damage_mark(dir.path(), 1).exists() && reports.try_recv().is_err());
 
     std::fs::remove_dir(&file).unwrap();

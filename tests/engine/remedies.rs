@@ -5,6 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use raft::Storage;
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotRequest, rocksdb};
 use raft_rocks_testkit::scratch;
 
@@ -22,14 +23,14 @@ macro_rules! refused {
 #[test]
 fn refused_entries_are_written_after_their_remedies() {
     let (_dir, storage) = member();
-    refused!(Error::Gap { last, first } = storage.append(&entries(13..15, 2)));
+    refused!(Error(Reason::Gap { last, first }) = storage.append(&entries(13..15, 2)));
     storage.append(&entries(last + 1..first + 2, 2)).unwrap();
-    refused!(Error::Gap { first, .. } = storage.append(&entries(21..25, 2)));
+    refused!(Error(Reason::Gap { first, .. }) = storage.append(&entries(21..25, 2)));
     storage
         .apply_snapshot(&snapshot(first - 1, 2, &[1], ""))
         .unwrap();
     let later = entries(first..25, 2);
-    refused!(Error::SyncRequired = storage.batch().entries(&later).write_unsynced());
+    refused!(Error(Reason::SyncRequired) = storage.batch().entries(&later).write_unsynced());
     storage
         .batch()
         .entries(&later)
@@ -37,18 +38,18 @@ fn refused_entries_are_written_after_their_remedies() {
         .write()
         .unwrap();
 
-    refused!(Error::Compacted { first, .. } = storage.read_entries(5..25, None));
+    refused!(Error(Reason::Compacted { first, .. }) = storage.read_entries(5..25, None));
     assert_eq!(storage.read_entries(first..25, None).unwrap(), later);
     assert_eq!(storage.snapshot(5, 1).unwrap().get_metadata().index, 20);
 
-    refused!(Error::AlreadyInLog { index, .. } = storage.append(&later[..2]));
+    refused!(Error(Reason::AlreadyInLog { index, .. }) = storage.append(&later[..2]));
     storage
         .batch()
         .entries(&later[..2])
         .truncate(index + 1)
         .write()
         .unwrap();
-    refused!(Error::Inconsistent { .. } = storage.batch().truncate(21).write());
+    refused!(Error(Reason::Inconsistent { .. }) = storage.batch().truncate(21).write());
     storage.batch().truncate(22).write().unwrap();
     assert_eq!(storage.log_range(), 21..22);
 }
@@ -71,7 +72,7 @@ fn node_with_a_refused_vote_starts_again_from_the_store() {
         };
         assert!(grants(&mut nodes[0], 1, 4).unwrap());
         refused!(
-            (Error::AlreadyVoted { .. } | Error::HardStateOutOfDate { .. }) =
+            (Error(Reason::AlreadyVoted { .. } | Reason::HardStateOutOfDate { .. })) =
                 grants(&mut nodes[1], 3, term)
         );
         drop(nodes);
@@ -83,12 +84,12 @@ fn node_with_a_refused_vote_starts_again_from_the_store() {
 fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
     let (_dir, storage) = member();
     let members = storage.conf_state();
-    refused!(Error::CompactUnsafe { to, .. } = storage.compact(4));
+    refused!(Error(Reason::CompactUnsafe { to, .. }) = storage.compact(4));
     storage.create_snapshot(to - 1, &members, b"three").unwrap();
     storage.compact(to).unwrap();
 
     storage.set_applied(5).unwrap();
-    refused!(Error::AppliedOutOfDate { current, .. } = storage.set_applied(2));
+    refused!(Error(Reason::AppliedOutOfDate { current, .. }) = storage.set_applied(2));
     let restored = read_to_string(storage.open_snapshot().unwrap().unwrap());
     assert_eq!(restored.unwrap(), "three");
     assert_eq!(
@@ -98,20 +99,25 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
 
     // The text once offered the producer alone.
     storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
-    refused!(Error::CompactUnsafe { to, .. } = storage.compact(8));
+    refused!(Error(Reason::CompactUnsafe { to, .. }) = storage.compact(8));
     storage.set_applied(to - 1).unwrap();
     storage.compact(to).unwrap();
 
     refused!(
-        Error::InvalidSnapshot { index, .. } = storage.apply_snapshot(&snapshot(10, 1, &[1], ""))
+        Error(Reason::InvalidSnapshot { index, .. }) =
+            storage.apply_snapshot(&snapshot(10, 1, &[1], ""))
     );
     storage.create_snapshot(index, &members, b"").unwrap();
     storage.append(&entries(11..14, 2)).unwrap();
     refused!(
-        Error::AlreadyInLog { index, .. } = storage.apply_snapshot(&snapshot(11, 2, &[1], ""))
+        Error(Reason::AlreadyInLog { index, .. }) =
+            storage.apply_snapshot(&snapshot(11, 2, &[1], ""))
     );
     storage.create_snapshot(index, &members, b"").unwrap();
-    refused!(Error::SnapshotOutOfDate { current, .. } = storage.create_snapshot(9, &members, b""));
+    refused!(
+        Error(Reason::SnapshotOutOfDate { current, .. }) =
+            storage.create_snapshot(9, &members, b"")
+    );
     storage.create_snapshot(current + 1, &members, b"").unwrap();
     assert_eq!((storage.log_range(), storage.applied_index()), (8..14, 12));
 }
@@ -128,13 +134,14 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
     let leader = open("leader", SnapshotPayload::Inline);
     leader.bootstrap(members.clone(), b"state").unwrap();
     refused!(
-        Error::SnapshotPayloadMismatch = follower.apply_snapshot(&leader.snapshot(0, 2).unwrap())
+        Error(Reason::SnapshotPayloadMismatch) =
+            follower.apply_snapshot(&leader.snapshot(0, 2).unwrap())
     );
     leader.close().unwrap();
     let sent = open("leader", SnapshotPayload::Reference)
         .snapshot(0, 2)
         .unwrap();
-    refused!(Error::SnapshotNotStaged { index, term } = follower.apply_snapshot(&sent));
+    refused!(Error(Reason::SnapshotNotStaged { index, term }) = follower.apply_snapshot(&sent));
     let receive = |data: &[u8]| {
         let mut file = follower.stage_snapshot(index, term, &members)?;
         file.write_all(data).unwrap();
@@ -144,7 +151,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
             .staged_snapshot(file.finish()?)
             .write()
     };
-    refused!(Error::StagedSnapshotMismatch { .. } = receive(b"sta"));
+    refused!(Error(Reason::StagedSnapshotMismatch { .. }) = receive(b"sta"));
     receive(b"state").unwrap();
     assert_eq!(follower.conf_state(), members);
 }
@@ -153,7 +160,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
 #[test]
 fn used_and_destroyed_groups_start_as_their_errors_say() {
     let (_dir, storage) = member();
-    refused!(Error::AlreadyInitialized { .. } = storage.bootstrap(([1, 2, 3], []), b""));
+    refused!(Error(Reason::AlreadyInitialized { .. }) = storage.bootstrap(([1, 2, 3], []), b""));
     assert_eq!(start_node(2, &storage).unwrap().raft.term, 2);
 
     let store = storage.store().clone();
@@ -173,7 +180,7 @@ fn call_from_a_callback_succeeds_on_another_thread() {
     let (inner, (sender, notified)) = (storage.clone(), mpsc::channel());
     let callback = move |_| sender.send((inner.set_applied(5), inner)).unwrap();
     storage.batch().must_sync(true).submit(callback).unwrap();
-    refused!(Error::CalledFromCallback = notified.recv().unwrap().0);
+    refused!(Error(Reason::CalledFromCallback) = notified.recv().unwrap().0);
     storage.set_applied(5).unwrap();
 }
 
@@ -182,7 +189,7 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     let put = |storage: &RaftMachineStorage, family| storage.batch().put(family, "k", "v").write();
     let (dir, storage) = empty();
     for family in raft_rocks::COLUMN_FAMILIES.into_iter().chain(["data"]) {
-        refused!(Error::ColumnFamily { .. } = put(&storage, family));
+        refused!(Error(Reason::ColumnFamily { .. }) = put(&storage, family));
     }
     storage.close().unwrap();
     let listed = unsynced().with_column_families(["data"]);
@@ -202,7 +209,7 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
             "data",
         )
     };
-    refused!(Error::ColumnFamily { .. } = borrowed(&["raft"]));
+    refused!(Error(Reason::ColumnFamily { .. }) = borrowed(&["raft"]));
     borrowed(&["raft", "data"]).unwrap();
 }
 
@@ -227,7 +234,7 @@ fn joiner_is_refused_until_the_first_entry_is_compacted() {
         }
         Ok(second.conf_state())
     };
-    refused!(Error::ConfStateMissing { .. } = join());
+    refused!(Error(Reason::ConfStateMissing { .. }) = join());
     first.create_snapshot(1, &first.conf_state(), b"").unwrap();
     first.compact(2).unwrap();
     assert_eq!(join().unwrap(), first.conf_state());
@@ -244,7 +251,7 @@ fn store_without_group_zero_names_its_group() {
         .unwrap();
     zero.close().unwrap();
     for open in [RaftMachineStorage::open, RaftMachineStorage::open_existing] {
-        refused!(Error::InvalidOptions { reason, .. } = open(dir.path(), unsynced()));
+        refused!(Error(Reason::InvalidArgument { reason, .. }) = open(dir.path(), unsynced()));
         assert!(reason.ends_with("group(7)"), "{reason}");
     }
     let store = RaftStore::open_existing(dir.path(), unsynced()).unwrap();

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::common::{copy_store, database_dir, entries, unsynced, wal_files};
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, Result};
 
 fn open(dir: &Path) -> Result<RaftMachineStorage> {
@@ -117,7 +118,7 @@ fn open_reports_content_of_newer_version_without_damage() {
             let error = open(dir.path()).map(drop).unwrap_err();
             let expected = if is_last_version { "99.1.2" } else { "unknown" };
             assert!(
-                matches!(&error, Error::UnsupportedRocksDb { found, .. } if found == expected),
+                matches!(&error, Error(Reason::UnsupportedRocksDb { found, .. }) if found == expected),
                 "{number}: {error:?}"
             );
             assert!(error.is_fatal() && !error.is_damage(), "{number}");
@@ -140,7 +141,7 @@ fn open_reports_no_damage_after_newer_version() {
         set_newer_version(dir.path());
         let error = open(dir.path()).map(drop).unwrap_err();
         assert!(
-            matches!(&error, Error::UnsupportedRocksDb { .. }),
+            matches!(&error, Error(Reason::UnsupportedRocksDb { .. })),
             "{error:?}"
         );
     }
@@ -185,7 +186,7 @@ fn unreadable_file_is_no_damage() {
         // Every access fails, also for root: too many levels of symbolic links.
         std::os::unix::fs::symlink(&path, &path).unwrap();
         let error = open(dir.path()).map(drop).unwrap_err();
-        assert!(matches!(&error, Error::Io { .. }), "{error:?}");
+        assert!(matches!(&error, Error(Reason::Io { .. })), "{error:?}");
         assert!(!error.is_damage());
     }
 }

@@ -10,6 +10,7 @@ use crate::common::{self, entries, entry, hard_state, snapshot, tamper, unsynced
 use cluster::{Cluster, Node, count};
 use raft::Storage;
 use raft::eraftpb::ConfChangeType;
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, RaftStore, keys};
 
 /// With its newest log lost, a follower may have forgotten entries and votes. raft-rs would also
@@ -31,7 +32,7 @@ fn scenario_1_follower_without_acknowledged_entries_is_replaced() {
     std::fs::remove_file(newest).unwrap();
     let refused = cluster.start(follower, &[]).unwrap_err();
     assert!(
-        matches!(refused, Error::AcknowledgedWritesLost { .. }),
+        matches!(refused, Error(Reason::AcknowledgedWritesLost { .. })),
         "{refused}"
     );
     assert!(refused.is_fatal() && !refused.is_retryable());
@@ -64,7 +65,7 @@ fn scenario_2_open_refuses_a_hole_in_the_log() {
     });
     let refused = RaftMachineStorage::open(dir.path(), unsynced()).unwrap_err();
     assert!(
-        matches!(&refused, Error::Corruption { key, .. } if key == "/raft/entry/17"),
+        matches!(&refused, Error(Reason::Corruption { key, .. }) if key == "/raft/entry/17"),
         "{refused}"
     );
 }

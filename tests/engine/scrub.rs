@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::{database_dir, entries, unsynced};
+use raft_rocks::internal::ScrubPosition;
 use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions, DB, Options};
-use raft_rocks::{RaftMachineStorage, RaftStore, ScrubPosition, StoreOptions};
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, settle, until_blocking};
 
 const FAMILY: &str = "application";

@@ -5,6 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use crate::common::{conf_state, entries, hard_state, snapshot, snapshot_files, unsynced};
 use raft::{Storage, StorageError};
+use raft_rocks::internal::Reason;
 use raft_rocks::{
     Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer, SnapshotReference,
     SnapshotRequest, StoreOptions,
@@ -89,10 +90,10 @@ fn newer_snapshot_replaces_the_older_and_its_file() {
     assert!(
         matches!(
             older,
-            Error::SnapshotOutOfDate {
+            Error(Reason::SnapshotOutOfDate {
                 index: 4,
                 current: 5
-            }
+            })
         ),
         "{older}"
     );
@@ -110,10 +111,10 @@ fn refused_snapshot_leaves_no_file() {
     assert!(
         matches!(
             old,
-            Error::SnapshotOutOfDate {
+            Error(Reason::SnapshotOutOfDate {
                 index: 5,
                 current: 8
-            }
+            })
         ),
         "{old}"
     );
@@ -121,7 +122,7 @@ fn refused_snapshot_leaves_no_file() {
         .create_snapshot(10, &conf_state(&[1]), &data(LARGE))
         .unwrap_err();
     assert!(
-        matches!(ahead, Error::Unavailable { index: 10, last: 9 }),
+        matches!(ahead, Error(Reason::Unavailable { index: 10, last: 9 })),
         "{ahead}"
     );
     let mut staged = storage.stage_snapshot(6, 9, &conf_state(&[1])).unwrap();
@@ -183,7 +184,10 @@ fn reference_payload_carries_a_descriptor_only() {
     let follower = RaftMachineStorage::open(to.path(), by_reference()).unwrap();
     let missing = follower.apply_snapshot(&message).unwrap_err();
     assert!(
-        matches!(missing, Error::SnapshotNotStaged { index: 7, term: 3 }),
+        matches!(
+            missing,
+            Error(Reason::SnapshotNotStaged { index: 7, term: 3 })
+        ),
         "{missing}"
     );
     assert!(missing.is_retryable());
@@ -241,7 +245,10 @@ fn staged_file_of_another_group_is_refused() {
         .unwrap();
     let error = two.create_snapshot_from(staged).unwrap_err();
     assert!(
-        matches!(error, Error::StagedSnapshotMismatch { group: 1, index: 2 }),
+        matches!(
+            error,
+            Error(Reason::StagedSnapshotMismatch { group: 1, index: 2 })
+        ),
         "{error}"
     );
 }
@@ -256,11 +263,11 @@ fn producer_gets_one_request_at_a_time() {
     assert_unavailable(&storage, 0);
     assert!(matches!(
         storage.compact(6),
-        Err(Error::CompactUnsafe {
+        Err(Error(Reason::CompactUnsafe {
             to: 6,
             applied: 8,
             snapshot: 0
-        })
+        }))
     ));
 
     let (sender, requests) = mpsc::channel();
@@ -360,7 +367,7 @@ fn staged_file_of_a_destroyed_group_is_refused() {
     recreated.append(&entries(1..10, 1)).unwrap();
     let error = recreated.create_snapshot_from(staged).unwrap_err();
     assert!(
-        matches!(error, Error::GroupDestroyed { group: 5 }),
+        matches!(error, Error(Reason::GroupDestroyed { group: 5 })),
         "{error}"
     );
     assert!(recreated.snapshot_metadata().is_none());
@@ -379,7 +386,7 @@ fn staged_file_keeps_the_store_locked() {
     drop(storage);
     assert!(matches!(
         RaftStore::open(dir.path(), unsynced()),
-        Err(Error::Locked { .. })
+        Err(Error(Reason::Locked { .. }))
     ));
     drop(staged);
     RaftStore::open(dir.path(), unsynced()).unwrap();
@@ -445,7 +452,7 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
     ] {
         let error = result.unwrap_err();
         assert!(
-            matches!(error, Error::AlreadyInLog { last: 10, .. }),
+            matches!(error, Error(Reason::AlreadyInLog { last: 10, .. })),
             "{error}"
         );
         assert!(error.to_string().contains("create_snapshot"), "{error}");
@@ -454,7 +461,10 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
     let error = storage
         .apply_snapshot(&snapshot(7, 2, &[1, 2], ""))
         .unwrap_err();
-    assert!(matches!(error, Error::InvalidSnapshot { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::InvalidSnapshot { .. })),
+        "{error}"
+    );
     assert_eq!(
         storage.read_entries(1..11, None).unwrap(),
         entries(1..11, 1)

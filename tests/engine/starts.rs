@@ -2,6 +2,7 @@
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{RawNode, Storage, StorageError};
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{fail_wal_writes, scratch, until_blocking};
 
@@ -45,8 +46,8 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
         (storage.last_index(), storage.persisted_index()),
         (Ok(1), 0)
     );
-    assert!(matches!(refusal(&storage), Error::Poisoned { .. }));
-    assert!(matches!(refusal(&other), Error::Poisoned { .. }));
+    assert!(matches!(refusal(&storage), Error(Reason::Poisoned { .. })));
+    assert!(matches!(refusal(&other), Error(Reason::Poisoned { .. })));
 
     drop((storage, other, store));
     let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
@@ -96,5 +97,8 @@ fn node_does_not_start_on_a_destroyed_group() {
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     storage.store().destroy_group(0).unwrap();
-    assert!(matches!(refusal(&storage), Error::GroupDestroyed { .. }));
+    assert!(matches!(
+        refusal(&storage),
+        Error(Reason::GroupDestroyed { .. })
+    ));
 }

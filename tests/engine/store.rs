@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::common::{self, conf_state, entries, hard_state, snapshot, snapshot_files, unsynced};
 use raft::Storage;
+use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::{self, DB, PrefixRange};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 
@@ -90,11 +91,11 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
         store.destroy_group(id).unwrap();
         assert!(matches!(
             held.append(&entries(100..101, 1)),
-            Err(Error::GroupDestroyed { .. })
+            Err(Error(Reason::GroupDestroyed { .. }))
         ));
         assert!(matches!(
             held.read_entries(1..5, None),
-            Err(Error::GroupDestroyed { .. })
+            Err(Error(Reason::GroupDestroyed { .. }))
         ));
     }
     assert_eq!(store.groups().unwrap(), [1, 2]);
@@ -142,7 +143,7 @@ fn application_data_and_applied_index_are_one_write() {
         .write();
     assert!(matches!(
         refused,
-        Err(Error::Unavailable { index: 9, last: 4 })
+        Err(Error(Reason::Unavailable { index: 9, last: 4 }))
     ));
     drop(storage);
 
@@ -167,12 +168,12 @@ fn application_cannot_write_to_the_raft_family() {
         .write()
         .unwrap_err();
     assert!(
-        matches!(&raft_family, Error::ColumnFamily { family } if family == "default"),
+        matches!(&raft_family, Error(Reason::ColumnFamily { family }) if family == "default"),
         "{raft_family}"
     );
     let missing = storage.batch().put("kv", "k", "v").write().unwrap_err();
     assert!(
-        matches!(&missing, Error::ColumnFamily { family } if family == "kv"),
+        matches!(&missing, Error(Reason::ColumnFamily { family }) if family == "kv"),
         "{missing}"
     );
 }
@@ -197,10 +198,10 @@ fn store_works_in_a_family_of_the_application() {
     assert!(
         matches!(
             missing,
-            Error::InvalidOptions {
+            Error(Reason::InvalidArgument {
                 field: "column_family",
                 ..
-            }
+            })
         ),
         "{missing}"
     );
@@ -286,10 +287,10 @@ fn open_refuses_options_that_lose_records() {
         };
         let db = Arc::new(open());
         let error = RaftStore::with_db(Arc::clone(&db), FAMILY, unsynced()).unwrap_err();
-        let Error::InvalidOptions {
+        let Error(Reason::InvalidArgument {
             field: "column_family",
             reason,
-        } = &error
+        }) = &error
         else {
             panic!("{name}: {error}");
         };
@@ -308,7 +309,7 @@ fn open_refuses_a_family_with_other_data() {
     db.put_cf(&db.cf_handle("mine").unwrap(), "foreign key", "value")
         .unwrap();
     let error = RaftStore::with_db(Arc::clone(&db), "mine", unsynced()).unwrap_err();
-    let Error::Corruption { found, .. } = &error else {
+    let Error(Reason::Corruption { found, .. }) = &error else {
         panic!("{error}");
     };
     assert!(found.contains("foreign key"), "{error}");
@@ -397,7 +398,7 @@ fn read_whole_log(storage: &RaftMachineStorage) {
             );
         }
         // The log changed between the two calls.
-        Err(Error::Compacted { .. } | Error::Unavailable { .. }) => {}
+        Err(Error(Reason::Compacted { .. } | Reason::Unavailable { .. })) => {}
         Err(e) => panic!("{e}"),
     }
 }
@@ -421,12 +422,12 @@ fn families_of_a_database_are_separate_stores() {
     with_other_dir.snapshot_dir = Some(dir.path().join("other"));
     let other_dir = RaftStore::with_db(Arc::clone(&db), "raft", with_other_dir).unwrap_err();
     assert!(
-        matches!(other_dir, Error::Locked { .. }),
+        matches!(other_dir, Error(Reason::Locked { .. })),
         "another snapshot directory: {other_dir}"
     );
     let again = open("raft").unwrap_err();
     assert!(
-        matches!(again, Error::Locked { .. }),
+        matches!(again, Error(Reason::Locked { .. })),
         "the same family: {again}"
     );
 }
@@ -463,7 +464,7 @@ fn destroy_group_ignores_files_it_cannot_delete() {
     store.destroy_group(5).unwrap();
     assert!(matches!(
         held.append(&entries(10..11, 1)),
-        Err(Error::GroupDestroyed { group: 5 })
+        Err(Error(Reason::GroupDestroyed { group: 5 }))
     ));
     assert_eq!(
         (
@@ -495,11 +496,11 @@ fn close_names_open_handles_and_staged_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let open = || RaftStore::open(dir.path(), unsynced());
     let left = |closed: raft_rocks::Result<()>| match closed.unwrap_err() {
-        Error::StillOpen {
+        Error(Reason::StillOpen {
             stores,
             groups,
             snapshots,
-        } => (stores, groups, snapshots),
+        }) => (stores, groups, snapshots),
         other => panic!("{other}"),
     };
     let store = open().unwrap();
@@ -509,7 +510,7 @@ fn close_names_open_handles_and_staged_snapshots() {
     assert_eq!(left(two.close()), (1, 1, 1));
     drop(one);
     assert_eq!(left(store.close()), (0, 0, 1));
-    assert!(matches!(open(), Err(Error::Locked { .. })));
+    assert!(matches!(open(), Err(Error(Reason::Locked { .. }))));
     drop(staged);
     open().unwrap().close().unwrap();
 }

@@ -2,7 +2,8 @@
 
 use std::thread;
 
-use raft_rocks::{Error, RaftMachineStorage, RaftStore, RocksOp, StoreBatch};
+use raft_rocks::internal::{Reason, RocksOp};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreBatch};
 use raft_rocks_testkit::small_files;
 
 use crate::common::{conf_state, entries, snapshot, snapshot_files, unsynced, unwritable};
@@ -79,10 +80,10 @@ fn invalid_part_refuses_the_batch_and_names_its_group() {
     batch.push(b.batch().entries(&entries(2..3, 1)));
     assert_eq!(snapshot_files(dir.path()).len(), 1);
     let error = batch.submit(|_| panic!("called")).unwrap_err();
-    let Error::BatchRefused { group: 1, source } = &error else {
+    let Error(Reason::BatchRefused { group: 1, source }) = &error else {
         panic!("{error}");
     };
-    assert!(matches!(**source, Error::Gap { last: 0, first: 2 }) && !error.is_fatal());
+    assert!(matches!(**source, Error(Reason::Gap { last: 0, first: 2 })) && !error.is_fatal());
     assert_eq!((a.log_range(), store.groups().unwrap()), (1..1, vec![2]));
     assert!(snapshot_files(dir.path()).is_empty());
     c.append(&entries(3..4, 1)).unwrap();
@@ -98,10 +99,13 @@ fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
     store.destroy_group(3).unwrap();
     push_next(&mut batch, &store.group(3).unwrap());
     push_next(&mut batch, &old);
-    let Err(Error::BatchRefused { group: 3, source }) = batch.write() else {
+    let Err(Error(Reason::BatchRefused { group: 3, source })) = batch.write() else {
         panic!("not refused");
     };
-    assert!(matches!(*source, Error::GroupDestroyed { group: 3 }));
+    assert!(matches!(
+        *source,
+        Error(Reason::GroupDestroyed { group: 3 })
+    ));
     assert!(store.groups().unwrap().is_empty());
 }
 
@@ -118,8 +122,14 @@ fn parts_of_another_store_refuse_the_batch() {
     push_next(&mut outer, &own.group(1).unwrap());
     outer.merge(pushed);
     let error = outer.write().unwrap_err();
-    assert!(matches!(error, Error::BatchRefused { group: 4, .. }));
-    assert!(matches!(merged.write(), Err(Error::InvalidOptions { .. })));
+    assert!(matches!(
+        error,
+        Error(Reason::BatchRefused { group: 4, .. })
+    ));
+    assert!(matches!(
+        merged.write(),
+        Err(Error(Reason::InvalidArgument { .. }))
+    ));
     assert!(own.groups().unwrap().is_empty() && other.groups().unwrap().is_empty());
 }
 
@@ -163,7 +173,10 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
     let (callback, reports) = report();
     batch.submit(callback).unwrap();
     let refused = b.append(&entries(4..5, 1));
-    assert!(matches!(refused, Err(Error::GroupDestroyed { group: 1 })));
+    assert!(matches!(
+        refused,
+        Err(Error(Reason::GroupDestroyed { group: 1 }))
+    ));
     thread::scope(|scope| {
         let opening = scope.spawn(|| store.group(1).unwrap());
         // Other groups open meanwhile, which also gives that thread time.
@@ -191,10 +204,13 @@ fn failed_batch_changes_no_group() {
         batch
     };
     let (error, op) = (fill().write().unwrap_err(), RocksOp::Write);
-    assert!(matches!(error, Error::Rocks { op: found, .. } if found == op));
+    assert!(matches!(error, Error(Reason::Rocks { op: found, .. }) if found == op));
     assert_eq!(a.read_entries(1..4, None).unwrap(), entries(1..4, 1));
     assert_eq!(b.log_range(), 1..1);
-    assert!(matches!(fill().submit(drop), Err(Error::Poisoned { .. })));
+    assert!(matches!(
+        fill().submit(drop),
+        Err(Error(Reason::Poisoned { .. }))
+    ));
 }
 
 #[test]
@@ -218,7 +234,10 @@ fn batches_with_any_order_of_groups_do_not_block_each_other() {
                 true => batch.write(),
                 false => batch.submit(Result::unwrap),
             };
-            assert!(matches!(result, Ok(()) | Err(Error::BatchRefused { .. })));
+            assert!(matches!(
+                result,
+                Ok(()) | Err(Error(Reason::BatchRefused { .. }))
+            ));
         }
     };
     let threads = [1, 2, 3, 4].map(|number| {

@@ -12,10 +12,11 @@ use crate::common::{
 };
 use crate::common::{tamper, witness_file};
 use raft::Storage;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{
-    CorruptionKind, Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions,
-    SyncMarkerPolicy, keys, record,
+    Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions, SyncMarkerPolicy,
+    keys, record,
 };
 use raft_rocks_testkit::environment::some_of;
 
@@ -122,10 +123,10 @@ impl Crashed {
     fn assert_lost(&self, log: &[u8]) {
         let before = files(self.dir.path(), &self.log);
         let error = self.open_with(log).unwrap_err();
-        let Error::AcknowledgedWritesLost {
+        let Error(Reason::AcknowledgedWritesLost {
             synced: marker,
             recovered,
-        } = error
+        }) = error
         else {
             panic!("{error}");
         };
@@ -201,7 +202,7 @@ fn open_refuses_a_log_without_its_synced_end() {
         let error = RaftMachineStorage::open(crashed.dir.path(), options(recycle_wal));
         let error = error.unwrap_err();
         assert!(
-            matches!(error, Error::AcknowledgedWritesLost { .. }),
+            matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
             "{error}"
         );
     }
@@ -266,7 +267,7 @@ fn pages_missing_before_the_marker_are_refused_without_changes() {
 
 fn is_log_damage(error: &Error) -> bool {
     let log = CorruptionKind::WriteAheadLog;
-    matches!(error, Error::Corruption { kind, .. } if *kind == log)
+    matches!(error, Error(Reason::Corruption { kind, .. }) if *kind == log)
 }
 
 /// With the newest log unreadable, only the MANIFEST shows how far the older ones reached.
@@ -329,7 +330,7 @@ fn open_error(dir: &Path) -> Error {
 fn assert_marker_refused(dir: &Path, expected: CorruptionKind) {
     let error = open_error(dir);
     assert!(
-        matches!(error, Error::Corruption { kind, .. } if kind == expected),
+        matches!(error, Error(Reason::Corruption { kind, .. }) if kind == expected),
         "{error}"
     );
 }
@@ -384,7 +385,7 @@ fn open_accepts_an_older_marker() {
     fs::write(wal_files(dir.path()).pop().unwrap(), "").unwrap();
     assert!(matches!(
         open_error(dir.path()),
-        Error::AcknowledgedWritesLost { .. }
+        Error(Reason::AcknowledgedWritesLost { .. })
     ));
     fs::write(witness_file(dir.path()), older).unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
@@ -397,7 +398,10 @@ fn open_refuses_a_marker_without_its_database() {
     fs::remove_dir_all(database_dir(dir.path())).unwrap();
     let error = open_error(dir.path());
     assert!(
-        matches!(error, Error::AcknowledgedWritesLost { recovered: 0, .. }),
+        matches!(
+            error,
+            Error(Reason::AcknowledgedWritesLost { recovered: 0, .. })
+        ),
         "{error}"
     );
 }
@@ -514,7 +518,7 @@ fn marker_covers_every_acknowledged_write() {
         .unwrap();
     assert!(matches!(
         open_error(copied.path()),
-        Error::AcknowledgedWritesLost { .. }
+        Error(Reason::AcknowledgedWritesLost { .. })
     ));
 }
 

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{self, copy_live, database_dir, entries, hard_state, wal_files};
 use raft::Storage;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB};
-use raft_rocks::{CorruptionKind, Error, RaftMachineStorage, StoreOptions};
+use raft_rocks::{Error, RaftMachineStorage, StoreOptions};
 
 const BLOCK: usize = 32 << 10;
 const TERMS: u64 = 10_000;
@@ -85,7 +86,7 @@ fn assert_log_refused(dir: &Path) {
     let error = open_error(dir);
     let kind = CorruptionKind::WriteAheadLog;
     assert!(
-        matches!(error, Error::Corruption { kind: k, .. } if k == kind),
+        matches!(error, Error(Reason::Corruption { kind: k, .. }) if k == kind),
         "{error}"
     );
 }
@@ -140,7 +141,7 @@ fn torn_last_record_is_truncated_unless_it_was_synced() {
     std::fs::write(&wal, &bytes[..bytes.len() - 3]).unwrap();
     let error = open_error(dir.path());
     assert!(
-        matches!(error, Error::AcknowledgedWritesLost { .. }),
+        matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"
     );
 
@@ -293,7 +294,7 @@ fn open_refuses_a_short_log_before_another() {
         std::fs::write(log, damaged).unwrap();
         let error = RaftMachineStorage::open(dir.path(), options.clone()).unwrap_err();
         assert!(
-            matches!(error, Error::Corruption { kind, .. } if kind == expected),
+            matches!(error, Error(Reason::Corruption { kind, .. }) if kind == expected),
             "{error}"
         );
     }

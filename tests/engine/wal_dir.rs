@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{copy_store, entries, hard_state, unsynced, wal_files, witness_file};
 use raft::Storage;
+use raft_rocks::internal::Reason;
 use raft_rocks::tools::{Locked, View, restore};
 use raft_rocks::{Error, RaftMachineStorage, StoreOptions};
 
@@ -105,10 +106,10 @@ fn logs_move_to_the_named_directory_and_back() {
     assert!(
         matches!(
             &error,
-            Error::InvalidOptions {
+            Error(Reason::InvalidArgument {
                 field: "wal_dir",
                 ..
-            }
+            })
         ),
         "{error}"
     );
@@ -125,7 +126,7 @@ fn missing_empty_and_foreign_devices_are_refused() {
     std::fs::rename(&wal, &unmounted).unwrap();
     let is_refused = || {
         let error = devices.refusal(Some("wal"));
-        let Error::WalDirMissing { path } = &error else {
+        let Error(Reason::WalDirMissing { path }) = &error else {
             panic!("{error}");
         };
         assert!(path.starts_with(&wal), "{error}");
@@ -229,10 +230,10 @@ fn logs_in_use_are_private_and_locked() {
     let original = devices.open(Some("wal"));
     std::fs::remove_file(logs.join("owner")).unwrap();
     let copy = RaftMachineStorage::open(devices.path("copy"), devices.options(Some("wal")));
-    assert!(matches!(copy, Err(Error::Locked { path }) if path == *logs));
+    assert!(matches!(copy, Err(Error(Reason::Locked { path })) if path == *logs));
     assert!(matches!(
         Locked::take(&devices.path("copy")),
-        Err(Error::Locked { .. })
+        Err(Error(Reason::Locked { .. }))
     ));
     raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     drop(original);
@@ -256,7 +257,7 @@ fn lost_log_is_noticed() {
     std::fs::remove_file(log_file(&devices.log_dirs("wal")[0])).unwrap();
     let error = devices.refusal(Some("wal"));
     assert!(
-        matches!(error, Error::AcknowledgedWritesLost { .. }),
+        matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"
     );
 }

@@ -8,10 +8,9 @@ use crate::common::{
     copy_live, copy_store, database_dir, entries, entry, hard_state, wal_files, witness_file,
 };
 use raft::Storage;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb;
-use raft_rocks::{
-    CorruptionKind, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions,
-};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::environment::some_of;
 use raft_rocks_testkit::settle;
 
@@ -400,7 +399,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     let refused = RaftMachineStorage::open(dir.path(), options).unwrap_err();
     let kind = CorruptionKind::WriteAheadLog;
     assert!(
-        matches!(refused, raft_rocks::Error::Corruption { kind: found, .. } if found == kind),
+        matches!(refused, raft_rocks::Error(Reason::Corruption { kind: found, .. }) if found == kind),
         "{refused}"
     );
 }

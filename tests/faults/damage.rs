@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 
 use crate::common::report;
 use base::{Base, State, read};
-use raft_rocks::{Error, RocksOp};
+use raft_rocks::Error;
+use raft_rocks::internal::{Reason, RocksOp};
 use raft_rocks_testkit::Damage;
 use raft_rocks_testkit::environment::{seed, var};
 
@@ -58,15 +59,15 @@ fn open(dir: &Path, base: &Base) -> (End, String) {
 /// Returns the variant of an error that names the damage.
 fn named(error: &Error) -> End {
     End::Refused(match error {
-        Error::Corruption { .. } => "Corruption",
-        Error::AcknowledgedWritesLost { .. } => "AcknowledgedWritesLost",
-        Error::UnsupportedFormat { .. } => "UnsupportedFormat",
+        Error(Reason::Corruption { .. }) => "Corruption",
+        Error(Reason::AcknowledgedWritesLost { .. }) => "AcknowledgedWritesLost",
+        Error(Reason::UnsupportedFormat { .. }) => "UnsupportedFormat",
         // The format of a table has no checksum.
-        Error::UnsupportedRocksDb { .. } => "UnsupportedRocksDb",
-        Error::Rocks {
+        Error(Reason::UnsupportedRocksDb { .. }) => "UnsupportedRocksDb",
+        Error(Reason::Rocks {
             op: RocksOp::Open, ..
-        } => "Rocks",
-        Error::Io { .. } => "Io",
+        }) => "Rocks",
+        Error(Reason::Io { .. }) => "Io",
         // Any other error would mislead the operator.
         _ => return End::Silent,
     })

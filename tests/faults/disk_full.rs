@@ -13,6 +13,7 @@ use crate::common::{
 };
 use crate::disk::{Disk, FileSystem};
 use raft::Storage;
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::{settle, until_blocking};
@@ -90,7 +91,8 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
 }
 
 fn check_poisoned(store: &RaftStore) {
-    let poisoned = |result: raft_rocks::Result<()>| matches!(result, Err(Error::Poisoned { .. }));
+    let poisoned =
+        |result: raft_rocks::Result<()>| matches!(result, Err(Error(Reason::Poisoned { .. })));
     assert!(poisoned(store.sync()));
     for group in 0..GROUPS {
         let storage = store.group(group).unwrap();
@@ -165,7 +167,7 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     };
     let error = (0..4).find_map(fill_and_open).expect("no end of reserves");
     match &error {
-        Error::NoSpace { needed, free, .. } => assert!(free < needed, "{error}"),
+        Error(Reason::NoSpace { needed, free, .. }) => assert!(free < needed, "{error}"),
         _ => panic!("{error:?}"),
     }
     assert!(error.is_retryable());
@@ -269,7 +271,7 @@ fn full_disk_without_a_reserve_loses_nothing() {
         drop(store);
         disk.fill();
         let error = RaftStore::open(disk.store(), options.clone()).unwrap_err();
-        assert!(matches!(error, Error::NoSpace { .. }), "{error:?}");
+        assert!(matches!(error, Error(Reason::NoSpace { .. })), "{error:?}");
         disk.make_room(0);
         let store = RaftStore::open(disk.store(), options).unwrap();
         for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {

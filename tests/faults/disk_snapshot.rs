@@ -1,5 +1,6 @@
 //! Snapshots of a whole file system, which keep its inodes. Needs root and loop devices.
 
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, tools};
 use raft_rocks_testkit::{scratch, small_files};
 
@@ -20,7 +21,10 @@ fn snapshot_of_a_disk_cannot_use_the_logs() {
     open(&disk).unwrap().append(&entries(1..6, 1)).unwrap();
     let snapshot = disk.snapshot().unwrap();
     let error = open(&snapshot).unwrap_err();
-    assert!(matches!(error, Error::InvalidOptions { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::InvalidArgument { .. })),
+        "{error}"
+    );
     tools::delete(&snapshot.store()).unwrap();
     assert_eq!(open(&disk).unwrap().log_range(), 1..6);
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use raft_rocks::Error;
+use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::ErrorKind;
 use raft_rocks_grpc::ClientError;
 
@@ -78,11 +79,15 @@ impl Exit {
     /// Returns the exit code for an error of the store.
     pub fn from_store(error: &Error) -> Exit {
         match error {
-            Error::Locked { .. } => Exit::InUse,
-            Error::UnsupportedFormat { .. } | Error::UnsupportedRocksDb { .. } => Exit::Newer,
-            Error::Corruption { .. } | Error::AcknowledgedWritesLost { .. } => Exit::Lost,
+            Error(Reason::Locked { .. }) => Exit::InUse,
+            Error(Reason::UnsupportedFormat { .. } | Reason::UnsupportedRocksDb { .. }) => {
+                Exit::Newer
+            }
+            Error(Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. }) => Exit::Lost,
             // A damaged table, found while reading a record.
-            Error::Rocks { source, .. } if source.kind() == ErrorKind::Corruption => Exit::Lost,
+            Error(Reason::Rocks { source, .. }) if source.kind() == ErrorKind::Corruption => {
+                Exit::Lost
+            }
             _ => Exit::Failed,
         }
     }

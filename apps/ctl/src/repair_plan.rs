@@ -3,8 +3,9 @@
 mod group;
 
 use raft_rocks::COLUMN_FAMILIES;
+use raft_rocks::Error;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::tools::{Change, Current, View};
-use raft_rocks::{CorruptionKind, Error};
 
 use self::group::Step;
 use crate::exit::Exit;
@@ -174,8 +175,8 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
         );
     }
     let is_log_damage = match refusal {
-        Error::AcknowledgedWritesLost { .. } => true,
-        Error::Corruption { kind, .. } => match kind {
+        Error(Reason::AcknowledgedWritesLost { .. }) => true,
+        Error(Reason::Corruption { kind, .. }) => match kind {
             CorruptionKind::WriteAheadLog
             | CorruptionKind::SyncMarker
             | CorruptionKind::SyncMarkerMissing

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use raft_rocks::Error;
+use raft_rocks::internal::{Reason, SuppliedEntries};
 use raft_rocks::tools::View;
-use raft_rocks::{Error, SuppliedEntries};
 use raft_rocks_driver::Identity;
 use raft_rocks_grpc::Tls;
 use raft_rocks_grpc::internal::fetch_entries;
@@ -81,7 +82,7 @@ fn cluster_id(view: &View, group: u64) -> Result<Option<Vec<u8>>> {
     let metadata = |name: &[u8]| view.metadata(group, name);
     let identity = Identity::read(group, metadata, |family, key| {
         match view.application_value(family, key) {
-            Err(Error::ColumnFamily { .. }) => Ok(None),
+            Err(Error(Reason::ColumnFamily { .. })) => Ok(None),
             value => value,
         }
     });

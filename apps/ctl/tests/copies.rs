@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
 use common::{Output, contents, ctl, ctl_once, damage, entries, make_store, on, open};
+use raft_rocks::internal::Reason;
 use raft_rocks::raft::Storage;
 use raft_rocks::{Error, RaftStore, tools};
 
@@ -192,7 +193,10 @@ fn restore_refuses_existing_directory() {
     assert_eq!(restored.code, 1, "{restored}");
     assert_eq!(contents(&places.store), before);
     let error = tools::restore(&places.backup, &places.store).unwrap_err();
-    assert!(matches!(error, Error::InvalidOptions { .. }), "{error}");
+    assert!(
+        matches!(error, Error(Reason::InvalidArgument { .. })),
+        "{error}"
+    );
 }
 
 #[test]

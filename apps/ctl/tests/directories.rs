@@ -10,6 +10,7 @@ use std::process::Command;
 
 use common::{contents, fingerprint, make_store, on};
 use raft_engine::{Config, Engine, LogBatch};
+use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::DB;
 use raft_rocks::{Error, RaftStore, StoreOptions};
 use raft_rocks_testkit::environment::skip;
@@ -63,7 +64,7 @@ fn interrupted_restore_does_not_open_and_can_be_repeated() {
     fs::create_dir_all(to.join(".raft-rocks-partial/db")).unwrap();
     let opened = RaftStore::open(&to, StoreOptions::default());
     assert!(
-        matches!(opened, Err(Error::InvalidOptions { .. })),
+        matches!(opened, Err(Error(Reason::InvalidArgument { .. }))),
         "{opened:?}"
     );
     assert_eq!(on(&from, &["restore", text(&to)]).code, 1);

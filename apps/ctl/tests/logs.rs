@@ -12,11 +12,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use common::{contents, entries, entry, files, hard_state, members, on, open};
+use raft_rocks::internal::STATE_COLUMN_FAMILY;
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::raft::Storage;
 use raft_rocks::record::{self, HardState, LastIndex};
 use raft_rocks::rocksdb::{self, DB, WriteBatch};
-use raft_rocks::{RaftStore, STATE_COLUMN_FAMILY, StoreOptions};
+use raft_rocks::{RaftStore, StoreOptions};
 
 /// Entries per log, after the 10 in the tables.
 const PER_LOG: u64 = 5;

@@ -4,7 +4,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use metrics::{counter, describe_counter, describe_gauge, gauge};
-use raft_rocks::{EntrySupplier, RaftMachineStorage};
+use raft_rocks::RaftMachineStorage;
+use raft_rocks::internal::EntrySupplier;
 use raft_rocks_driver::LogStore;
 use tokio::time::sleep;
 

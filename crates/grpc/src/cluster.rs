@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks::EntrySupplier;
+use raft_rocks::internal::EntrySupplier;
 use raft_rocks_driver::{Node, RequestError, Session, StateMachine};
 use tonic::{Request, Response, Status};
 

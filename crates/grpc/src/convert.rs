@@ -1,9 +1,9 @@
 //! Conversions between messages of the protocol and types of the driver.
 
+use raft_rocks::internal::{EntryId, SuppliedEntries};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft::StateRole;
-use raft_rocks::{EntryId, SuppliedEntries};
 use raft_rocks_driver::{Consistency, MemberChange, NodeInfo, NodeStatus};
 
 use crate::proto::member_change::Change;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_rocks::SuppliedEntries;
+use raft_rocks::internal::SuppliedEntries;
 use raft_rocks::tools::{DamagedEntries, HealError};
 use tokio::time::{Instant, timeout};
 

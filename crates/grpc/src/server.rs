@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use raft_rocks::EntrySupplier;
+use raft_rocks::internal::EntrySupplier;
 use raft_rocks_driver::{Node, StateMachine, TransportHandle};
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::io;
 
 use raft_rocks::Error;
+use raft_rocks::internal::Reason;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -59,7 +60,7 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> raft_rocks::Result<()> {
     if name.is_empty() || name.starts_with('@') {
         let reason = format!("its name {name:?} is empty or begins with @; give it another one");
         let field = "codec";
-        return Err(Error::InvalidOptions { field, reason });
+        return Err(Error(Reason::InvalidArgument { field, reason }));
     }
     Ok(())
 }

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, Result};
 
 use crate::encoding::{COPYING, VOTE, encode_record};
@@ -27,7 +28,7 @@ impl<T: Types> GroupLog<T> {
     pub(crate) async fn begin_copy(&self, source: &Source<T>) -> Result<Vec<Range<u64>>> {
         if self.bounds()?.last.is_some() || self.vote()?.is_some() {
             let group = self.group_id();
-            return Err(Error::AlreadyInitialized { group });
+            return Err(Error(Reason::AlreadyInitialized { group }));
         }
         let after = |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id).saturating_add(1));
         let end = after(&source.bounds.last);
@@ -68,10 +69,10 @@ impl<T: Types> GroupLog<T> {
         if (&before.bounds, &before.committed, &earlier_vote)
             != (&source.bounds, &source.committed, &vote)
         {
-            return Err(Error::InvalidOptions {
+            return Err(Error(Reason::InvalidArgument {
                 field: "source",
                 reason: "it has changed during the copy; stop its node, delete this storage and repeat the copy".into(),
-            });
+            }));
         }
         if self.bounds()? != source.bounds {
             return Err(damaged(
@@ -89,8 +90,8 @@ impl<T: Types> GroupLog<T> {
 }
 
 fn damaged(evidence: &str) -> Error {
-    Error::InvalidOptions {
+    Error(Reason::InvalidArgument {
         field: "source",
         reason: format!("{evidence}; replace the node instead of copying its log"),
-    }
+    })
 }

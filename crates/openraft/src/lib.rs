@@ -76,7 +76,7 @@
 //! - A node starts only from durable state: `Raft::new` waits for the writes of an earlier node of the group.
 //! - After a failed write or sync, the storage acknowledges nothing and refuses all writes. openraft stops the
 //!   node, and no node starts on the group while its store stays open. Shut down the nodes of all groups, drop all
-//!   handles of the store, and open it again; that fails with [`Locked`](raft_rocks::Error::Locked) until the
+//!   handles of the store, and open it again; that fails with [`Locked`](raft_rocks::ErrorKind::Locked) until the
 //!   tasks of openraft have ended. Each storage error contains the error of raft-rocks.
 //!
 //! [`save_committed`]: openraft::storage::RaftLogStorage::save_committed

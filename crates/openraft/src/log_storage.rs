@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use futures_channel::oneshot;
 use parking_lot::RwLock;
+use raft_rocks::internal::Reason;
 use raft_rocks::raft::eraftpb::{Entry, Snapshot};
 use raft_rocks::{Batch, Error, RaftMachineStorage, Result, SnapshotProducer, SnapshotRequest};
 
@@ -69,13 +70,13 @@ impl<T: Types> GroupLog<T> {
         after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
             let id = group.group_id();
-            return Err(Error::InvalidOptions {
+            return Err(Error(Reason::InvalidArgument {
                 field: "group",
                 reason: format!(
                     "group {id} is an incomplete copy without its vote; delete the store or destroy the group, \
                      and repeat the copy"
                 ),
-            });
+            }));
         }
         let Range { start, end } = group.log_range();
         for last in group.read_entries(start.max(end - 1)..end, None)? {
@@ -289,18 +290,18 @@ fn refuse_old_records(group: &RaftMachineStorage) -> Result<()> {
     for name in ["vote", "purged"] {
         let key = [&id.to_be_bytes(), name.as_bytes()].concat();
         let found = match group.store().database().get("openraft", key) {
-            Err(Error::ColumnFamily { .. }) => None,
+            Err(Error(Reason::ColumnFamily { .. })) => None,
             found => found?,
         };
         if found.is_some() {
-            return Err(Error::InvalidOptions {
+            return Err(Error(Reason::InvalidArgument {
                 field: "group",
                 reason: format!(
                     "group {id} has an unsupported layout; its record {name:?} is in the column family openraft; \
                      call raft_rocks_openraft::upgrade of commit a7b9baf on a copy of the store that no later \
                      build has opened, or replace the node"
                 ),
-            });
+            }));
         }
     }
     Ok(())
@@ -336,8 +337,10 @@ pub(crate) fn acknowledgement() -> (
     impl Future<Output = Result<()>> + Send + 'static,
 ) {
     let (sender, outcome) = oneshot::channel();
-    let lost = |_| Error::Poisoned {
-        cause: "the store dropped a write without a result".into(),
+    let lost = |_| {
+        Error(Reason::Poisoned {
+            cause: "the store dropped a write without a result".into(),
+        })
     };
     let on_durable = move |result| drop(sender.send(result));
     (on_durable, async move { outcome.await.map_err(lost)? })

@@ -43,7 +43,7 @@
 //!
 //! A log that was written through 0.9 opens without a conversion if the application keeps its commands, nodes and
 //! the default types of openraft. 0.9 can also open it again. A log whose vote has another type of leader id is
-//! refused with [`Error::InvalidOptions`]. The state machine and the network are the application's concern.
+//! refused with [`ErrorKind::InvalidInput`]. The state machine and the network are the application's concern.
 //!
 //! # Reads after a restart
 //!
@@ -63,6 +63,8 @@ use openraft_0_10::vote::{RaftLeaderId, RaftTerm, leader_id_adv, leader_id_std};
 use openraft_0_10::{NodeId, OptionalSend, RaftTypeConfig};
 #[cfg(doc)]
 use raft_rocks::Error;
+#[cfg(doc)]
+use raft_rocks::ErrorKind;
 use raft_rocks::{RaftMachineStorage, Result, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
@@ -163,10 +165,10 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// stay readable.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
+    /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or node ids or
     /// leader ids of another type, or the name of the codec is empty or reserved.
-    /// [`Error::Corruption`], [`Error::Rocks`]: the group cannot be read.
-    /// [`Error::Poisoned`]: a write or sync of the store has failed; drop all its handles, and open it again.
+    /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group cannot be read.
+    /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {
             log: GroupLog::open(group, codec)?,
@@ -178,8 +180,8 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// continue with this one under its id. The state machine and its snapshots stay as they are.
     ///
     /// # Errors
-    /// [`Error::AlreadyInitialized`] within the error: this storage is not empty.
-    /// [`Error::InvalidOptions`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
+    /// [`ErrorKind::AlreadyExists`] within the error: this storage is not empty.
+    /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
     /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> io::Result<()> {
         let before = read_source(other).await?;
@@ -197,7 +199,7 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// can replace one command by another, irreversibly. It converts at most 64 MiB, in one blocking write.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: an entry does not fit the types or the codec; nothing was written.
+    /// [`ErrorKind::InvalidInput`]: an entry does not fit the types or the codec; nothing was written.
     /// Otherwise as [`RaftMachineStorage::read_entries`] and [`RaftMachineStorage::append`].
     pub fn convert_entries(&mut self) -> Result<bool> {
         self.log.convert_entries()

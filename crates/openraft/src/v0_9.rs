@@ -11,6 +11,8 @@ use openraft::{
     LogId, LogState, OptionalSend, RaftLogId, RaftLogReader, RaftTypeConfig, StorageError,
     StorageIOError, Vote,
 };
+#[cfg(doc)]
+use raft_rocks::ErrorKind;
 use raft_rocks::{Error, RaftMachineStorage, Result, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
@@ -77,10 +79,10 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// stay readable.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: the group has entries of another codec of the application, or node ids or
+    /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or node ids or
     /// leader ids of another type, or the name of the codec is empty or reserved.
-    /// [`Error::Corruption`], [`Error::Rocks`]: the group cannot be read.
-    /// [`Error::Poisoned`]: a write or sync of the store has failed; drop all its handles, and open it again.
+    /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group cannot be read.
+    /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {
             log: GroupLog::open(group, codec)?,
@@ -97,7 +99,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// cases, wait until they are purged.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: an entry does not fit the types or the codec; nothing was written.
+    /// [`ErrorKind::InvalidInput`]: an entry does not fit the types or the codec; nothing was written.
     /// Otherwise as [`RaftMachineStorage::read_entries`] and [`RaftMachineStorage::append`].
     pub fn convert_entries(&mut self) -> Result<bool> {
         self.log.convert_entries()
@@ -107,8 +109,8 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// continue with this one under its id. The state machine and its snapshots stay as they are.
     ///
     /// # Errors
-    /// [`Error::AlreadyInitialized`] as the source: this storage is not empty.
-    /// [`Error::InvalidOptions`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
+    /// [`ErrorKind::AlreadyExists`] as the source: this storage is not empty.
+    /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
     /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
         let before = read_source(other).await?;

@@ -1,6 +1,7 @@
 //! Starts of openraft on a group whose earlier node has left writes that are not durable.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
+use raft_rocks::internal::Reason;
 use std::pin::pin;
 use std::sync::mpsc;
 use std::task::{Context, Waker};
@@ -46,7 +47,10 @@ macro_rules! tests {
             let refused = start(clone).await.unwrap_err();
             assert!(refused.contains("No space left"), "{refused}");
             let refused = Log::new(store.group(0).unwrap()).unwrap_err();
-            assert!(matches!(refused, Error::Poisoned { .. }), "{refused}");
+            assert!(
+                matches!(refused, Error(Reason::Poisoned { .. })),
+                "{refused}"
+            );
 
             drop((log, store));
             let mut log = Log::open(dir.path(), small_files()).unwrap();

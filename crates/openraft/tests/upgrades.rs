@@ -1,6 +1,7 @@
 //! Logs that an earlier version of the application or of this crate has written.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
+use raft_rocks::internal::Reason;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Cursor};
 use std::net::IpAddr;
@@ -271,7 +272,7 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
     let default = LogStorage::<V1>::new(group(dir.path())).unwrap_err();
     for error in [unnamed, default, with("other").unwrap_err()] {
         assert!(
-            matches!(error, Error::InvalidOptions { field: "codec", .. }),
+            matches!(error, Error(Reason::InvalidArgument { field: "codec", .. })),
             "{error}"
         );
     }

@@ -265,6 +265,7 @@ mod tests {
     use super::super::CHUNK_BYTES;
     use super::super::writer::tests::{noise, staged, temp};
     use super::*;
+    use crate::error::Reason;
 
     #[test]
     fn read_all_returns_written_data_of_any_length() {
@@ -289,7 +290,7 @@ mod tests {
             damaged[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &damaged).unwrap();
             let error = verify(&dir, 3, &record, true).unwrap_err();
-            let is_corruption = matches!(error, Error::Corruption { .. });
+            let is_corruption = matches!(error, Error(Reason::Corruption { .. }));
             assert!(is_corruption, "bit {bit}: {error}");
         }
     }
@@ -311,7 +312,7 @@ mod tests {
         let error = verify(&dir, 3, &record, false).unwrap_err();
         let kind = CorruptionKind::SnapshotFile;
         assert!(
-            matches!(error, Error::Corruption { kind: found, .. } if found == kind),
+            matches!(error, Error(Reason::Corruption { kind: found, .. }) if found == kind),
             "{error}"
         );
     }

@@ -10,7 +10,9 @@ use super::{
     CHUNK_BYTES, FINAL_SUFFIX, SnapshotDir, SnapshotId, SnapshotReference, TMP_SUFFIX, chunk_crc,
     encode_end, encode_header, reference_of, remove_or_warn,
 };
-use crate::error::{Error, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::sync_dir;
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
@@ -115,7 +117,7 @@ impl SnapshotWriter {
     /// Syncs the file and renames it to its final name.
     ///
     /// # Errors
-    /// [`Error::Io`]: the file is deleted.
+    /// [`ErrorKind::Io`]: the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)
@@ -203,9 +205,9 @@ impl StagedSnapshot {
         let path = self.dir.file_path(&self.file);
         match fs::metadata(&path) {
             Ok(_) => Ok(()),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Err(Error::GroupDestroyed {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Err(Error(Reason::GroupDestroyed {
                 group: self.id.group,
-            }),
+            })),
             Err(e) => Err(Error::io("find", &path, e)),
         }
     }
@@ -221,7 +223,7 @@ impl StagedSnapshot {
     /// Returns the error for a batch that installs another snapshot.
     pub(crate) fn mismatch(&self) -> Error {
         let SnapshotId { group, index, .. } = self.id;
-        Error::StagedSnapshotMismatch { group, index }
+        Error(Reason::StagedSnapshotMismatch { group, index })
     }
 
     pub(crate) fn record(&self) -> record::SnapshotRecord {

@@ -3,7 +3,7 @@
 use raft::eraftpb::MessageType;
 use raft::{Ready, StateRole};
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::format::record::HardState;
 use crate::log::group_state::GroupState;
 
@@ -52,6 +52,6 @@ impl Expectations {
         } else {
             return Ok(());
         };
-        Err(Error::IncompleteReady { last, evidence })
+        Err(Error(Reason::IncompleteReady { last, evidence }))
     }
 }

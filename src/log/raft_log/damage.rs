@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::RaftLog;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
 
@@ -18,7 +18,7 @@ impl RaftLog {
 
     /// Records the error of a read if it is damage. The caller holds no lock of the group.
     pub(super) fn note(&self, error: &Error) {
-        if matches!(error, Error::Rocks { .. } | Error::Io { .. }) {
+        if matches!(error, Error(Reason::Rocks { .. } | Reason::Io { .. })) {
             // No proof of damage, but a quick open would let the node start and fail at this read again.
             self.shared.snapshots.mark_damaged(self.group);
         }
@@ -79,7 +79,7 @@ impl LogCheck {
         };
         match read {
             Ok(None) => self.clear(),
-            Err(Error::GroupDestroyed { .. }) => return Ok(None),
+            Err(Error(Reason::GroupDestroyed { .. })) => return Ok(None),
             Err(ref e) => self.log.note(e),
             Ok(Some(_)) => {}
         }
@@ -98,7 +98,9 @@ impl LogCheck {
         let end = end.min(self.next.saturating_add(ENTRIES_MAX));
         let entries = match self.log.read(self.next, end, Some(bytes_max)) {
             // A write has changed the bounds meanwhile.
-            Err(Error::Compacted { .. } | Error::Unavailable { .. }) => return Ok(Some(0)),
+            Err(Error(Reason::Compacted { .. } | Reason::Unavailable { .. })) => {
+                return Ok(Some(0));
+            }
             fetched => fetched?.entries,
         };
         self.next += entries.len() as u64;

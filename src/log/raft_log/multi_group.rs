@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::MutexGuard;
 
 use super::{Memory, RaftLog, acknowledge};
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
 use crate::log::batch::extension::Keys;
@@ -64,7 +64,7 @@ impl<'a> MultiGroupWrite<'a> {
     /// Reserves queue capacity, locks the groups, and validates and encodes all parts.
     ///
     /// # Errors
-    /// [`Error::BatchRefused`], [`Error::Poisoned`]: nothing was changed, and the staged snapshot files of all
+    /// [`Reason::BatchRefused`], [`Reason::Poisoned`]: nothing was changed, and the staged snapshot files of all
     /// parts are deleted.
     pub(crate) fn stage(
         db: &Db,
@@ -129,7 +129,7 @@ impl<'a> MultiGroupWrite<'a> {
         let found = Self::member(&self.members, log);
         let found = found.and_then(|number| Some((number, self.members.get_mut(number)?)));
         let Some((number, member)) = found.filter(|(_, member)| !member.is_destroyed) else {
-            return Err(Error::GroupDestroyed { group: log.group });
+            return Err(Error(Reason::GroupDestroyed { group: log.group }));
         };
         let staged = match member.latest.and_then(|latest| self.staged.get(latest)) {
             Some((_, latest)) => {
@@ -224,7 +224,7 @@ impl<'a> MultiGroupWrite<'a> {
 }
 
 impl Member<'_> {
-    /// Makes later writes and reads of entries return [`Error::GroupDestroyed`].
+    /// Makes later writes and reads of entries return [`Reason::GroupDestroyed`].
     fn end(&self, memory: &mut Memory) {
         self.log.destroyed.store(true, Ordering::Release);
         memory.cache.clear();

@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use raft::eraftpb::Entry;
 
 use super::{Memory, RaftLog};
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
 use crate::log::entry_cache::EntryCache;
@@ -128,11 +128,11 @@ impl RaftLog {
         let memory = self.shared.memory.read();
         let (first, last) = (memory.state.first_index(), memory.state.last_index());
         if low < first {
-            return Err(Error::Compacted { index: low, first });
+            return Err(Error(Reason::Compacted { index: low, first }));
         }
         if low > high || high > last + 1 {
             let index = if low > high { low } else { high - 1 };
-            return Err(Error::Unavailable { index, last });
+            return Err(Error(Reason::Unavailable { index, last }));
         }
         Ok(read(&memory))
     }

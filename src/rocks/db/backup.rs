@@ -38,7 +38,7 @@ impl Db {
     /// Runs a call of RocksDB that flushes.
     ///
     /// # Errors
-    /// [`Error::Io`]: the disk is nearly full, so a flush could poison the store or wait forever.
+    /// [`Reason::Io`]: the disk is nearly full, so a flush could poison the store or wait forever.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         if self.space.is_nearly_full() {
             let full = std::io::ErrorKind::StorageFull.into();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use rocksdb::DB;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 
 static CLAIMED: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
 
@@ -26,17 +26,17 @@ impl FamilyClaim {
             let reason = format!(
                 "a store in this database has failed ({cause}); close the database and open it again"
             );
-            return Err(Error::InvalidOptions {
+            return Err(Error(Reason::InvalidArgument {
                 field: "db",
                 reason,
-            });
+            }));
         }
         // The store keeps the database alive, so the address stays unique.
         let family = (Arc::as_ptr(rocks).addr(), family.to_owned());
         if !CLAIMED.lock().insert(family.clone()) {
-            return Err(Error::Locked {
+            return Err(Error(Reason::Locked {
                 path: rocks.path().join(family.1),
-            });
+            }));
         }
         Ok(FamilyClaim { family })
     }

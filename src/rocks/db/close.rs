@@ -42,7 +42,7 @@ impl Db {
     /// compactions. All writes are synced, and none may follow, not even one of the thread that reclaims space.
     ///
     /// # Errors
-    /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Io`](crate::Error::Io): the logs keep their records.
+    /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io): the logs keep their records.
     pub(crate) fn flush_for_close(&self) -> Result<()> {
         let Some(dir) = self.wal.logs_dir() else {
             return Ok(());

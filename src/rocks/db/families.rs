@@ -11,7 +11,7 @@ use super::claim::FamilyClaim;
 use crate::config::{
     COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
 };
-use crate::error::{Error, Result, RocksOp};
+use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::reserve;
 use crate::rocks::options::database_error;
 
@@ -112,13 +112,15 @@ impl Families {
     /// `rocksdb`.
     pub(super) fn handle(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
         let handle = self.rocks.cf_handle(family);
-        handle.ok_or_else(|| Error::InvalidOptions {
-            field: "column_family",
-            reason: format!("the store needs {family:?}, which is not open in the database"),
+        handle.ok_or_else(|| {
+            Error(Reason::InvalidArgument {
+                field: "column_family",
+                reason: format!("the store needs {family:?}, which is not open in the database"),
+            })
         })
     }
 
-    /// Converts an error of RocksDB; damage becomes [`Error::Corruption`].
+    /// Converts an error of RocksDB; damage becomes [`Reason::Corruption`].
     pub(super) fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
         database_error(op, self.rocks.path())
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::Db;
 use super::segments::span_of;
 use crate::config::StoreOptions;
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::rocks::check::list_families;
 use crate::rocks::live_logs;
 use crate::rocks::options::{database_options, open_read_only};
@@ -17,11 +17,11 @@ const GROUPS_MAX: usize = 8;
 
 /// Adds groups and indexes to the error of an open, if RocksDB cannot open some tables of entries.
 pub(super) fn explain(path: &Path, logs: &Path, mut error: Error) -> Error {
-    if let Error::Corruption {
+    if let Error(Reason::Corruption {
         kind: CorruptionKind::Database,
         found,
         ..
-    } = &mut error
+    }) = &mut error
     {
         *found += &describe(path, logs).unwrap_or_default();
     }

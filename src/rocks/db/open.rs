@@ -18,7 +18,7 @@ use crate::config::{
     COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
     STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy,
 };
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file,
 };
@@ -267,13 +267,13 @@ impl Db {
         if_missing: IfMissing,
     ) -> Result<Db> {
         if rocks.cf_handle(column_family).is_none() {
-            return Err(Error::InvalidOptions {
+            return Err(Error(Reason::InvalidArgument {
                 field: "column_family",
                 reason: format!(
                     "the database has no open column family {column_family:?}; create it and \
                      open it by name"
                 ),
-            });
+            }));
         }
         foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
         let ownership = Ownership::Borrowed {
@@ -305,7 +305,7 @@ impl Db {
         let found = db.tables.format()?;
         if found.is_none() && if_missing == IfMissing::Refuse {
             let path = db.families.path().join(column_family);
-            return Err(Error::StoreMissing { path });
+            return Err(Error(Reason::StoreMissing { path }));
         }
         // Only now is the family known to have no keys of the application.
         let is_writable = foreign::check_range_deletion(&db.families.rocks, column_family)?;

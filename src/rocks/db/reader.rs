@@ -40,8 +40,8 @@ impl<'a> DatabaseReader<'a> {
     /// Returns the value of `key`.
     ///
     /// # Errors
-    /// [`Error::ColumnFamily`](crate::Error::ColumnFamily): the database has no such column family.
-    /// [`Error::Rocks`](crate::Error::Rocks), [`Error::Corruption`](crate::Error::Corruption):
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the database has no such column family.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed), [`ErrorKind::Corruption`](crate::ErrorKind::Corruption):
     /// the value cannot be read.
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let handle = self.db.tables.application_family(family)?;

@@ -141,7 +141,7 @@ impl Db {
     /// nothing.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::Error::Corruption): a live entry cannot be read, so the table stays. Otherwise as [`Db::write`].
+    /// [`Reason::Corruption`](crate::error::Reason::Corruption): a live entry cannot be read, so the table stays. Otherwise as [`Db::write`].
     pub(crate) fn move_entries(&self, table: &EntryTable) -> Result<bool> {
         let checkpoint = self.space.compactions.checkpoint.try_lock();
         let (Some(segments), Span::Segments(span), Some(_)) =

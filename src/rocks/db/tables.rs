@@ -20,7 +20,7 @@ use super::segments::Segments;
 use super::state_family::States;
 use super::wal::Wal;
 use crate::config::COLUMN_FAMILIES;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::sync_marker::slot;
 use crate::format::keys::{Key, Meta};
 use crate::format::record::{self, StoreFormat};
@@ -86,7 +86,7 @@ impl Tables {
     /// Returns the format record, `None` in a new store.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: `marker` shows that the store was synced, but it has no record.
+    /// [`Reason::Corruption`]: `marker` shows that the store was synced, but it has no record.
     pub(in crate::rocks) fn format_of_synced(
         &self,
         marker: Option<&slot::Record>,
@@ -102,7 +102,7 @@ impl Tables {
     /// Returns the store's id.
     ///
     /// # Errors
-    /// [`Error::Corruption`]: the format record is missing or damaged.
+    /// [`Reason::Corruption`]: the format record is missing or damaged.
     pub(crate) fn store_id(&self) -> Result<[u8; 16]> {
         let none = || format_record::corrupt("a format record", "none");
         format_record::store_id(&self.format()?.ok_or_else(none)?)
@@ -162,10 +162,10 @@ impl Tables {
         for record in records {
             check_len("record", record.len())?;
             key.set_index(end);
-            end = end.checked_add(1).ok_or(Error::Unavailable {
+            end = end.checked_add(1).ok_or(Error(Reason::Unavailable {
                 index: end,
                 last: u64::MAX - 1,
-            })?;
+            }))?;
             changes.put(&key, record.len(), |out| {
                 out.extend_from_slice(record);
                 Ok(())
@@ -255,12 +255,14 @@ impl Tables {
     /// Returns the handle of an application's column family.
     ///
     /// # Errors
-    /// [`Error::ColumnFamily`]: the database has no such column family.
+    /// [`Reason::ColumnFamily`]: the database has no such column family.
     pub(super) fn application_family(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
         let handle = self.families.rocks.cf_handle(family);
         let handle = handle.filter(|_| family == self.families.log || !self.is_raft_family(family));
-        handle.ok_or_else(|| Error::ColumnFamily {
-            family: family.to_owned(),
+        handle.ok_or_else(|| {
+            Error(Reason::ColumnFamily {
+                family: family.to_owned(),
+            })
         })
     }
 }
@@ -279,13 +281,13 @@ pub(super) fn learn_put_tag(rocks: &DB, column_family: &str) -> Result<PutTag> {
     if let Some(family) = rocks.cf_handle(column_family) {
         batch.put_cf(&family, KEY, b"");
     }
-    PutTag::learn(batch.data(), KEY).ok_or_else(|| Error::InvalidOptions {
+    PutTag::learn(batch.data(), KEY).ok_or_else(|| Error(Reason::InvalidArgument {
         field: "column_family",
         reason: format!(
             "this RocksDB encodes write batches for {column_family:?} in an unknown format; use the \
              RocksDB that this version of raft-rocks was released with"
         ),
-    })
+    }))
 }
 
 /// Refuses longer keys and values, which RocksDB's C interface silently drops from a batch.
@@ -295,5 +297,5 @@ pub(crate) fn check_len(what: &'static str, len: usize) -> Result<()> {
     if u32::try_from(len).is_ok_and(|len| len <= u32::MAX - 8) {
         return Ok(());
     }
-    Err(Error::TooLong { what, len })
+    Err(Error(Reason::TooLong { what, len }))
 }

@@ -12,7 +12,7 @@ use super::wal_switch::WalSwitch;
 use crate::config::{
     COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy,
 };
-use crate::error::{Error, RocksOp};
+use crate::error::{Error, Reason, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
@@ -26,7 +26,7 @@ fn check_len_refuses_lengths_that_rocksdb_drops() {
     assert!(check(u32::MAX as usize - 8).is_ok());
     let error = check(u32::MAX as usize - 7).unwrap_err();
     assert!(
-        matches!(error, Error::TooLong { what: "key", .. }),
+        matches!(error, Error(Reason::TooLong { what: "key", .. })),
         "{error}"
     );
 }
@@ -190,10 +190,10 @@ fn failed_sync_is_not_recorded() {
     assert!(db.families.rocks.latest_sequence_number() > 0);
     assert!(matches!(
         db.wal.sync(),
-        Err(Error::Rocks {
+        Err(Error(Reason::Rocks {
             op: RocksOp::Sync,
             ..
-        })
+        }))
     ));
     let (record, _) = sync_marker::read(other.path()).unwrap().unwrap();
     assert_eq!(record.sequence, 0);
@@ -207,12 +207,15 @@ fn failed_write_of_sync_marker_poisons() {
         db.wal.own.as_mut().unwrap().marker = SyncMarker::read_only(dir.path(), policy).unwrap();
         let error = db.wal.sync().unwrap_err();
         assert!(
-            matches!(error, Error::SyncMarker { op: "write", .. }),
+            matches!(error, Error(Reason::SyncMarker { op: "write", .. })),
             "{error}"
         );
-        assert!(matches!(db.wal.sync(), Err(Error::Poisoned { .. })));
+        assert!(matches!(db.wal.sync(), Err(Error(Reason::Poisoned { .. }))));
         let nothing = BatchEncoder::default().finish();
-        assert!(matches!(db.write(&[nothing]), Err(Error::Poisoned { .. })));
+        assert!(matches!(
+            db.write(&[nothing]),
+            Err(Error(Reason::Poisoned { .. }))
+        ));
     }
 }
 
@@ -268,7 +271,10 @@ fn nearly_full_disk_refuses_a_call_that_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions::default().with_reserve_bytes(1 << 60);
     let db = Db::open(dir.path(), &options).unwrap();
-    assert!(matches!(db.with_flushes(|| Ok(())), Err(Error::Io { .. })));
+    assert!(matches!(
+        db.with_flushes(|| Ok(())),
+        Err(Error(Reason::Io { .. }))
+    ));
     db.wal.check_poison().unwrap();
 }
 

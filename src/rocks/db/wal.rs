@@ -18,7 +18,7 @@ use super::segments::Segments;
 use super::state_family::States;
 use super::wal_length::WalLength;
 use super::wal_switch::WalSwitch;
-use crate::error::{Error, Result, RocksOp};
+use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
@@ -102,9 +102,9 @@ impl Poison {
 
     fn error(&self) -> Error {
         let cause = self.cause.get().map(Arc::clone);
-        Error::Poisoned {
+        Error(Reason::Poisoned {
             cause: cause.unwrap_or_else(|| "a write or sync failed".into()),
-        }
+        })
     }
 }
 
@@ -119,8 +119,8 @@ impl Writer<'_> {
     /// the map of the `segments`.
     ///
     /// # Errors
-    /// [`Error::Rocks`]: whether the changes reached the disk is unknown; the handle is
-    /// poisoned. [`Error::Poisoned`]: nothing was written.
+    /// [`Reason::Rocks`]: whether the changes reached the disk is unknown; the handle is
+    /// poisoned. [`Reason::Poisoned`]: nothing was written.
     pub(super) fn write(
         &mut self,
         batches: &[impl Borrow<EncodedBatch>],
@@ -234,13 +234,16 @@ impl Wal {
     /// Returns the last record of the sync marker.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`]: the caller opened the database, so there is no sync marker.
+    /// [`Reason::InvalidArgument`]: the caller opened the database, so there is no sync marker.
     pub(crate) fn synced(&self) -> Result<slot::Record> {
-        let own = self.own.as_ref().ok_or_else(|| Error::InvalidOptions {
-            field: "backup",
-            reason: "the database is not the store's own; back it up with the tools of its owner, \
+        let own = self.own.as_ref().ok_or_else(|| {
+            Error(Reason::InvalidArgument {
+                field: "backup",
+                reason:
+                    "the database is not the store's own; back it up with the tools of its owner, \
                      together with the snapshot directory"
-                .to_owned(),
+                        .to_owned(),
+            })
         })?;
         Ok(own.marker.last())
     }
@@ -283,7 +286,7 @@ impl Wal {
     /// Makes all earlier writes durable and records the sync in the sync marker.
     ///
     /// # Errors
-    /// As [`Writer::write`]; [`Error::SyncMarker`].
+    /// As [`Writer::write`]; [`Reason::SyncMarker`].
     pub(crate) fn sync(&self) -> Result<()> {
         self.poison.check()?;
         // Read before the sync, which may miss concurrent writes.
@@ -506,7 +509,7 @@ impl Wal {
     /// Poisons the store if its files are no longer at their paths.
     ///
     /// # Errors
-    /// [`Error::Poisoned`], also after any other failure.
+    /// [`Reason::Poisoned`], also after any other failure.
     pub(crate) fn check_presence(&self) -> Result<()> {
         self.poison.check()?;
         let lost = self.presence.lost().map(|path| path.display().to_string());

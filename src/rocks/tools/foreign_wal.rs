@@ -36,8 +36,8 @@ impl ForeignWal {
     /// Reads the MANIFEST in `database` and the WAL files in `wal_dir`. Returns `None` if there is no WAL file.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::Error::Corruption): the MANIFEST is damaged, or a file has records that stores
-    /// do not write, such as those of blob files or a compressed WAL. [`Error::Io`](crate::Error::Io).
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the MANIFEST is damaged, or a file has records that stores
+    /// do not write, such as those of blob files or a compressed WAL. [`ErrorKind::Io`](crate::ErrorKind::Io).
     pub fn scan(database: &Path, wal_dir: &Path) -> Result<Option<ForeignWal>> {
         manifest::check(database)?;
         let flushed = manifest::state(database)?.settled_sequence;
@@ -49,8 +49,8 @@ impl ForeignWal {
     /// Checks that `rocks` has recovered all valid records, and returns the ends that follow them.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::Error::Corruption): a record is damaged, or sequence numbers are missing.
-    /// [`Error::Rocks`](crate::Error::Rocks).
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is damaged, or sequence numbers are missing.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed).
     pub fn check(&self, rocks: &DB) -> Result<Vec<WalTail>> {
         let min_log = check::min_log_number(rocks)?;
         let needed = || self.logs.iter().filter(|log| log.number >= min_log);

@@ -31,7 +31,7 @@ pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
 /// Checks that a store can be made of the data that `view` reads.
 ///
 /// # Errors
-/// [`Error::Corruption`]: RocksDB cannot read the database, or its column families are of
+/// [`Reason::Corruption`]: RocksDB cannot read the database, or its column families are of
 /// different times.
 pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
     let found = if view.is_inconsistent {

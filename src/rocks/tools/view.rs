@@ -13,7 +13,7 @@ use rocksdb::{DB, DBRecoveryMode};
 
 use super::log_cuts::{Cut, consistent_prefix};
 use crate::config::StoreOptions;
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::{DATABASE_DIR, list, write_whole};
 use crate::files::sync_marker;
 use crate::files::wal_dir;
@@ -62,7 +62,7 @@ impl View {
     /// Reads the store in `dir`; `scratch` is an empty directory.
     ///
     /// # Errors
-    /// [`Error::Io`]: there is no store, or files cannot be read or copied.
+    /// [`Reason::Io`]: there is no store, or files cannot be read or copied.
     pub(crate) fn open(dir: &Path, scratch: &Path) -> Result<View> {
         let replica = scratch.join(DATABASE_DIR);
         let source = dir.join(DATABASE_DIR);
@@ -100,7 +100,7 @@ impl View {
         };
         if !matches!(view.current, Current::Unknown { .. }) {
             match view.read_database(&replica, scratch) {
-                Err(e @ Error::Io { .. }) => return Err(e),
+                Err(e @ Error(Reason::Io { .. })) => return Err(e),
                 Err(e) if view.refusal.is_none() => {
                     view.refusal = Some(with_paths_of(dir, e, scratch));
                 }
@@ -285,31 +285,31 @@ fn with_paths_of(dir: &Path, error: Error, scratch: &Path) -> Error {
         text.replace(&scratch, &dir.display().to_string())
     };
     match error {
-        Error::Corruption {
+        Error(Reason::Corruption {
             kind,
             key,
             expected,
             found,
-        } => Error::Corruption {
+        }) => Error(Reason::Corruption {
             kind,
             key: replace(key),
             expected: replace(expected),
             found: replace(found),
-        },
-        Error::Io { op, path, source } => Error::Io {
+        }),
+        Error(Reason::Io { op, path, source }) => Error(Reason::Io {
             op,
             path: PathBuf::from(replace(path.display().to_string())),
             source,
-        },
-        Error::UnsupportedRocksDb {
+        }),
+        Error(Reason::UnsupportedRocksDb {
             found,
             supported,
             reason,
-        } => Error::UnsupportedRocksDb {
+        }) => Error(Reason::UnsupportedRocksDb {
             found,
             supported,
             reason: replace(reason),
-        },
+        }),
         other => other,
     }
 }

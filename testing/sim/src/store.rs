@@ -13,6 +13,7 @@ use super::machine::MACHINE_FAMILY;
 use raft_rocks::RaftMachineStorage;
 use raft_rocks::Result;
 use raft_rocks::StoreOptions;
+use raft_rocks::internal::Reason;
 use raft_rocks::{SnapshotReader, SnapshotWriter, StagedSnapshot};
 use raft_rocks_driver::{LogStore, Writes, store_options};
 use raft_rocks_testkit::MemoryLog;
@@ -112,9 +113,9 @@ struct Held {
 }
 
 fn poisoned() -> raft_rocks::Error {
-    raft_rocks::Error::Poisoned {
+    raft_rocks::Error(Reason::Poisoned {
         cause: "the simulation failed the disk".into(),
-    }
+    })
 }
 
 impl DurableLog {

@@ -14,6 +14,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, Ready, StorageError};
 
 use raft_rocks::SnapshotReference;
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, Result};
 use raft_rocks_driver::{LogStore, METADATA, OnFetched, Writes};
 
@@ -364,7 +365,7 @@ impl MemoryLog {
 
 fn poisoned() -> Error {
     let cause = "injected fault of the disk".into();
-    Error::Poisoned { cause }
+    Error(Reason::Poisoned { cause })
 }
 
 impl raft::Storage for MemoryLog {
@@ -475,7 +476,7 @@ impl LogStore for MemoryLog {
         if install.is_none() && !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();
             let (index, term) = (metadata.index, metadata.term);
-            return Err(Error::SnapshotNotStaged { index, term });
+            return Err(Error(Reason::SnapshotNotStaged { index, term }));
         }
         let change = LogWrite {
             install,
@@ -490,7 +491,7 @@ impl LogStore for MemoryLog {
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
         let current = self.inner.lock().image.applied;
         if applied < current {
-            return Err(Error::AppliedOutOfDate { applied, current });
+            return Err(Error(Reason::AppliedOutOfDate { applied, current }));
         }
         let change = LogWrite {
             applied: Some((applied, conf_state.clone())),
@@ -558,7 +559,7 @@ impl LogStore for MemoryLog {
         let index = stored.metadata.index;
         let current = self.snapshot_metadata().map_or(0, |stored| stored.index);
         if index < current {
-            return Err(Error::SnapshotOutOfDate { index, current });
+            return Err(Error(Reason::SnapshotOutOfDate { index, current }));
         }
         self.submit_synced(LogWrite {
             create: Some(stored),
@@ -597,11 +598,11 @@ impl LogStore for MemoryLog {
             let stored = inner.image.snapshot.as_ref();
             let covered = stored.map_or(0, |stored| stored.metadata.index);
             if to > applied + 1 || (to > covered + 1 && inner.needs_snapshots) {
-                return Err(Error::CompactUnsafe {
+                return Err(Error(Reason::CompactUnsafe {
                     to,
                     applied,
                     snapshot: covered,
-                });
+                }));
             }
         }
         self.submit(

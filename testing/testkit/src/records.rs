@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, Range};
 use std::path::Path;
 
+use raft_rocks::internal::STATE_COLUMN_FAMILY;
 use raft_rocks::keys::{self, Key};
 use raft_rocks::record::{self, ExtentRecord};
 use raft_rocks::rocksdb::{DB, Direction, Error, IteratorMode, Options};
-use raft_rocks::{COLUMN_FAMILIES, Row, STATE_COLUMN_FAMILY};
+use raft_rocks::{COLUMN_FAMILIES, Row};
 
 /// The family of the entries of group 0.
 pub const GROUP_ZERO_FAMILY: &str = COLUMN_FAMILIES[2];

@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
+use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions, SyncMarkerPolicy};
 
 use super::vote::vote;
@@ -181,7 +182,7 @@ impl Job {
 
 /// Returns the variant's name.
 fn variant(error: &Error) -> String {
-    let text = format!("{error:?}");
+    let text = format!("{:?}", error.0);
     text.split([' ', '{', '(']).next().unwrap().to_owned()
 }
 
@@ -308,7 +309,7 @@ impl<'a> Writer<'a> {
     }
 
     fn is_poisoned(&self) -> bool {
-        matches!(self.store.sync(), Err(Error::Poisoned { .. }))
+        matches!(self.store.sync(), Err(Error(Reason::Poisoned { .. })))
     }
 
     /// Checks that a poisoned store refuses all writes to all groups.
@@ -320,7 +321,7 @@ impl<'a> Writer<'a> {
             u8::from(poisoned),
             variant(&e)
         ));
-        if !poisoned && !matches!(e, Error::Io { .. }) {
+        if !poisoned && !matches!(e, Error(Reason::Io { .. })) {
             self.report.line(&format!("wrong not poisoned after {e}"));
         }
         if poisoned {
@@ -331,7 +332,10 @@ impl<'a> Writer<'a> {
                 let waited = storage.set_hard_state(&vote);
                 let submitted = storage.batch().hard_state(&vote).submit(on_durable);
                 let all = [waited, submitted.and_then(|()| results.recv().unwrap())];
-                if !all.iter().all(|r| matches!(r, Err(Error::Poisoned { .. }))) {
+                if !all
+                    .iter()
+                    .all(|r| matches!(r, Err(Error(Reason::Poisoned { .. }))))
+                {
                     self.report
                         .line(&format!("wrong a poisoned store wrote {all:?}"));
                 }

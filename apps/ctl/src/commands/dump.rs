@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context as _, Result};
 use raft_rocks::Error;
+use raft_rocks::internal::Reason;
 use raft_rocks::keys::{self, Key};
 use raft_rocks::record::{self, EntryView};
 use serde_json::{Value, json};
@@ -73,7 +74,7 @@ fn entries(common: &Common, args: &DumpArgs, reading: &Reading, group: u64) -> R
     }
     match scanned {
         Ok(()) => Ok(is_sound),
-        Err(e @ (Error::Rocks { .. } | Error::Corruption { .. })) => {
+        Err(e @ (Error(Reason::Rocks { .. } | Reason::Corruption { .. }))) => {
             eprintln!("raft-rocks-ctl: group {group}: {e}");
             Ok(false)
         }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use raft_rocks::Error;
+use raft_rocks::internal::Reason;
 use serde_json::{Value, json};
 
 /// The kind of a finding. Names are stable; `docs/reference/stores.md` explains each.
@@ -119,13 +120,13 @@ impl Finding {
         meaning: &'static str,
     ) -> Finding {
         let (at, expected, found) = match error {
-            Error::Corruption {
+            Error(Reason::Corruption {
                 kind,
                 key,
                 expected,
                 found,
-            } => (format!("{kind}, {key}"), expected.clone(), found.clone()),
-            Error::AcknowledgedWritesLost { synced, recovered } => (
+            }) => (format!("{kind}, {key}"), expected.clone(), found.clone()),
+            Error(Reason::AcknowledgedWritesLost { synced, recovered }) => (
                 "write-ahead log".to_owned(),
                 format!("sequence numbers up to {synced}"),
                 format!("up to {recovered}"),

@@ -1,7 +1,8 @@
 //! Findings of the database as a whole.
 
+use raft_rocks::Error;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::tools::{Current, View};
-use raft_rocks::{CorruptionKind, Error};
 
 use super::finding::{Code, Finding};
 use crate::exit::Exit;
@@ -34,8 +35,8 @@ fn finding(error: &Error) -> Finding {
 
 fn classify(error: &Error) -> Code {
     match error {
-        Error::AcknowledgedWritesLost { .. } => Code::AcknowledgedWritesLost,
-        Error::Corruption { kind, .. } => match kind {
+        Error(Reason::AcknowledgedWritesLost { .. }) => Code::AcknowledgedWritesLost,
+        Error(Reason::Corruption { kind, .. }) => match kind {
             CorruptionKind::WriteAheadLog => Code::LogDamaged,
             CorruptionKind::SyncMarkerMissing => Code::SyncMarkerMissing,
             CorruptionKind::SyncMarkerForeign => Code::SyncMarkerForeign,
@@ -44,7 +45,9 @@ fn classify(error: &Error) -> Code {
             CorruptionKind::CurrentMissing => Code::CurrentMissing,
             _ => Code::DatabaseDamaged,
         },
-        Error::UnsupportedFormat { .. } | Error::UnsupportedRocksDb { .. } => Code::FormatNewer,
+        Error(Reason::UnsupportedFormat { .. } | Reason::UnsupportedRocksDb { .. }) => {
+            Code::FormatNewer
+        }
         other if Exit::from_store(other) == Exit::Lost => Code::DatabaseDamaged,
         _ => Code::Unreadable,
     }

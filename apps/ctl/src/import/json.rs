@@ -24,6 +24,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use protobuf::Message as _;
 use raft_rocks::Error;
+use raft_rocks::internal::Reason;
 use raft_rocks::raft::eraftpb::{Entry, EntryType, Snapshot};
 use raft_rocks::record::{HardState, SnapshotRecord};
 use raft_rocks::rocksdb::{self, DB};
@@ -334,12 +335,12 @@ fn lock(dir: &Path) -> Result<Option<File>> {
 /// Replaces the remedy of an error, which is that for a store.
 fn damaged(error: Error) -> anyhow::Error {
     match error {
-        Error::Corruption {
+        Error(Reason::Corruption {
             key,
             expected,
             found,
             ..
-        } => {
+        }) => {
             anyhow!("the source is damaged at {key}: expected {expected}, found {found}; {REPLACE}")
         }
         other => other.into(),

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use raft_rocks::{EntrySupplier, RaftStore};
+use raft_rocks::RaftStore;
+use raft_rocks::internal::EntrySupplier;
 use raft_rocks_grpc::proto::cluster_server::{Cluster, ClusterServer};
 use raft_rocks_grpc::proto::{
     AddRequest, AddResponse, ChangeMembershipRequest, Empty, EntriesRequest, EntriesResponse,

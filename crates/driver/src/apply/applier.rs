@@ -14,6 +14,7 @@
 
 pub(crate) mod snapshots;
 
+use raft_rocks::internal::Reason;
 use std::io;
 
 use prost::Message;
@@ -351,7 +352,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         let conf_state = changed.map_or(&self.conf_state, |changed| &changed.0);
         match self.store.record_applied(applied, conf_state, &writes) {
             Ok(()) => Ok(true),
-            Err(raft_rocks::Error::AppliedOutOfDate { .. }) => Ok(false),
+            Err(raft_rocks::Error(Reason::AppliedOutOfDate { .. })) => Ok(false),
             Err(e) => Err(e.into()),
         }
     }

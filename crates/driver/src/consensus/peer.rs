@@ -28,7 +28,7 @@ use std::time::Duration;
 use prost::Message as _;
 use raft::eraftpb::{ConfState, Message, MessageType, SnapshotMetadata};
 use raft::{GetEntriesContext, RawNode, StateRole};
-use raft_rocks::EntryId;
+use raft_rocks::internal::EntryId;
 
 pub use self::options::PeerOptions;
 pub use self::output::{Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome};

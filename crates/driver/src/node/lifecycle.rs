@@ -257,7 +257,7 @@ impl Host {
 /// A node that is not started yet; see [`Host::builder`]. Except for [`join`](Builder::join), its methods
 /// block: they wait for the writes of an earlier node, sync, and may restore the machine.
 ///
-/// After a failed write or sync, every start fails with [`Poisoned`](raft_rocks::Error::Poisoned). Stop the nodes
+/// After a failed write or sync, every start fails with [`Poisoned`](raft_rocks::ErrorKind::Failed). Stop the nodes
 /// of all groups of the store, drop all its handles, and open it again.
 pub struct Builder<S: LogStore, M: StateMachine> {
     store: S,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raft_rocks::ForeignKind;
+use raft_rocks::internal::ForeignKind;
 use raft_rocks::tools::{Contents, classify};
 
 use super::error::{RecoveryError, Result};

@@ -98,7 +98,7 @@ pub(super) struct EntriesRequest {
     pub anchor: u64,
 }
 
-/// The fields of [`raft_rocks::SuppliedEntries`] that the request lacks. No records: the host lacks the first.
+/// The fields of [`raft_rocks::internal::SuppliedEntries`] that the request lacks. No records: the host lacks the first.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Entries {
     #[prost(bytes = "vec", repeated, tag = "1")]

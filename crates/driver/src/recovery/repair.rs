@@ -5,8 +5,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_rocks::internal::{EntryId, Reason, ScrubPosition, SuppliedEntries};
 use raft_rocks::tools::{self, DamagedEntries, Editor, HealError, Locked};
-use raft_rocks::{EntryId, RaftStore, ScrubPosition, SuppliedEntries, VerifyOnOpen};
+use raft_rocks::{RaftStore, VerifyOnOpen};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -56,10 +57,10 @@ pub(super) async fn await_closed(site: &Site) -> Result<()> {
             .blocking(move || Ok(Locked::take(&dir).map(drop)))
             .await?
         {
-            Err(raft_rocks::Error::Locked { .. }) if Instant::now() < deadline => {
+            Err(raft_rocks::Error(Reason::Locked { .. })) if Instant::now() < deadline => {
                 sleep(CLOSE_PAUSE).await
             }
-            Err(e @ raft_rocks::Error::Locked { .. }) => return Err(e.into()),
+            Err(e @ raft_rocks::Error(Reason::Locked { .. })) => return Err(e.into()),
             // The next open reports other errors.
             _ => return Ok(()),
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
-use raft_rocks::{RaftMessage, SuppliedEntries};
+use raft_rocks::RaftMessage;
+use raft_rocks::internal::SuppliedEntries;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

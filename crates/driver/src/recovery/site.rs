@@ -7,8 +7,9 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use prost::Message;
+use raft_rocks::RaftStore;
+use raft_rocks::internal::WeakStore;
 use raft_rocks::tools::{Editor, describe};
-use raft_rocks::{RaftStore, WeakStore};
 use tokio::sync::RwLock;
 
 use super::abandoned::Abandoned;

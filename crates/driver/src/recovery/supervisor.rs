@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_rocks::internal::Reason;
 use raft_rocks::tools::{self, describe};
 use tokio::time::{Instant, sleep};
 
@@ -76,7 +77,8 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
             "must not be set in a supervised store; move the files to store/snapshots".to_owned(),
         );
         return Err(
-            RecoveryError::from(raft_rocks::Error::InvalidOptions { field, reason }).into(),
+            RecoveryError::from(raft_rocks::Error(Reason::InvalidArgument { field, reason }))
+                .into(),
         );
     }
     let (host, dir) = (host.clone(), dir.as_ref());

@@ -13,7 +13,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_rocks::EntryId;
+use raft_rocks::internal::EntryId;
 
 use super::Replica;
 use crate::model::{

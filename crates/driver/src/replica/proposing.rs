@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use raft_rocks::EntryId;
+use raft_rocks::internal::EntryId;
 
 use super::Replica;
 use super::messages::Action;

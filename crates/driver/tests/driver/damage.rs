@@ -3,7 +3,8 @@
 use std::io;
 
 use raft::eraftpb::Entry;
-use raft_rocks::{CorruptionKind, RaftMachineStorage, RaftStore, keys};
+use raft_rocks::internal::{CorruptionKind, Reason};
+use raft_rocks::{RaftMachineStorage, RaftStore, keys};
 use raft_rocks_driver::{Command, SnapshotSource, StateMachine, Writes};
 
 use crate::cluster::{Cluster, address, node_options, prepare, retried, status_when, until};
@@ -219,11 +220,13 @@ async fn snapshot_of_a_damaged_table_starts_the_scrub_after_a_raw_read() {
     assert_snapshot_starts_the_scrub(|store| {
         let database = store.raw_database();
         let value = database.get_cf(&database.cf_handle(FAMILY).unwrap(), KEY);
-        value.map_err(|e| raft_rocks::Error::Corruption {
-            kind: CorruptionKind::Database,
-            key: FAMILY.to_owned(),
-            expected: "a value".to_owned(),
-            found: e.to_string(),
+        value.map_err(|e| {
+            raft_rocks::Error(Reason::Corruption {
+                kind: CorruptionKind::Database,
+                key: FAMILY.to_owned(),
+                expected: "a value".to_owned(),
+                found: e.to_string(),
+            })
         })
     })
     .await;

@@ -1,5 +1,6 @@
 //! The kinds and texts of all errors, in a golden file: `UPDATE_EXPECT=1` rewrites it.
 
+use raft_rocks::internal::Reason;
 use std::any::Any;
 use std::io;
 
@@ -34,8 +35,10 @@ fn texts<E: std::error::Error + 'static>(errors: impl IntoIterator<Item = E>) ->
 #[test]
 fn error_texts_match_the_golden_file() {
     let io = || io::Error::other("out of memory");
-    let poisoned = || raft_rocks::Error::Poisoned {
-        cause: "sync failed".into(),
+    let poisoned = || {
+        raft_rocks::Error(Reason::Poisoned {
+            cause: "sync failed".into(),
+        })
     };
     let leader = NodeInfo {
         id: 2,

@@ -1,6 +1,7 @@
 //! Starts on a store whose earlier node has left writes that are not durable.
 
 use raft::Storage;
+use raft_rocks::internal::Reason;
 use raft_rocks_driver::{Consistency, Error, JoinOptions, LogStore, StartError, Writes};
 use raft_rocks_testkit::{MemoryLog, fail_wal_writes};
 
@@ -9,9 +10,9 @@ use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, commands, retried};
 fn is_poisoned(started: &Result<TestNode, StartError>) -> bool {
     matches!(
         started,
-        Err(StartError::Node(Error::Store(
-            raft_rocks::Error::Poisoned { .. }
-        )))
+        Err(StartError::Node(Error::Store(raft_rocks::Error(
+            Reason::Poisoned { .. }
+        ))))
     )
 }
 

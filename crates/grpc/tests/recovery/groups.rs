@@ -1,5 +1,6 @@
 //! Hosts with several groups.
 
+use raft_rocks::internal::Reason;
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
@@ -333,7 +334,8 @@ async fn separate_snapshot_directory_is_refused() {
     host.options.store.snapshot_dir = Some(snapshots.clone());
     host.start();
     let failure = host.failure().await;
-    let RecoveryError::Store(raft_rocks::Error::InvalidOptions { field, .. }) = failure else {
+    let RecoveryError::Store(raft_rocks::Error(Reason::InvalidArgument { field, .. })) = failure
+    else {
         panic!("{failure}");
     };
     assert_eq!((field, snapshots.exists()), ("snapshot_dir", false));

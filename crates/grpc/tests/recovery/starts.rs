@@ -10,6 +10,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use raft_rocks::RaftStore;
+use raft_rocks::internal::Reason;
 use raft_rocks_driver::recovery::{
     Origin, RecoveryError, RecoveryOptions, Store, supervise, supervise_until,
 };
@@ -172,7 +173,7 @@ async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
             panic!("{refused:?}");
         };
         assert!(
-            matches!(refused, raft_rocks::Error::Poisoned { .. }),
+            matches!(refused, raft_rocks::Error(Reason::Poisoned { .. })),
             "{refused}"
         );
     })

@@ -1,5 +1,6 @@
 //! Rules of openraft 0.10 that its suite does not test.
 
+use raft_rocks::internal::Reason;
 use std::sync::Arc;
 
 use openraft_0_10::entry::RaftEntry;
@@ -68,7 +69,10 @@ async fn truncation_keeps_committed_entries_and_the_purged_log_id() {
     log.save_committed(Some(log_id(2, 3))).await.unwrap();
     for last in [Some(log_id(2, 2)), None] {
         let refused = cause(log.truncate_after(last).await.unwrap_err());
-        assert!(matches!(refused, Error::Inconsistent { .. }), "{refused}");
+        assert!(
+            matches!(refused, Error(Reason::Inconsistent { .. })),
+            "{refused}"
+        );
     }
     log.truncate_after(Some(log_id(2, 3))).await.unwrap();
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries(2, 2..4));
@@ -101,7 +105,7 @@ async fn copied_log_equals_the_source() {
     open(copy_dir.path()).copy_from(&mut source).await.unwrap();
     let mut copy = open(copy_dir.path());
     let refused = cause(copy.copy_from(&mut source).await.unwrap_err());
-    assert!(matches!(refused, Error::AlreadyInitialized { .. }));
+    assert!(matches!(refused, Error(Reason::AlreadyInitialized { .. })));
     let state = source.get_log_state().await.unwrap();
     assert_eq!(copy.get_log_state().await.unwrap(), state);
     assert_eq!(
@@ -132,5 +136,8 @@ async fn callback_receives_the_error_of_a_failed_write() {
         "{failed}"
     );
     let refused = cause(log.save_vote(&Vote::new(1, 1)).await.unwrap_err());
-    assert!(matches!(refused, Error::Poisoned { .. }), "{refused}");
+    assert!(
+        matches!(refused, Error(Reason::Poisoned { .. })),
+        "{refused}"
+    );
 }

@@ -1,5 +1,6 @@
 //! Logs that were written through openraft 0.9. `tests/crashes.rs` also alternates between the versions.
 
+use raft_rocks::internal::Reason;
 use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::path::Path;
@@ -59,7 +60,10 @@ async fn open_refuses_log_with_another_type_of_leader_id() {
     for dir in dirs {
         let opened = v0_10::LogStorage::<OneLeaderPerTerm>::open(dir.path(), small_files());
         let refused = opened.unwrap_err();
-        let is_of_types = matches!(refused, Error::InvalidOptions { field: "types", .. });
+        let is_of_types = matches!(
+            refused,
+            Error(Reason::InvalidArgument { field: "types", .. })
+        );
         assert!(is_of_types, "{refused}");
         open(dir.path());
     }

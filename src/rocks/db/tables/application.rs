@@ -3,7 +3,7 @@
 use rocksdb::WriteBatch;
 
 use super::{Tables, check_len};
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::{self, BatchEncoder};
 
 /// A change of the application's data; without a value, the key is deleted.
@@ -35,7 +35,7 @@ impl Tables {
         for ApplicationPut { family, key, value } in puts {
             if self.is_raft_family(family) {
                 let family = family.clone();
-                return Err(Error::ColumnFamily { family });
+                return Err(Error(Reason::ColumnFamily { family }));
             }
             let handle = self.application_family(family)?;
             check_len(

@@ -9,7 +9,7 @@ use rocksdb::{DBRawIterator, WriteBatch};
 
 use super::{Tables, learn_put_tag};
 use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::keys::{self, Meta};
 use crate::format::record::{self, FirstIndex, LastIndex, MetaRecord};
 use crate::format::write_batch::{BatchEncoder, EncodedBatch};
@@ -46,7 +46,7 @@ impl Tables {
     ) -> Result<()> {
         let written = writer.write(batches, self.states.as_ref(), self.segments.as_ref());
         if let (Err(e), Some(segments)) = (&written, &self.segments)
-            && !matches!(e, Error::Poisoned { .. })
+            && !matches!(e, Error(Reason::Poisoned { .. }))
             && let Ok(map) = load_map(self, false)
         {
             // The map may be ahead of RocksDB, and a poisoned store is still read.
@@ -303,7 +303,7 @@ impl<'a> Rows<'a> {
 /// Returns the records of an extent in a sealed segment, even if they are no longer live.
 ///
 /// # Errors
-/// [`Error::Corruption`], [`Error::Rocks`]: one is missing or unreadable.
+/// [`Reason::Corruption`], [`Reason::Rocks`]: one is missing or unreadable.
 pub(in crate::rocks::db) fn read_extent(
     tables: &Tables,
     group: u64,
@@ -340,7 +340,7 @@ pub(in crate::rocks::db) fn read_extent(
 
 /// Adds the entries that cannot be read to the error of a damaged table.
 fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
-    if let Error::Corruption { expected, .. } = &mut error {
+    if let Error(Reason::Corruption { expected, .. }) = &mut error {
         *expected = format!("{expected} with the entries {indexes:?} of group {group}");
     }
     error
@@ -349,7 +349,7 @@ fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
 /// Reads the segment map and chooses the next segment. `is_for_tools` is that of [`load_map`].
 ///
 /// # Errors
-/// [`Error::InvalidOptions`]: a family is not open. Otherwise as [`load_map`].
+/// [`Reason::InvalidArgument`]: a family is not open. Otherwise as [`load_map`].
 fn load(tables: &Tables, is_for_tools: bool) -> Result<Segments> {
     let families = &tables.families;
     families.handle(GROUP_ZERO_COLUMN_FAMILY)?;
@@ -397,7 +397,7 @@ fn load(tables: &Tables, is_for_tools: bool) -> Result<Segments> {
 /// damaged, and for tools, which may have to repair it.
 ///
 /// # Errors
-/// [`Error::Corruption`], [`Error::Rocks`]: a record of the map is damaged or unreadable. The map is never guessed.
+/// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is damaged or unreadable. The map is never guessed.
 fn load_map(tables: &Tables, is_for_tools: bool) -> Result<SegmentMap> {
     let (mut map, states, all) = (SegmentMap::default(), tables.read_states()?, keys::EXTENTS);
     tables.scan_in(

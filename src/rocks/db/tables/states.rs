@@ -25,7 +25,7 @@ impl Tables {
     /// that family is in use unless it is empty.
     ///
     /// # Errors
-    /// [`Error::InvalidOptions`](crate::Error::InvalidOptions): the family is not open.
+    /// [`Reason::InvalidArgument`](crate::error::Reason::InvalidArgument): the family is not open.
     pub(super) fn find_states(&self) -> Result<Option<States>> {
         if self.families.log != RAFT_COLUMN_FAMILY {
             return Ok(None);
@@ -108,7 +108,7 @@ impl Tables {
     /// Reads all states into memory, from where all later reads get them.
     ///
     /// # Errors
-    /// [`Error::Corruption`](crate::Error::Corruption), [`Error::Rocks`](crate::Error::Rocks): a table cannot be read.
+    /// [`Reason::Corruption`](crate::error::Reason::Corruption), [`Reason::Rocks`](crate::error::Reason::Rocks): a table cannot be read.
     pub(crate) fn load_states(&mut self) -> Result<()> {
         let loaded = self.states.as_ref().map(|_| self.read_states());
         if let Some((states, loaded)) = self.states.as_mut().zip(loaded.transpose()?) {

@@ -5,9 +5,9 @@
 
 use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
+use raft_rocks::internal::{EntryId, SuppliedEntries};
 use raft_rocks::record;
 use raft_rocks::tools::DamagedEntries;
-use raft_rocks::{EntryId, SuppliedEntries};
 
 use super::{Step, World, io};
 use crate::node::Node;

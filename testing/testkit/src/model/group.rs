@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 
 use raft_rocks::Error;
+use raft_rocks::internal::Reason;
 
 /// Why the model refuses an operation. The store must return the error with the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,23 +33,23 @@ impl Refusal {
     /// Returns the refusal that matches an error of the store; `None` for failures.
     pub(super) fn of(error: &Error) -> Option<Refusal> {
         match error {
-            Error::Gap { .. } => Some(Refusal::Gap),
-            Error::Compacted { .. } => Some(Refusal::Compacted),
-            Error::Unavailable { .. } => Some(Refusal::Unavailable),
-            Error::EntryTerm { .. } => Some(Refusal::EntryTerm),
-            Error::CommittedEntry { .. } => Some(Refusal::CommittedEntry),
-            Error::AlreadyInLog { .. } => Some(Refusal::AlreadyInLog),
-            Error::HardStateOutOfDate { .. } => Some(Refusal::HardStateOutOfDate),
-            Error::AlreadyVoted { .. } => Some(Refusal::AlreadyVoted),
-            Error::AppliedOutOfDate { .. } => Some(Refusal::AppliedOutOfDate),
-            Error::ConfChangeSkipped { .. } => Some(Refusal::ConfChangeSkipped),
-            Error::Inconsistent { .. } => Some(Refusal::Inconsistent),
-            Error::InvalidSnapshot { .. } => Some(Refusal::InvalidSnapshot),
-            Error::SnapshotPayloadMismatch => Some(Refusal::SnapshotPayloadMismatch),
-            Error::SnapshotOutOfDate { .. } => Some(Refusal::SnapshotOutOfDate),
-            Error::CompactUnsafe { .. } => Some(Refusal::CompactUnsafe),
-            Error::AlreadyInitialized { .. } => Some(Refusal::AlreadyInitialized),
-            Error::GroupDestroyed { .. } => Some(Refusal::GroupDestroyed),
+            Error(Reason::Gap { .. }) => Some(Refusal::Gap),
+            Error(Reason::Compacted { .. }) => Some(Refusal::Compacted),
+            Error(Reason::Unavailable { .. }) => Some(Refusal::Unavailable),
+            Error(Reason::EntryTerm { .. }) => Some(Refusal::EntryTerm),
+            Error(Reason::CommittedEntry { .. }) => Some(Refusal::CommittedEntry),
+            Error(Reason::AlreadyInLog { .. }) => Some(Refusal::AlreadyInLog),
+            Error(Reason::HardStateOutOfDate { .. }) => Some(Refusal::HardStateOutOfDate),
+            Error(Reason::AlreadyVoted { .. }) => Some(Refusal::AlreadyVoted),
+            Error(Reason::AppliedOutOfDate { .. }) => Some(Refusal::AppliedOutOfDate),
+            Error(Reason::ConfChangeSkipped { .. }) => Some(Refusal::ConfChangeSkipped),
+            Error(Reason::Inconsistent { .. }) => Some(Refusal::Inconsistent),
+            Error(Reason::InvalidSnapshot { .. }) => Some(Refusal::InvalidSnapshot),
+            Error(Reason::SnapshotPayloadMismatch) => Some(Refusal::SnapshotPayloadMismatch),
+            Error(Reason::SnapshotOutOfDate { .. }) => Some(Refusal::SnapshotOutOfDate),
+            Error(Reason::CompactUnsafe { .. }) => Some(Refusal::CompactUnsafe),
+            Error(Reason::AlreadyInitialized { .. }) => Some(Refusal::AlreadyInitialized),
+            Error(Reason::GroupDestroyed { .. }) => Some(Refusal::GroupDestroyed),
             _ => None,
         }
     }

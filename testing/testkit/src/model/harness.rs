@@ -18,6 +18,7 @@ use super::resolve::{
 };
 use super::script::{Image, Op, Parts, Script, Step};
 use super::settings::{Settings, Stop};
+use raft_rocks::internal::Reason;
 use raft_rocks::{
     Batch, Error, FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer,
     StagedSnapshot, StoreOptions,
@@ -181,7 +182,9 @@ impl Play {
         };
         let before = db.latest_sequence_number();
         match RaftStore::with_db(Arc::clone(&db), LOG_FAMILY, options) {
-            Err(error @ Error::InvalidOptions { .. }) if db.latest_sequence_number() == before => {
+            Err(error @ Error(Reason::InvalidArgument { .. }))
+                if db.latest_sequence_number() == before =>
+            {
                 return Ok(Some(Run::Refused(error)));
             }
             opened => self.store = Some(self.must("with_db", opened)?),
@@ -454,7 +457,7 @@ impl Play {
                 puts.for_each(|parts| self.put(parts.put));
                 Ok(())
             }
-            (Some((id, refusal)), Err(Error::BatchRefused { group, source }))
+            (Some((id, refusal)), Err(Error(Reason::BatchRefused { group, source })))
                 if (group, Refusal::of(&source)) == (id, Some(refusal)) =>
             {
                 Ok(())
@@ -592,7 +595,9 @@ fn wait(submit: impl FnOnce(Callback) -> raft_rocks::Result<()>) -> raft_rocks::
     let (sender, result) = mpsc::channel();
     submit(Box::new(move |result| drop(sender.send(result))))?;
     let cause = "the store has dropped the callback".into();
-    result.recv().unwrap_or(Err(Error::Poisoned { cause }))
+    result
+        .recv()
+        .unwrap_or(Err(Error(Reason::Poisoned { cause })))
 }
 
 /// Resolves every part in the state after the parts before it.

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use raft::StorageError;
 use raft::eraftpb::ConfState;
 use raft_rocks::RaftMessage;
+use raft_rocks::internal::Reason;
 
 use super::{Applier, Progress, put_session, session_key};
 use crate::model::{
@@ -32,7 +33,7 @@ impl SnapshotJob {
     pub fn run<S: LogStore>(self, store: &S) -> Result<()> {
         let staged = self.stage(store)?;
         match store.create_snapshot(staged) {
-            Err(raft_rocks::Error::SnapshotOutOfDate { .. }) => Ok(()),
+            Err(raft_rocks::Error(Reason::SnapshotOutOfDate { .. })) => Ok(()),
             stored => Ok(stored?),
         }
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message as _;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2};
-use raft_rocks::EntryId;
+use raft_rocks::internal::EntryId;
 
 use super::Peer;
 use super::output::ChangeResult;

@@ -24,6 +24,7 @@
 //! 6. The commit of a configuration change is synced at once. In an idle group, a node would otherwise restart
 //!    in the former configuration, whose majority may be gone.
 
+use raft_rocks::internal::Reason;
 use std::collections::BTreeMap;
 
 use raft::Ready;
@@ -42,7 +43,7 @@ impl<S: LogStore> Peer<S> {
         };
         drained.inspect_err(|_| {
             let cause = "an earlier step of this node failed".into();
-            self.failure = Some(raft_rocks::Error::Poisoned { cause }.into());
+            self.failure = Some(raft_rocks::Error(Reason::Poisoned { cause }).into());
         })?;
         self.plan_compaction();
         Ok(std::mem::take(&mut self.out))
