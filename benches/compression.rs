@@ -101,7 +101,7 @@ impl Contender {
     /// Returns the bytes in the write-ahead log per byte of data.
     fn written(&self) -> f64 {
         let entries = self.storage.log_range().end - 1;
-        let written = self.storage.store().counters().unwrap().wal_bytes;
+        let written = self.storage.store().stats().wal_bytes;
         written as f64 / (entries * self.bytes as u64) as f64
     }
 }

@@ -28,9 +28,11 @@ use crate::memory::MemoryBudget;
 ///
 /// Only the latest writes can be lost, and each as a whole. Under every policy a write-ahead log is
 /// synced before the next one starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum FsyncPolicy {
     /// Before the write returns. Raft is safe only under this policy.
+    #[default]
     Always,
     /// In the background at this interval, at least 1 ms, if there were writes.
     Interval(Duration),
@@ -44,20 +46,24 @@ pub enum FsyncPolicy {
 /// The file is written after each sync of the log and survives a killed process. The policies
 /// differ in what disk damage is detected after a power cut. A power cut alone loses no
 /// acknowledged write under either.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SyncMarkerPolicy {
     /// In the background within about a second, and at close. After a power cut, damage to records
     /// of the last second is mistaken for an interrupted write, and they are dropped.
+    #[default]
     Background,
     /// Before each acknowledgement, which costs a second sync per write.
     Strict,
 }
 
 /// Which records the open of a group reads. Every later read verifies its records, too.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum VerifyOnOpen {
-    /// [`Quick`](Self::Quick) if the store has a [damage callback](StoreOptions::on_damage), otherwise
+    /// [`Quick`](Self::Quick) under [`DamagePolicy::Continue`], otherwise
     /// [`Full`](Self::Full).
+    #[default]
     Auto,
     /// All records of the log and the snapshot file, at the speed of the disk.
     Full,
@@ -67,13 +73,31 @@ pub enum VerifyOnOpen {
     Quick,
 }
 
-/// Damage that a read of an open store has found; see [`StoreOptions::on_damage`].
+/// What a store does about damaged entries and snapshots. Under both policies, no read returns damaged data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DamagePolicy {
+    /// The open of a group verifies its whole log, and refuses a damaged one. If raft-rs later reads a damaged entry,
+    /// it gets an error, at which it panics.
+    #[default]
+    Stop,
+    /// Groups [open quickly](VerifyOnOpen::Quick), and a thread [scrubs](StoreOptions::scrub_bytes_per_second) the store.
+    /// A leader that cannot read the entries for a follower goes on without sending them.
+    ///
+    /// **The application has to act.** It learns of damage from [`StoreOptions::on_damage`] or
+    /// [`RaftStore::health`](crate::RaftStore::health). It then transfers the leadership, and repairs or replaces the node.
+    Continue,
+}
+
+/// Damage that a read of an open store has found; see [`StoreOptions::on_damage`] and [`Health`](crate::Health).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DamageReport {
     /// The group whose entries or snapshot cannot be read. `None` for a table, which can hold the data of any group
-    /// or of the application; [`RaftStore::damage`](crate::RaftStore::damage) has its column family.
+    /// or of the application.
     pub group: Option<u64>,
+    /// The column family of a damaged table, or `None` for the damage of a group.
+    pub family: Option<String>,
     /// The text of the error.
     pub cause: String,
 }
@@ -102,9 +126,11 @@ impl fmt::Debug for DamageCallback {
 }
 
 /// The data in the snapshots that [`raft::Storage::snapshot`] returns.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SnapshotPayload {
     /// The data. Any `RawNode` can send it, but it is held in memory several times.
+    #[default]
     Inline,
     /// A small [`SnapshotReference`](crate::SnapshotReference), for data larger than memory. The
     /// sender reads the data with [`open_snapshot`](crate::RaftMachineStorage::open_snapshot), the
@@ -134,24 +160,23 @@ pub struct StoreOptions {
     /// When the sync marker is synced. Default: [`SyncMarkerPolicy::Background`].
     pub sync_marker: SyncMarkerPolicy,
 
-    /// Which records an open reads. Default: [`VerifyOnOpen::Auto`], which reads all unless
-    /// [`on_damage`](Self::on_damage) is set.
+    /// Whether a node stops at damage or continues. Default: [`DamagePolicy::Stop`].
+    pub damage_policy: DamagePolicy,
+
+    /// Which records an open reads. Default: [`VerifyOnOpen::Auto`], which follows
+    /// [`damage_policy`](Self::damage_policy).
     pub verify: VerifyOnOpen,
 
     /// Gets the first damage that a read finds in the entries or the snapshot of each open group, and in the tables of
     /// each column family, before the read returns.
     /// It runs on the reading thread, which may be raft's, and must neither block nor call or own the store.
-    ///
-    /// With it, groups [open quickly](VerifyOnOpen::Quick), the store is
-    /// [scrubbed](Self::scrub_bytes_per_second), and a leader that cannot read a follower's entries goes on without
-    /// sending them. So **the application has to act**: transfer the leadership, and repair or replace the node
-    /// (`docs/reference/durability.md`). Default: `None`.
+    /// The callback changes nothing else about the store. Default: `None`.
     pub on_damage: Option<DamageCallback>,
 
     /// The rate at which a thread reads all tables, and then the log and the snapshot file of each open group, again
     /// and again. It reads without pauses after another read has found damage, and
     /// [on request](crate::RaftStore::request_scrub); with `Some(0)` only then. Default: `None`, which is 1 MiB/s
-    /// with [`on_damage`](Self::on_damage) and no thread without it.
+    /// under [`DamagePolicy::Continue`] and no thread otherwise.
     pub scrub_bytes_per_second: Option<u64>,
 
     /// Memory for the latest entries of all groups together, in bytes. The oldest writes are evicted first,
@@ -219,7 +244,7 @@ pub struct StoreOptions {
     /// size. Default: 136 MiB. 0 disables the reserve and deletes an existing one.
     pub reserve_bytes: u64,
 
-    /// Whether RocksDB counts syncs and bytes for [`counters`](crate::RaftStore::counters), at a
+    /// Whether RocksDB counts syncs and bytes for [`stats`](crate::RaftStore::stats), at a
     /// small cost per write. Default: off.
     pub statistics: bool,
 
@@ -238,6 +263,7 @@ impl Default for StoreOptions {
         StoreOptions {
             fsync: FsyncPolicy::Always,
             sync_marker: SyncMarkerPolicy::Background,
+            damage_policy: DamagePolicy::Stop,
             verify: VerifyOnOpen::Auto,
             on_damage: None,
             scrub_bytes_per_second: None,
@@ -302,6 +328,7 @@ impl StoreOptions {
     setters! {
         with_fsync, fsync: FsyncPolicy;
         with_sync_marker, sync_marker: SyncMarkerPolicy;
+        with_damage_policy, damage_policy: DamagePolicy;
         with_verify, verify: VerifyOnOpen;
         with_scrub_bytes_per_second, scrub_bytes_per_second: Option<u64>;
         with_entry_cache_bytes, entry_cache_bytes: usize;
@@ -373,9 +400,13 @@ impl StoreOptions {
         options
     }
 
+    pub(crate) fn continues_after_damage(&self) -> bool {
+        self.damage_policy == DamagePolicy::Continue
+    }
+
     pub(crate) fn opens_quickly(&self) -> bool {
         match self.verify {
-            VerifyOnOpen::Auto => self.on_damage.is_some(),
+            VerifyOnOpen::Auto => self.continues_after_damage(),
             VerifyOnOpen::Full => false,
             VerifyOnOpen::Quick => true,
         }
@@ -383,7 +414,9 @@ impl StoreOptions {
 
     /// Returns the bytes per second of the background scrub, `None` without one.
     pub(crate) fn scrub_rate(&self) -> Option<u64> {
-        let default = self.on_damage.as_ref().map(|_| SCRUB_BYTES_PER_SECOND);
+        let default = self
+            .continues_after_damage()
+            .then_some(SCRUB_BYTES_PER_SECOND);
         self.scrub_bytes_per_second.or(default)
     }
 

@@ -108,8 +108,9 @@
 //!
 //! # Long logs
 //!
-//! By default an open reads and verifies all entries. With [`StoreOptions::on_damage`] it verifies only those that
-//! are not applied; a thread reads the others in the background, and the callback reports damage.
+//! By default an open reads and verifies all entries. With [`DamagePolicy::Continue`] it verifies only those that
+//! are not applied, and a thread reads the others in the background. [`RaftStore::health`] and
+//! [`StoreOptions::on_damage`] report the damage that it finds.
 //!
 //! # Guarantees
 //!
@@ -160,20 +161,18 @@ pub use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 pub use crate::format::messages::RaftMessage;
 #[cfg(feature = "tools")]
 pub use crate::format::{keys, record};
-pub use crate::log::group_commit::queue::{Backlog, CommitStats};
-pub use crate::log::scrub::ScrubStatus;
-pub use crate::rocks::db::health::TableDamage;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
-pub use crate::rocks::db::wal::Counters;
 pub use config::{
-    COLUMN_FAMILIES, DamageCallback, DamageReport, FsyncPolicy, SnapshotPayload, StoreOptions,
-    SyncMarkerPolicy, VerifyOnOpen,
+    COLUMN_FAMILIES, DamageCallback, DamagePolicy, DamageReport, FsyncPolicy, SnapshotPayload,
+    StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;
 pub use rocksdb;
+pub use storage::damage::Health;
 pub use storage::sizes::{DiskUsage, GroupSize};
+pub use storage::stats::Stats;
 pub use storage::store_batch::StoreBatch;
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
 

@@ -2,12 +2,13 @@
 
 pub(crate) mod backup;
 mod builder;
-mod damage;
+pub(crate) mod damage;
 mod groups;
 mod metadata;
 mod open;
 mod reads;
 pub(crate) mod sizes;
+pub(crate) mod stats;
 pub(crate) mod store_batch;
 pub(crate) mod supply;
 
@@ -31,7 +32,6 @@ use crate::log::async_fetch::{Fetcher, Fetches};
 use crate::log::batch::{self, IncomingSnapshot, Write};
 use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::group_commit::GroupCommit;
-use crate::log::group_commit::queue::{Backlog, CommitStats};
 use crate::log::raft_log::{RaftLog, metadata_of};
 use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
@@ -40,7 +40,6 @@ use crate::log::watchdog::Watchdog;
 use crate::rocks::build_warnings;
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::db::wal::Counters;
 
 pub use self::builder::Batch;
 
@@ -153,14 +152,6 @@ impl RaftStore {
         self.inner.commits.barrier(batch::Sync::Force)
     }
 
-    /// Returns the error that every write gets, `None` unless the store is poisoned. Touches no file.
-    ///
-    /// A failed write or sync poisons the store. So does the deletion, move or replacement of its directory, which a
-    /// thread notices within a second, also without writes.
-    pub fn failure(&self) -> Option<Error> {
-        self.inner.db.wal.check_poison().err()
-    }
-
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
     /// opened again. The memtables are written to tables first, so that the next open has nothing to replay; not on
     /// a nearly full disk, during a rewrite of tables, or after [`with_db`](Self::with_db).
@@ -172,7 +163,7 @@ impl RaftStore {
     /// the last of them is dropped. [`ErrorKind::Failed`]: also if its files were deleted. Otherwise as [`RaftStore::sync`].
     pub fn close(self) -> Result<()> {
         // The sync counts as a write.
-        let synced_writes = self.commit_stats().writes + 1;
+        let synced_writes = self.stats().writes + 1;
         self.sync()?;
         self.inner.db.wal.check_presence()?;
         let inner = self.inner;
@@ -240,26 +231,10 @@ impl RaftStore {
         self.inner.db.space.compactions.checkpoint.lock()
     }
 
-    /// Returns the submitted writes of all groups that are not acknowledged yet. A driver that
-    /// sees it grow slows its proposals down before [`Batch::submit`] blocks.
-    pub fn backlog(&self) -> Backlog {
-        self.inner.commits.backlog()
-    }
-
     /// Returns [`StoreOptions::write_queue_bytes`]: the bytes of the backlog at which writes wait.
     #[doc(hidden)]
     pub fn write_queue_bytes(&self) -> usize {
         self.inner.commits.bytes_max()
-    }
-
-    /// Returns how many writes, batches and syncs the group commit has made since the open.
-    pub fn commit_stats(&self) -> CommitStats {
-        self.inner.commits.stats()
-    }
-
-    /// Returns RocksDB's own counters; `None` unless [`StoreOptions::statistics`] is on.
-    pub fn counters(&self) -> Option<Counters> {
-        self.inner.db.wal.counters()
     }
 }
 

@@ -50,11 +50,9 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 /// How often the thread looks for damage that other reads have found.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The results of the background scrub since the open; see
-/// [`RaftStore::scrub_status`](crate::RaftStore::scrub_status).
+/// The results of the background scrub since the open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ScrubStatus {
+pub(crate) struct ScrubStatus {
     /// The number of passes that have reached the end of the store.
     pub passes: u64,
     /// The description of damage that a second read from the disk has confirmed, while any damage lasts.

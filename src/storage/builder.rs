@@ -268,10 +268,10 @@ impl<'a> Batch<'a> {
     /// ones (rule 16 of `docs/internals/testing.md`).
     ///
     /// Blocks while unacknowledged writes fill [`StoreOptions::write_queue_bytes`];
-    /// [`RaftStore::backlog`] returns their size. Writes of the group on other threads may pass this one meanwhile.
+    /// [`RaftStore::stats`] returns their size. Writes of the group on other threads may pass this one meanwhile.
     ///
     /// [`StoreOptions::write_queue_bytes`]: crate::StoreOptions::write_queue_bytes
-    /// [`RaftStore::backlog`]: crate::RaftStore::backlog
+    /// [`RaftStore::stats`]: crate::RaftStore::stats
     ///
     /// # Errors
     /// As [`write`](Batch::write), but for [`ErrorKind::Failed`], which `on_durable` gets. After an

@@ -1,12 +1,86 @@
 //! The search for damage in an open store.
 
+use std::sync::Arc;
+
 use super::{RaftMachineStorage, RaftStore};
-use crate::error::Result;
-use crate::log::scrub::{ScrubStatus, Scrubber};
-use crate::rocks::db::health::TableDamage;
+use crate::config::DamageReport;
+use crate::error::{Error, Result};
+use crate::log::scrub::Scrubber;
 use crate::rocks::db::health::scrub::ScrubPosition;
 
+/// The failures and the damage that an open store knows of; see [`RaftStore::health`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Health {
+    /// The error that every write gets if the store is poisoned. A failed write or sync poisons it. So does the
+    /// deletion, move or replacement of its directory, which a thread notices within a second.
+    pub failure: Option<Error>,
+
+    /// The first damage that a read or the scrub has found in each column family, and then in each open group.
+    ///
+    /// A damaged family accepts writes, but is not compacted, because RocksDB would then refuse all writes. A damaged
+    /// group accepts writes, but as a leader it cannot send the damaged data. The next open verifies such a group in
+    /// full, and refuses it.
+    ///
+    /// A report lasts until the scrub or an open has read the whole family or group without damage, for example after
+    /// the damaged entry was compacted. After [`RaftStore::with_db`], that of a family lasts until the application opens
+    /// the database again.
+    pub damage: Vec<DamageReport>,
+
+    /// The description of damage that the scrub has confirmed with a second read from the disk. Wait for it before
+    /// you replace a node, because a single read can fail for a passing reason.
+    pub confirmed_damage: Option<String>,
+
+    /// The description of a read of the scrub that has failed twice without proving damage, as that of a bad sector
+    /// does. The scrub then skips the rest of that group or of the SST files. It lasts until a pass has no such failure.
+    pub scrub_failure: Option<String>,
+
+    /// The number of times that the [scrub](crate::StoreOptions::scrub_bytes_per_second) has reached the end of the store.
+    pub scrub_passes: u64,
+}
+
+impl Health {
+    /// Returns whether the store knows of no failure and no damage.
+    pub fn is_ok(&self) -> bool {
+        self.failure.is_none()
+            && self.damage.is_empty()
+            && self.confirmed_damage.is_none()
+            && self.scrub_failure.is_none()
+    }
+}
+
 impl RaftStore {
+    /// Returns the known failures and damage. It reads no file, and visits each open group.
+    pub fn health(&self) -> Health {
+        let scrub = self
+            .inner
+            .scrubber
+            .as_ref()
+            .map(Scrubber::status)
+            .unwrap_or_default();
+        let next = |id| {
+            self.inner
+                .groups
+                .read_next(id, |group| Arc::clone(&group.log))
+        };
+        let logs = std::iter::successors(next(0), |log| next(log.group().checked_add(1)?));
+        let mut damage = self.table_damage();
+        damage.extend(logs.filter_map(|log| {
+            Some(DamageReport {
+                group: Some(log.group()),
+                family: None,
+                cause: log.damage()?,
+            })
+        }));
+        Health {
+            failure: self.inner.db.wal.check_poison().err(),
+            damage,
+            confirmed_damage: scrub.damage,
+            scrub_failure: scrub.failure,
+            scrub_passes: scrub.passes,
+        }
+    }
+
     /// Reads about `bytes_max` bytes of the tables of all column families from a position on, and
     /// returns the next one, or `None` at the end. RocksDB compares each block with its checksum. The
     /// [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at intervals.
@@ -21,27 +95,24 @@ impl RaftStore {
         self.inner.db.health.scrub(from, bytes_max)
     }
 
-    /// Returns the column families in which a read or the [scrub](Self::scrub) has found a damaged
-    /// table. The store does not compact them, because RocksDB would then refuse all writes: they
-    /// accept writes, but free no space.
-    ///
-    /// This lasts until the scrub or an open has read the whole family without damage; after
-    /// [`with_db`](Self::with_db), until the caller opens the database again.
-    pub fn damage(&self) -> Vec<TableDamage> {
-        self.inner.db.health.damage()
-    }
-
-    /// Returns the results of the [background scrub](crate::StoreOptions::scrub_bytes_per_second), `None` if the
-    /// store has none.
-    pub fn scrub_status(&self) -> Option<ScrubStatus> {
-        self.inner.scrubber.as_ref().map(Scrubber::status)
+    /// Returns the column families of [`Health::damage`], without a visit to each group.
+    #[doc(hidden)]
+    pub fn table_damage(&self) -> Vec<DamageReport> {
+        let tables = self.inner.db.health.damage().into_iter();
+        tables
+            .map(|table| DamageReport {
+                group: None,
+                family: Some(table.family),
+                cause: table.cause,
+            })
+            .collect()
     }
 
     /// Reports damage that the store may not have seen, such as that of a read through RocksDB's own handle.
-    /// The background scrub then confirms it. Unlike a request, a report does not restart a pass without pauses.
+    /// Starts a scrub at full speed unless one is running, which `request_scrub` would restart.
     #[doc(hidden)]
     pub fn suspect_damage(&self) {
-        self.inner.db.health.found_damage(None, None);
+        self.inner.db.health.found_damage(None, None, None);
     }
 
     /// Makes the background scrub read the whole store now, without pauses. Returns false if the store has none.
@@ -52,12 +123,8 @@ impl RaftStore {
 }
 
 impl RaftMachineStorage {
-    /// Returns the description of the first damaged entry or snapshot that a read or the background scrub has found
-    /// in this group. The group accepts writes, but as a leader it cannot send this data to a follower.
-    ///
-    /// The damage is recorded on the disk, so the next open [verifies](crate::VerifyOnOpen) the whole group and
-    /// refuses it. That ends once the scrub or an open has read the whole group without damage, for example after
-    /// a compaction has deleted the entry.
+    /// Returns the cause of this group's report in [`Health::damage`].
+    #[doc(hidden)]
     pub fn damage(&self) -> Option<String> {
         self.group.log.damage()
     }

@@ -27,7 +27,7 @@ impl raft::Storage for RaftMachineStorage {
     }
 
     /// raft-rs panics at an error that it does not know. With
-    /// [`StoreOptions::on_damage`](crate::StoreOptions::on_damage), a damaged entry is therefore reported first,
+    /// [`DamagePolicy::Continue`](crate::DamagePolicy::Continue), a damaged entry is therefore reported first,
     /// and is "temporarily unavailable" if raft-rs allows that, as it does for a follower's entries.
     ///
     /// # Panics
@@ -51,7 +51,9 @@ impl raft::Storage for RaftMachineStorage {
             Ok(Some(entries)) => Ok(entries),
             Ok(None) => Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)),
             Err(e)
-                if e.is_damage() && can_async && self.store.inner.options.on_damage.is_some() =>
+                if e.is_damage()
+                    && can_async
+                    && self.store.inner.options.continues_after_damage() =>
             {
                 Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
             }

@@ -54,7 +54,7 @@ pub fn is_intact(store: &RaftStore) -> Result<bool> {
 
 /// Returns the segments that a store with statistics has sealed, moved and dropped.
 pub fn counts(store: &RaftStore) -> [u64; 3] {
-    let counters = store.counters().unwrap();
+    let counters = store.stats();
     [
         counters.segments_sealed,
         counters.segments_moved,

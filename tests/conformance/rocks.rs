@@ -190,7 +190,7 @@ impl AsyncStoreUnderTest for Rocks {
     }
 
     fn syncs(&self) -> Option<u64> {
-        Some(self.storage().store().commit_stats().syncs)
+        Some(self.storage().store().stats().syncs)
     }
 
     /// Blocks the committer in a callback, and all later writes in RocksDB.

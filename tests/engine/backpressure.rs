@@ -27,17 +27,17 @@ fn submitters_block_while_the_queue_is_full() {
             }
         }
     });
-    while store.commit_stats().stalls == 0 {
+    while store.stats().stalls == 0 {
         thread::yield_now();
     }
-    let backlog = store.backlog();
-    assert!(backlog.bytes <= 64 << 10, "{backlog:?}");
-    assert!((2..8).contains(&backlog.writes), "{backlog:?}");
+    let backlog = store.stats();
+    assert!(backlog.queued_bytes <= 64 << 10, "{backlog:?}");
+    assert!((2..8).contains(&backlog.queued_writes), "{backlog:?}");
     assert!(!submitter.is_finished());
     drop(release);
     submitter.join().unwrap();
     store.sync().unwrap();
-    assert_eq!(store.backlog(), raft_rocks::Backlog::default());
+    assert_eq!(queued(store), (0, 0));
     assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
 }
 
@@ -48,9 +48,7 @@ fn small_queue() -> StoreOptions {
 }
 
 fn until_stalls(store: &RaftStore, stalls: u64) {
-    until_blocking("a stall", || {
-        (store.commit_stats().stalls == stalls).then_some(())
-    });
+    until_blocking("a stall", || (store.stats().stalls == stalls).then_some(()));
 }
 
 /// Runs `write` until it waits in a full queue, then `meanwhile`. The log ends at 3, after a snapshot at 1.
@@ -66,10 +64,10 @@ fn write_in_full_queue(
         let release = hold_up(storage);
         let large = storage.batch().put("data", "large", vec![7; 100 << 10]);
         large.submit(drop).unwrap();
-        let full = store.backlog();
+        let full = queued(store);
         let writer = scope.spawn(|| write(storage));
         until_stalls(store, 1);
-        assert_eq!(store.backlog(), full);
+        assert_eq!(queued(store), full);
         let other = scope.spawn(meanwhile);
         until_blocking("the other write", || other.is_finished().then_some(()));
         assert!(!writer.is_finished());
@@ -132,7 +130,7 @@ fn write_that_is_refused_after_its_wait_returns_its_room() {
         Err(Error(Reason::AppliedOutOfDate { .. }))
     ));
     storage.sync().unwrap();
-    assert_eq!(storage.store().backlog().bytes, 0);
+    assert_eq!(storage.store().stats().queued_bytes, 0);
 }
 
 #[test]
@@ -147,7 +145,7 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
         || append.submit_unbounded(drop).unwrap(),
     );
     written.and_then(|()| storage.sync()).unwrap();
-    assert_eq!(storage.store().backlog().bytes, 0);
+    assert_eq!(storage.store().stats().queued_bytes, 0);
     drop(storage);
     let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
     assert_eq!((storage.last_index(), storage.term(4)), (Ok(4), Ok(2)));
@@ -173,7 +171,7 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
         writer.join().unwrap()
     });
     assert!(matches!(refused, Err(Error(Reason::GroupDestroyed { .. }))));
-    assert_eq!(store.backlog().bytes, 0);
+    assert_eq!(store.stats().queued_bytes, 0);
     drop(store);
     let store = RaftStore::open(dir.path(), small_queue()).unwrap();
     assert_eq!(store.group(1).unwrap().last_index(), Ok(0));
@@ -187,10 +185,10 @@ fn unbounded_submissions_take_room_from_other_writers() {
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         large().submit_unbounded(drop).unwrap();
-        let (store, full) = (storage.store(), storage.store().backlog());
+        let (store, full) = (storage.store(), queued(storage.store()));
         scope.spawn(|| large().submit(drop).unwrap());
         until_stalls(store, 1);
-        assert_eq!(store.backlog(), full);
+        assert_eq!(queued(store), full);
     });
 }
 
@@ -223,7 +221,7 @@ fn large_write_does_not_wait_for_later_unbounded_submissions() {
         large().submit_unbounded(drop).unwrap();
         drop(release);
         until_blocking("room", || writer.is_finished().then_some(()));
-        assert_eq!(storage.store().backlog().writes, 2);
+        assert_eq!(storage.store().stats().queued_writes, 2);
     });
 }
 
@@ -302,12 +300,12 @@ fn large_write_precedes_later_writers_of_its_group() {
         scope.spawn(|| storage.append(&entries(2..3, 1)).unwrap());
         until_stalls(storage.store(), 2);
     });
-    assert_eq!(storage.store().commit_stats().stalls, 2);
+    assert_eq!(storage.store().stats().stalls, 2);
 }
 
 fn until_queued(store: &RaftStore, writes: usize) {
     until_blocking("the writes in the queue", || {
-        (store.backlog().writes == writes).then_some(())
+        (store.stats().queued_writes == writes).then_some(())
     });
 }
 
@@ -335,4 +333,9 @@ fn write_of_keys_does_not_lock_a_group_that_does_not_exist_yet() {
         scope.spawn(|| storage.append(&entries(1..2, 1)).unwrap());
         until_queued(storage.store(), 2);
     });
+}
+
+fn queued(store: &RaftStore) -> (usize, usize) {
+    let stats = store.stats();
+    (stats.queued_writes, stats.queued_bytes)
 }

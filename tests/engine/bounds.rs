@@ -201,7 +201,7 @@ fn damage_in_deleted_entries_does_not_stop_writes() {
     file.write_all_at(b"damaged!", len / 2).unwrap();
     let group = store.group(0).unwrap();
     compact_keeping(&group, 10);
-    until_blocking("the damage is found", || store.damage().pop());
+    until_blocking("the damage is found", || store.table_damage().pop());
     append_mib(&group, LOG_MIB);
 }
 

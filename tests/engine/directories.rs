@@ -484,7 +484,7 @@ fn open_can_be_repeated_after_its_path_was_unusable() {
 }
 
 fn assert_poisoned(storage: RaftMachineStorage) {
-    until_blocking("the store is poisoned", || storage.store().failure());
+    until_blocking("the store is poisoned", || storage.store().health().failure);
     let error = storage.set_hard_state(&hard_state(9, 1, 5)).unwrap_err();
     assert!(matches!(error, Error(Reason::Poisoned { .. })), "{error}");
     assert!(matches!(
@@ -521,7 +521,7 @@ fn store_is_poisoned_when_its_files_disappear() {
         options.wal_dir = (case == 6).then(|| dir(case).with_extension("wal"));
         let storage = RaftMachineStorage::open(dir(case), options).unwrap();
         fill(&storage);
-        assert!(storage.store().failure().is_none());
+        assert!(storage.store().health().failure.is_none());
         lose(&dir(case));
         stores.push(storage);
     }

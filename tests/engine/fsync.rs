@@ -18,9 +18,9 @@ fn open(dir: &std::path::Path, fsync: FsyncPolicy) -> RaftMachineStorage {
 
 /// Returns the number of syncs and logged bytes during `run`.
 fn cost(storage: &RaftMachineStorage, run: impl FnOnce()) -> (u64, u64) {
-    let before = storage.store().counters().unwrap();
+    let before = storage.store().stats();
     run();
-    let after = storage.store().counters().unwrap();
+    let after = storage.store().stats();
     (
         after.wal_syncs - before.wal_syncs,
         after.wal_bytes - before.wal_bytes,
@@ -155,7 +155,7 @@ fn interval_policy_syncs_in_the_background() {
         );
         std::thread::yield_now();
     }
-    assert!(storage.store().counters().unwrap().wal_syncs >= 1);
+    assert!(storage.store().stats().wal_syncs >= 1);
 }
 
 /// Regression: writes after the start of a sync must not hide what it covers.

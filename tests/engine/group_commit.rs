@@ -48,9 +48,14 @@ fn single_caller_writes_and_syncs_inline() {
     for index in 1..11 {
         storage.append(&[entry(index, 1, "x")]).unwrap();
     }
-    let stats = storage.store().commit_stats();
+    let stats = storage.store().stats();
     assert_eq!(
-        (stats.writes, stats.batches, stats.inline, stats.syncs),
+        (
+            stats.writes,
+            stats.batches,
+            stats.inline_batches,
+            stats.syncs
+        ),
         (10, 10, 10, 10)
     );
 }
@@ -61,8 +66,8 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
     let store = RaftStore::open(dir.path(), counted()).unwrap();
     let (threads, mut next) = (16, 1);
     // One round is enough in practice; the scheduler decides which calls overlap.
-    while store.commit_stats().batches == store.commit_stats().writes
-        || store.commit_stats().syncs == store.commit_stats().writes
+    while store.stats().batches == store.stats().writes
+        || store.stats().syncs == store.stats().writes
     {
         let start = Barrier::new(threads);
         thread::scope(|scope| {
@@ -131,7 +136,7 @@ fn queued_writes_share_a_batch_and_a_sync() {
         }
     };
     submit(1);
-    assert_eq!(store.backlog().writes, 100, "behind the blocked write");
+    assert_eq!(store.stats().queued_writes, 100, "behind the blocked write");
     drop(release);
     let mut index = 1;
     loop {
@@ -141,7 +146,7 @@ fn queued_writes_share_a_batch_and_a_sync() {
             assert_eq!(group, expected, "in the order of submission");
         }
         // One round is enough in practice; the scheduler decides which writes share a batch.
-        let stats = store.commit_stats();
+        let stats = store.stats();
         assert_eq!(stats.writes, 1 + 100 * index);
         if stats.batches < stats.writes && stats.syncs < stats.writes {
             break;
@@ -157,12 +162,12 @@ fn submitted_write_is_synced_before_its_callback() {
     let store = RaftStore::open(dir.path(), counted()).unwrap();
     let storage = store.group(3).unwrap();
     for index in 1..50 {
-        let syncs = store.counters().unwrap().wal_syncs;
+        let syncs = store.stats().wal_syncs;
         let (callback, reports) = report();
         let append = [entry(index, 1, "x")];
         storage.batch().entries(&append).submit(callback).unwrap();
         reports.recv().unwrap().unwrap();
-        assert!(store.counters().unwrap().wal_syncs > syncs, "entry {index}");
+        assert!(store.stats().wal_syncs > syncs, "entry {index}");
         assert_eq!(storage.persisted_index(), index);
     }
 }
@@ -232,7 +237,7 @@ fn write_without_sync_is_acknowledged_in_order() {
     let storage = store.group(0).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     let release = hold_up(&storage);
-    let syncs = store.commit_stats().syncs;
+    let syncs = store.stats().syncs;
     let (sender, reports) = mpsc::channel();
     let callback = |name: &'static str| {
         let sender = sender.clone();
@@ -250,18 +255,14 @@ fn write_without_sync_is_acknowledged_in_order() {
     drop(release);
     let order: Vec<_> = (0..3).map(|_| reports.recv().unwrap().0).collect();
     assert_eq!(order, ["entries", "commit", "nothing"]);
-    assert_eq!(store.commit_stats().syncs - syncs, 1);
+    assert_eq!(store.stats().syncs - syncs, 1);
     storage
         .batch()
         .commit_index(4)
         .submit(callback("alone"))
         .unwrap();
     reports.recv().unwrap().1.unwrap();
-    assert_eq!(
-        store.commit_stats().syncs - syncs,
-        1,
-        "no sync for a commit index"
-    );
+    assert_eq!(store.stats().syncs - syncs, 1, "no sync for a commit index");
 }
 
 #[test]
@@ -379,7 +380,7 @@ fn repeated_vote_waits_for_the_sync_of_the_first() {
         move || storage.set_hard_state(&hard_state(5, 2, 0))
     });
     // Both wait behind the blocked write.
-    while storage.store().backlog().writes < 2 {
+    while storage.store().stats().queued_writes < 2 {
         assert!(!again.is_finished(), "acknowledged from memory");
         thread::yield_now();
     }

@@ -109,7 +109,7 @@ fn appends_batches_and_syncs(recorded: &Recorded) {
     let syncs = histogram(&taken, "raft_rocks_sync_seconds");
     assert_eq!(syncs.len(), 2, "no sync for a commit index");
     assert!(syncs.iter().all(|seconds| (0.0..60.0).contains(seconds)));
-    let stats = storage.store().commit_stats();
+    let stats = storage.store().stats();
     assert_eq!((stats.writes, stats.batches, stats.syncs), (3, 3, 2));
 }
 
@@ -137,27 +137,27 @@ fn queue(recorded: &Recorded) {
             }
         }
     });
-    while storage.store().commit_stats().stalls == 0 {
+    while storage.store().stats().stalls == 0 {
         thread::yield_now();
     }
     let taken = recorded.take();
-    let backlog = storage.store().backlog();
+    let backlog = storage.store().stats();
     assert_eq!(
         gauge(&taken, "raft_rocks_queue_writes"),
-        backlog.writes as f64
+        backlog.queued_writes as f64
     );
     assert_eq!(
         gauge(&taken, "raft_rocks_queue_bytes"),
-        backlog.bytes as f64
+        backlog.queued_bytes as f64
     );
-    assert!(backlog.writes > 1, "{backlog:?}");
+    assert!(backlog.queued_writes > 1, "{backlog:?}");
     let stalls = counter(&taken, "raft_rocks_queue_stalls_total");
     drop(release);
     submitter.join().unwrap();
     storage.sync().unwrap();
     let taken = recorded.take();
     let later = counter(&taken, "raft_rocks_queue_stalls_total");
-    assert_eq!(stalls + later, storage.store().commit_stats().stalls);
+    assert_eq!(stalls + later, storage.store().stats().stalls);
     assert_eq!(gauge(&taken, "raft_rocks_queue_writes"), 0.0);
     assert_eq!(gauge(&taken, "raft_rocks_queue_bytes"), 0.0);
 }

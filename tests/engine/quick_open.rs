@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use raft::{GetEntriesContext, Storage, StorageError};
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{
-    DamageReport, Error, RaftMachineStorage, RaftStore, ScrubStatus, StoreOptions, keys,
+    DamagePolicy, DamageReport, Error, Health, RaftMachineStorage, RaftStore, StoreOptions, keys,
 };
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
@@ -23,6 +23,7 @@ const END: u64 = 1001;
 fn watched(options: StoreOptions) -> (StoreOptions, Receiver<DamageReport>) {
     let (sender, reports) = mpsc::channel();
     let options = options.with_on_damage(move |report| drop(sender.send(report.clone())));
+    let options = options.with_damage_policy(DamagePolicy::Continue);
     (options.with_scrub_bytes_per_second(Some(0)), reports)
 }
 
@@ -59,11 +60,11 @@ fn flip_bit(path: &Path, offset: impl Fn(usize) -> usize) {
 }
 
 /// Waits for the end of a pass that begins after the call.
-fn scrub(store: &RaftStore) -> ScrubStatus {
-    let mut status = store.scrub_status().unwrap();
+fn scrub(store: &RaftStore) -> Health {
+    let mut status = store.health();
     for _ in 0..2 {
         assert!(store.request_scrub());
-        let later = || store.scrub_status().filter(|s| s.passes > status.passes);
+        let later = || Some(store.health()).filter(|s| s.scrub_passes > status.scrub_passes);
         status = until_blocking("a pass of the scrub", later);
     }
     status
@@ -118,7 +119,7 @@ fn damage_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
     );
     let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
     assert_eq!(read(true), Err(later));
-    let confirmed = || store.scrub_status().unwrap().damage;
+    let confirmed = || store.health().confirmed_damage;
     until_blocking("the scrub confirms the damage", confirmed);
     assert!(reports.try_recv().is_err());
     drop((group, store));
@@ -146,7 +147,7 @@ fn damage_is_an_error_without_a_callback() {
         read,
         Err(raft::Error::Store(StorageError::Other(_)))
     ));
-    assert_eq!(storage.store().scrub_status(), None);
+    assert!(!storage.store().request_scrub());
 }
 
 #[test]
@@ -167,10 +168,10 @@ fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
     found.sort_unstable();
     assert_eq!(found, [Some(0), Some(2)]);
     for group in [&groups[0], &groups[2]] {
-        assert!(scrub(&store).damage.is_some());
+        assert!(scrub(&store).confirmed_damage.is_some());
         common::compact_keeping(group, 10);
     }
-    assert_eq!(scrub(&store).damage, None);
+    assert_eq!(scrub(&store).confirmed_damage, None);
     assert!(groups.iter().all(|group| group.damage().is_none()));
     drop(groups);
     store.close().unwrap();
@@ -195,7 +196,12 @@ fn damaged_table_makes_the_next_open_full() {
             .is_err()
     );
     assert_eq!(reports.try_recv().unwrap().group, None);
-    assert!(scrub(storage.store()).damage.unwrap().contains("checksum"));
+    assert!(
+        scrub(storage.store())
+            .confirmed_damage
+            .unwrap()
+            .contains("checksum")
+    );
     // Dropping the cached pages opened and closed the file, which released RocksDB's lock.
     if Path::new("/proc/locks").exists() {
         let inode = dir.path().join("db/LOCK").metadata().unwrap().ino();
@@ -226,7 +232,7 @@ fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub(
         let (options, reports) = watched(unsynced());
         if index != APPLIED {
             let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
-            assert!(scrub(storage.store()).damage.is_some());
+            assert!(scrub(storage.store()).confirmed_damage.is_some());
             assert_eq!(reports.try_recv().unwrap().group, Some(0));
         }
         let kind = refusal(dir.path(), 0, options);
@@ -273,7 +279,7 @@ fn pass_ends_while_appends_are_faster_than_the_scrub() {
     storage.close().unwrap();
     let options = unsynced().with_scrub_bytes_per_second(Some(4 << 20));
     let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
-    while storage.store().scrub_status().unwrap().passes == 0 {
+    while storage.store().health().scrub_passes == 0 {
         assert!(storage.log_range().end < 100_000, "the pass does not end");
         common::append_mib(&storage, 1);
         common::compact_keeping(&storage, 64);
@@ -288,7 +294,7 @@ fn scrub_skips_cached_entries() {
     let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
     let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
     storage.append(&log.collect::<Vec<_>>()).unwrap();
-    let passes = || storage.store().scrub_status().unwrap().passes;
+    let passes = || storage.store().health().scrub_passes;
     let before = passes();
     until_blocking("a whole pass", || (passes() >= before + 2).then_some(()));
 }
@@ -302,7 +308,7 @@ fn scrub_finds_damage_before_cached_entries() {
     storage
         .append(&entries(END..END + 10, term_of(END)))
         .unwrap();
-    assert!(scrub(storage.store()).damage.is_some());
+    assert!(scrub(storage.store()).confirmed_damage.is_some());
 }
 
 #[test]
@@ -318,7 +324,7 @@ fn scrub_continues_after_a_restart() {
     let eager = options.clone().with_scrub_bytes_per_second(Some(1 << 30));
     let reopened = RaftStore::open(dir.path(), eager).unwrap();
     (1..2_000).for_each(|id| drop(reopened.group(id).unwrap()));
-    assert_eq!(reopened.scrub_status().unwrap().passes, 0);
+    assert_eq!(reopened.health().scrub_passes, 0);
     std::fs::remove_file(&position).unwrap();
     drop(reopened);
 
@@ -327,8 +333,8 @@ fn scrub_continues_after_a_restart() {
     let store = Arc::clone(&slot);
     let options = options.with_scrub_bytes_per_second(Some(4 << 20));
     let options = options.with_on_damage(move |_| {
-        let status = store.lock().unwrap().take().and_then(|s| s.scrub_status());
-        sender.send(status.unwrap().passes).unwrap();
+        let status = store.lock().unwrap().take().map(|s| s.health());
+        sender.send(status.unwrap().scrub_passes).unwrap();
     });
     let mut opening = slot.lock().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
@@ -345,7 +351,7 @@ fn scrub_reports_nothing_while_groups_change() {
     let options = options.with_scrub_bytes_per_second(Some(u64::MAX));
     let store = RaftStore::open(dir.path(), options.with_snapshot_inline_bytes_max(0)).unwrap();
     let mut term = 0;
-    while term < 200 || store.scrub_status().unwrap().passes < 200 {
+    while term < 200 || store.health().scrub_passes < 200 {
         term += 1;
         let group = store.group(term % 2).unwrap();
         let end = group.log_range().end;
@@ -404,4 +410,32 @@ fn leader_with_a_damaged_entry_survives_a_lagging_follower_and_hands_over() {
             count(&c.nodes[&3].storage) == 56
         });
     }
+}
+
+/// The callback used to make the open quick, and to start the scrub.
+#[test]
+fn damage_callback_does_not_weaken_the_open() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 1..2);
+    lose_entry(dir.path(), 1, 7);
+    let store = RaftStore::open(&dir, StoreOptions::default().with_on_damage(|_| {})).unwrap();
+    assert!(!store.request_scrub());
+    assert!(store.group(1).unwrap_err().is_damage());
+}
+
+#[test]
+fn health_names_the_damaged_groups_without_a_callback() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 0..3);
+    [0, 2]
+        .into_iter()
+        .for_each(|group| lose_entry(dir.path(), group, 7));
+    let options = StoreOptions::default().with_damage_policy(DamagePolicy::Continue);
+    let store = RaftStore::open(&dir, options).unwrap();
+    assert!(store.health().is_ok());
+    let _groups = [0, 1, 2, u64::MAX].map(|id| store.group(id).unwrap());
+    let health = scrub(&store);
+    let groups: Vec<_> = health.damage.iter().map(|report| report.group).collect();
+    assert_eq!(groups, [Some(0), Some(2)]);
+    assert!(!health.is_ok() && health.failure.is_none());
 }

@@ -121,8 +121,8 @@ fn fill_memtables(storage: &RaftMachineStorage, count: usize) {
 }
 
 fn damaged(storage: &RaftMachineStorage) -> Vec<String> {
-    let damage = storage.store().damage().into_iter();
-    damage.map(|damage| damage.family).collect()
+    let damage = storage.store().health().damage.into_iter();
+    damage.filter_map(|damage| damage.family).collect()
 }
 
 fn tables(storage: &RaftMachineStorage, family: &str) -> usize {

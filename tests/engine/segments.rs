@@ -271,10 +271,12 @@ fn running_store_replaces_a_damaged_table_of_the_states() {
             drop(store);
         }
         let store = RaftStore::open(&dir, options()).unwrap();
-        assert_eq!(store.damage().is_empty(), is_closed);
+        assert_eq!(store.table_damage().is_empty(), is_closed);
         store.close().unwrap();
         let store = RaftStore::open(&dir, options()).unwrap();
-        assert!(churn::is_intact(&store).unwrap() && store.damage().is_empty() && !table.exists());
+        assert!(
+            churn::is_intact(&store).unwrap() && store.table_damage().is_empty() && !table.exists()
+        );
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
     }
 }
@@ -305,7 +307,7 @@ fn damaged_segment_refuses_only_its_groups_and_ends_with_them() {
     (1..100).for_each(|id| assert_eq!(store.group(id).unwrap().log_range(), 1..9));
     store.destroy_group(100).unwrap();
     until_blocking("the damage ends", || {
-        (!table.exists() && store.damage().is_empty()).then_some(())
+        (!table.exists() && store.table_damage().is_empty()).then_some(())
     });
 }
 
@@ -357,7 +359,7 @@ fn damaged_live_entry_keeps_only_its_own_segment() {
     flip(&tables[1], 1 << 20);
     store.destroy_group(3).unwrap();
     until_blocking("the other moves", || {
-        (!tables[1].exists() && !store.damage().is_empty()).then_some(())
+        (!tables[1].exists() && !store.table_damage().is_empty()).then_some(())
     });
     assert!(tables[0].exists());
     assert_eq!(

@@ -66,11 +66,11 @@ fn start_waits_for_the_submitted_writes_of_its_group_only() {
     let release = hold_up(&storage);
     let submitted = entries(1..4, 1);
     storage.batch().entries(&submitted).submit(drop).unwrap();
-    let writes = store.commit_stats().writes;
+    let writes = store.stats().writes;
     std::thread::scope(|scope| {
         let start = scope.spawn(|| start_node(2, &storage).map(|_| storage.persisted_index()));
         until_blocking("the start waits or has ended", || {
-            (start.is_finished() || store.commit_stats().writes > writes).then_some(())
+            (start.is_finished() || store.stats().writes > writes).then_some(())
         });
         start_node(2, &other).unwrap();
         drop(release);
@@ -83,11 +83,11 @@ fn start_syncs_unsynced_writes_once() {
     let dir = scratch().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
-    let syncs = storage.store().commit_stats().syncs;
+    let syncs = storage.store().stats().syncs;
     for _ in 0..2 {
         start_node(2, &storage).unwrap();
         assert_eq!(storage.persisted_index(), 3);
-        assert_eq!(storage.store().commit_stats().syncs, syncs + 1);
+        assert_eq!(storage.store().stats().syncs, syncs + 1);
     }
 }
 

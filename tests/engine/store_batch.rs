@@ -36,7 +36,7 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     }
     assert_eq!((merged.len(), store.groups().unwrap()), (16, vec![]));
     merged.write().unwrap();
-    let stats = store.commit_stats();
+    let stats = store.stats();
     assert_eq!((stats.writes, stats.batches, stats.syncs), (1, 1, 1));
     store.close().unwrap();
 
@@ -64,7 +64,7 @@ fn batch_is_synced_if_any_part_needs_it() {
             push_next(&mut batch, &b);
         }
         batch.write().unwrap();
-        assert_eq!(store.commit_stats().syncs, syncs);
+        assert_eq!(store.stats().syncs, syncs);
     }
 }
 

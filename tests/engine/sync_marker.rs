@@ -477,7 +477,7 @@ fn strict_policy_syncs_the_marker_with_each_write() {
     options.sync_marker = SyncMarkerPolicy::Strict;
     let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
     let syncs = || {
-        let counted = storage.store().counters().unwrap();
+        let counted = storage.store().stats();
         (counted.wal_syncs, counted.sync_marker_syncs)
     };
     for index in 1..20 {

@@ -40,16 +40,16 @@ impl ScrubMonitor {
         let storage = Arc::downgrade(&self.storage);
         let mut passes = 0;
         let mut update = move || {
-            let status = storage.upgrade()?.store().scrub_status()?;
-            gauge!(DAMAGED).set(u8::from(status.damage.is_some()));
+            let status = storage.upgrade()?.store().health();
+            gauge!(DAMAGED).set(u8::from(status.confirmed_damage.is_some()));
             // A pass that has skipped unreadable data is not complete.
-            let complete = if status.failure.is_some() {
+            let complete = if status.scrub_failure.is_some() {
                 0
             } else {
-                status.passes - passes
+                status.scrub_passes - passes
             };
             counter!(PASSES).increment(complete);
-            passes = status.passes;
+            passes = status.scrub_passes;
             Some(())
         };
         update();
@@ -76,8 +76,7 @@ impl StoreObserver {
     /// Returns whether a read has found damage, also before it is confirmed.
     pub fn has_damage(&self) -> bool {
         self.0.upgrade().is_some_and(|storage| {
-            let status = storage.store().scrub_status();
-            storage.is_damaged() || status.is_some_and(|status| status.damage.is_some())
+            storage.is_damaged() || storage.store().health().confirmed_damage.is_some()
         })
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks::{DamageCallback, SnapshotPayload, StoreOptions};
+use raft_rocks::{DamagePolicy, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
 use crate::consensus::peer::PeerOptions;
@@ -211,7 +211,6 @@ pub fn store_options(mut options: StoreOptions) -> StoreOptions {
         options.column_families.push(family);
     }
     options.snapshot_payload = SnapshotPayload::Reference;
-    // The store logs the damage, and the node asks for it.
-    options.on_damage.get_or_insert(DamageCallback::new(|_| {}));
+    options.damage_policy = DamagePolicy::Continue;
     options
 }

@@ -99,8 +99,7 @@ pub(crate) struct Limits {
 
 /// The writes that wait in the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Backlog {
+pub(crate) struct Backlog {
     /// Writes accepted and not yet acknowledged.
     pub writes: usize,
     /// The bytes they hold.
@@ -109,8 +108,7 @@ pub struct Backlog {
 
 /// Counters of the group commit since the store was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct CommitStats {
+pub(crate) struct CommitStats {
     /// Accepted writes. `writes / batches` is the mean size of a batch.
     pub writes: u64,
     /// Batches written to the WAL, of one or more writes each.

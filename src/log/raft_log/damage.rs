@@ -36,7 +36,7 @@ impl RaftLog {
         drop(damage);
         self.db
             .health
-            .found_damage(Some(self.group), is_new.then_some(error));
+            .found_damage(Some(self.group), None, is_new.then_some(error));
     }
 }
 

@@ -16,10 +16,9 @@ use crate::config::{
 };
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 
-/// A column family with a damaged table; see [`RaftStore::damage`](crate::RaftStore::damage).
+/// A column family with a damaged table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TableDamage {
+pub(crate) struct TableDamage {
     /// The column family.
     pub family: String,
     /// RocksDB's description of the first damage that was found in it.
@@ -96,17 +95,30 @@ impl Health {
         }
         let error = self.families.failed(RocksOp::Read)(error);
         if error.is_damage() {
-            self.found_damage(None, self.suspend(family, cause).then_some(&error));
+            self.found_damage(
+                None,
+                Some(family),
+                self.suspend(family, cause).then_some(&error),
+            );
         }
         error
     }
 
     /// Counts a read that has failed for damage in a group or in a table, and reports the damage if it is new.
-    pub(crate) fn found_damage(&self, group: Option<u64>, new: Option<&Error>) {
+    pub(crate) fn found_damage(
+        &self,
+        group: Option<u64>,
+        family: Option<&str>,
+        new: Option<&Error>,
+    ) {
         self.findings.fetch_add(1, Ordering::Relaxed);
         if let Some((callback, error)) = self.on_damage.as_ref().zip(new) {
-            let cause = error.to_string();
-            callback.call(&DamageReport { group, cause });
+            let (family, cause) = (family.map(str::to_owned), error.to_string());
+            callback.call(&DamageReport {
+                group,
+                family,
+                cause,
+            });
         }
     }
 

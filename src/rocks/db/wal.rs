@@ -32,9 +32,8 @@ use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
 const JOIN_CAPACITY_MAX: usize = 2 << 20;
 
 /// Counters since the store was opened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Counters {
+#[derive(Default)]
+pub(crate) struct Counters {
     /// Syncs of write-ahead logs.
     pub wal_syncs: u64,
     /// Bytes written to write-ahead logs.
@@ -218,17 +217,22 @@ impl Wal {
         self.own.as_ref().map(|own| &*own.dir)
     }
 
-    /// Returns the counters if the options enable them.
-    pub(crate) fn counters(&self) -> Option<Counters> {
-        let own = self.own.as_ref()?;
-        own.statistics.as_ref().map(|options| Counters {
-            wal_syncs: options.get_ticker_count(Ticker::WalFileSynced),
-            wal_bytes: options.get_ticker_count(Ticker::WalFileBytes),
-            sync_marker_syncs: own.marker.syncs(),
+    pub(crate) fn counters(&self) -> Counters {
+        let mut counters = Counters {
             segments_sealed: self.switches(),
             segments_moved: self.compactions.moves.load(Ordering::Relaxed),
             segments_dropped: self.compactions.drops.load(Ordering::Relaxed),
-        })
+            ..Counters::default()
+        };
+        if let Some(own) = &self.own
+            && let Some(options) = &own.statistics
+        {
+            counters.wal_syncs = options.get_ticker_count(Ticker::WalFileSynced);
+            counters.wal_bytes = options.get_ticker_count(Ticker::WalFileBytes);
+            // This waits for a sync of the marker, so it is not done by default.
+            counters.sync_marker_syncs = own.marker.syncs();
+        }
+        counters
     }
 
     /// Returns the last record of the sync marker.

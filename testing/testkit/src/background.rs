@@ -16,5 +16,8 @@ pub fn settle(store: &RaftStore) {
         .raw_database()
         .wait_for_compact(&WaitForCompactOptions::default());
     // RocksDB starts no further work after a failed write.
-    assert!(waited.is_ok() || store.failure().is_some(), "{waited:?}");
+    assert!(
+        waited.is_ok() || store.health().failure.is_some(),
+        "{waited:?}"
+    );
 }

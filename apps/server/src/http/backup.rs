@@ -47,7 +47,7 @@ impl Backups {
 
     /// Returns the error that has poisoned the store.
     pub fn store_failure(&self) -> Option<raft_rocks::Error> {
-        self.storage.lock().as_ref()?.store().failure()
+        self.storage.lock().as_ref()?.store().health().failure
     }
 
     /// Releases the store, after a backup in progress.

@@ -290,7 +290,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn is_damaged(&self) -> bool {
-        self.damage().is_some() || !self.store().damage().is_empty()
+        self.damage().is_some() || !self.store().table_damage().is_empty()
     }
 
     fn report_damage(&self) {

@@ -331,13 +331,13 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
             store.group(group)?;
         }
         let mut position = Some(ScrubPosition::default());
-        while let Some(from) = position.filter(|_| store.damage().is_empty()) {
+        while let Some(from) = position.filter(|_| store.table_damage().is_empty()) {
             if is_cancelled() {
                 return Err(RecoveryError::Closed);
             }
             position = store.scrub(&from, CHECKED_BYTES)?;
         }
-        Ok(store.damage().pop().map(|damage| damage.cause))
+        Ok(store.table_damage().pop().map(|damage| damage.cause))
     })
     .await
 }

@@ -142,7 +142,7 @@ impl Site {
         let Some(store) = self.open_store() else {
             return Ok(self.finding.lock().clone());
         };
-        if let Some(cause) = store.scrub_status().and_then(|status| status.damage) {
+        if let Some(cause) = store.health().confirmed_damage {
             self.note(Damage::Latent, cause);
         }
         for (group, cause) in self.replicas.stop_causes() {
@@ -176,9 +176,7 @@ impl Site {
         let is_suspect = |(group, cause): &(u64, Option<Arc<Error>>)| {
             cause.as_deref().is_some_and(Error::is_damage) || is_damaged(&store, *group)
         };
-        store
-            .scrub_status()
-            .is_some_and(|status| status.damage.is_some())
+        store.health().confirmed_damage.is_some()
             || self.replicas.stop_causes().iter().any(is_suspect)
             || self.finding.lock().is_some()
     }

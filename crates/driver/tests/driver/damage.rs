@@ -194,7 +194,7 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
     let node = builder.unwrap().bootstrap(1).unwrap();
     retried("a proposal", || node.propose("before the snapshot")).await;
     store_damaged_value(&storage);
-    assert_eq!(store.scrub_status(), Some(Default::default()));
+    assert!(store.health().is_ok() && store.health().scrub_passes == 0);
 
     node.snapshot_now();
     status_when(&node, "a failed snapshot", |status| {
@@ -202,10 +202,10 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
     })
     .await;
     until("confirmed damage", || async {
-        store.scrub_status()?.damage
+        store.health().confirmed_damage
     })
     .await;
-    assert_eq!(store.damage()[0].family, FAMILY);
+    assert_eq!(store.table_damage()[0].family.as_deref(), Some(FAMILY));
     retried("a proposal", || node.propose("after the snapshot")).await;
 }
 

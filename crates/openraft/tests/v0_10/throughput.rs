@@ -87,10 +87,7 @@ impl Measured {
     }
 
     fn syncs(&self) -> u64 {
-        self.stores
-            .iter()
-            .map(|store| store.commit_stats().syncs)
-            .sum()
+        self.stores.iter().map(|store| store.stats().syncs).sum()
     }
 
     /// Returns the writes per second, and the syncs per write and node.

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use raft_rocks::FsyncPolicy::{Always, Interval, Never};
 use raft_rocks::SnapshotPayload::{Inline, Reference};
-use raft_rocks::{DamageCallback, MemoryBudget, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
+use raft_rocks::{
+    DamageCallback, DamagePolicy, MemoryBudget, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
+};
 
 use super::database::{ACCEPTED, DOUBTFUL, FAMILY, UNSAFE};
 
@@ -55,13 +57,14 @@ options! { |dir|
     recycle_wal: [true, false],
     reserve_bytes: [0, 64 << 10],
     statistics: [false, true],
-    on_damage: [None, Some(DamageCallback::new(|_| {}))],
+    damage_policy: [DamagePolicy::Stop, DamagePolicy::Continue],
     scrub_bytes_per_second: [None, None, Some(32 << 20)],
     // The recovery options matter only after damage, and the last name must have no effect.
     accepted_db_options: [
         names(&[]),
         names(&["wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
     ],
+    on_damage: [None, Some(DamageCallback::new(|_| {}))],
     // Private fields.
     ; excused: compacts_tables
 }

@@ -57,7 +57,7 @@ async fn several_writes_share_one_sync() {
     hosts.propose(1, 0, "first").await;
     hosts.stall_disk(1).await;
     let store = hosts.hosts[&1].1.clone();
-    let (storage, before) = (store.group(0).unwrap(), store.commit_stats());
+    let (storage, before) = (store.group(0).unwrap(), store.stats());
     let mut proposals = JoinSet::new();
     for _ in 0..WRITES {
         let (node, end) = (hosts.node(1, 0), storage.log_range().end);
@@ -69,7 +69,7 @@ async fn several_writes_share_one_sync() {
     }
     // Counts on the thread that syncs, before any later write can add a sync.
     let (sender, after) = tokio::sync::oneshot::channel();
-    let count = move |_| sender.send(store.commit_stats()).unwrap_or_default();
+    let count = move |_| sender.send(store.stats()).unwrap_or_default();
     storage.batch().must_sync(true).submit(count).unwrap();
 
     hosts.disk.open();
@@ -98,10 +98,10 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     // A bounded write of this size would wait for any late write of the host.
     let large = storage.batch().put(FAMILY, "large", vec![7; bytes]);
     large.submit_unbounded(drop).unwrap();
-    assert!(store.backlog().bytes > bytes);
+    assert!(store.stats().queued_bytes > bytes);
     let restore = std::thread::spawn(move || storage.batch().put(FAMILY, "key", "value").write());
     until("a stall", || async {
-        (store.commit_stats().stalls > 0).then_some(())
+        (store.stats().stalls > 0).then_some(())
     })
     .await;
 
