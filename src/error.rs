@@ -103,9 +103,9 @@ impl Error {
             Reason::SyncMarker { .. } | Reason::Rocks { .. } | Reason::Poisoned { .. } => {
                 ErrorKind::Failed
             }
-            Reason::UnsupportedFormat { .. } | Reason::UnsupportedRocksDb { .. } => {
-                ErrorKind::Unsupported
-            }
+            Reason::UnsupportedFormat { .. }
+            | Reason::OutdatedFormat { .. }
+            | Reason::UnsupportedRocksDb { .. } => ErrorKind::Unsupported,
             Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. } => {
                 ErrorKind::Corruption
             }
@@ -385,6 +385,15 @@ pub enum Reason {
         found: u32,
         /// The newest format this version reads.
         supported: u32,
+    },
+
+    /// The store has a format from before the first release. The open changed no data.
+    #[error(
+        "outdated store format {found}, which no release reads; upgrade the store by opening it once with commit a7b9baf of raft-rocks"
+    )]
+    OutdatedFormat {
+        /// The format on disk.
+        found: u32,
     },
 
     /// A newer version of RocksDB has written to the database, and the checks of this version fail.

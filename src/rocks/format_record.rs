@@ -3,6 +3,9 @@
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::record::{self, StoreFormat};
 
+/// The oldest format that an open upgrades.
+const VERSION_MIN: u32 = 5;
+
 /// Returns the id of a new store or group.
 pub(crate) fn random_id() -> Result<[u8; 16]> {
     let mut id = [0; 16];
@@ -24,12 +27,16 @@ pub(super) fn generate() -> Result<StoreFormat> {
 /// Decodes the record.
 ///
 /// # Errors
-/// [`Reason::UnsupportedFormat`]; [`Reason::Corruption`]: the record is damaged.
+/// [`Reason::UnsupportedFormat`], [`Reason::OutdatedFormat`]; [`Reason::Corruption`]: the record is damaged.
 pub(super) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
         .map_err(|damage| damage.at(CorruptionKind::FormatRecord, "/format"))?;
     let supported = record::STORE_VERSION;
-    if !(1..=supported).contains(&format.version) {
+    if format.version < VERSION_MIN {
+        let found = format.version;
+        return Err(Error(Reason::OutdatedFormat { found }));
+    }
+    if format.version > supported {
         return Err(Error(Reason::UnsupportedFormat {
             found: format.version,
             supported,

@@ -205,3 +205,16 @@ pub fn bytes_read() -> u64 {
     let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
     counts.split_whitespace().nth(1).unwrap().parse().unwrap()
 }
+
+/// Gives a store of an older format the version 5 and changes no other record, as an open of that version did on a
+/// nearly full disk.
+pub fn raise_to_format_5(store: &Path) {
+    use raft_rocks::{keys, record};
+    let (options, path) = (rocksdb::Options::default(), database_dir(store));
+    let db = DB::open_cf(&options, &path, DB::list_cf(&options, &path).unwrap()).unwrap();
+    let mut format = record::decode_format(&db.get(keys::FORMAT).unwrap().unwrap()).unwrap();
+    format.version = 5;
+    db.put(keys::FORMAT, record::encode_format(&format))
+        .unwrap();
+    db.flush().unwrap();
+}

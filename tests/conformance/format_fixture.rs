@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::common::{copy_store, database_dir, entries, hard_state, snapshot, unsynced};
+use crate::common::{
+    copy_store, database_dir, entries, hard_state, raise_to_format_5, snapshot, unsynced,
+};
 use raft::Storage;
 use raft::eraftpb::{ConfState, Entry, EntryType};
 use raft_rocks::record::{AppliedConfState, SnapshotRecord};
@@ -202,9 +204,13 @@ fn store_of_every_version_opens_with_its_contents() {
     if let Some(dir) = std::env::var_os("RAFT_ROCKS_WRITE_FIXTURE") {
         return write(Path::new(&dir), LATEST);
     }
-    for version in 1..=LATEST {
+    for version in 2..=LATEST {
         let dir = tempfile::tempdir().unwrap();
         copy_store(&of_version(version), dir.path());
+        // A store of format 5 can still have the records of its first format.
+        if version < 5 {
+            raise_to_format_5(dir.path());
+        }
         check(dir.path(), version);
         check(dir.path(), version);
         // An older version would miss commits.
@@ -223,7 +229,8 @@ fn store_of_every_version_opens_with_its_contents() {
 fn nearly_full_disk_postpones_the_move_of_the_states() {
     let dir = tempfile::tempdir().unwrap();
     copy_store(&of_version(4), dir.path());
-    // No disk has room for four of these.
+    raise_to_format_5(dir.path());
+    // No disk has space for four of these.
     let store = RaftStore::open(&dir, unsynced().with_memtable_bytes(1 << 50)).unwrap();
     store.group(9).unwrap().append(&entries(1..3, 1)).unwrap();
     let last_index = keys::meta(9, keys::Meta::LastIndex);
@@ -238,6 +245,7 @@ fn nearly_full_disk_postpones_the_move_of_the_states() {
 fn read_only_database_of_an_older_version_is_read() {
     let dir = tempfile::tempdir().unwrap();
     copy_store(&of_version(3), dir.path());
+    raise_to_format_5(dir.path());
     let db = open_for_reading(dir.path()).into();
     // The fixture has no OPTIONS file.
     let options = StoreOptions::default().with_accepted_db_options(["OPTIONS"]);
@@ -245,12 +253,12 @@ fn read_only_database_of_an_older_version_is_read() {
     assert_eq!(store.group(0).unwrap().log_range(), 4..9);
 }
 
-/// The fixture is that of format 2, opened and closed once by RocksDB 10.9.1.
+/// The fixture has format 6, and was written with RocksDB 10.4.2.
 #[test]
 fn store_opened_by_older_rocksdb_opens_with_its_contents() {
     let dir = tempfile::tempdir().unwrap();
-    copy_store(&fixture("rocksdb-10.9"), dir.path());
-    check(dir.path(), 2);
+    copy_store(&fixture("rocksdb-10.4"), dir.path());
+    check(dir.path(), 6);
 }
 
 #[test]
@@ -264,4 +272,24 @@ fn operations_write_the_records_of_the_fixture() {
     let (new, old) = (records(new.path()), records(old.path()));
     assert!(old.len() >= 18, "{:?}", old.keys());
     assert_eq!(new, old);
+}
+
+#[test]
+fn store_before_format_5_is_refused_unchanged() {
+    for version in 1..5 {
+        let dir = tempfile::tempdir().unwrap();
+        copy_store(&of_version(version), dir.path());
+        let files = || -> BTreeMap<_, _> {
+            let files = std::fs::read_dir(database_dir(dir.path())).unwrap();
+            let paths = files.map(|file| file.unwrap().path());
+            paths
+                .map(|path| (path.clone(), std::fs::read(path).unwrap()))
+                .collect()
+        };
+        let before = files();
+        let error = RaftStore::open(&dir, StoreOptions::default()).unwrap_err();
+        assert_eq!(error.kind(), raft_rocks::ErrorKind::Unsupported, "{error}");
+        assert!(error.to_string().contains("a7b9baf"), "{error}");
+        assert!(files() == before, "format {version}");
+    }
 }

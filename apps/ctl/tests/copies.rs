@@ -283,3 +283,15 @@ fn backup_does_not_upgrade_a_store() {
     );
     assert!(!places.backup.exists());
 }
+
+#[test]
+fn outdated_store_is_neither_repaired_nor_taken_for_damaged() {
+    let places = Places::new();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-3");
+    common::copy_store(Path::new(fixture), &places.store);
+    for command in [&["repair", "--yes"][..], &["verify"], &["doctor"]] {
+        let refused = on(&places.store, command);
+        assert!(refused.to_string().contains("a7b9baf"), "{refused}");
+        assert_eq!(refused.code, 1, "{refused}");
+    }
+}

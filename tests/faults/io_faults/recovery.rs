@@ -188,6 +188,7 @@ fn failure_at_any_io_point_of_an_upgrade_changes_nothing() {
     let (name, root) = ("format-4".to_owned(), scratch().unwrap());
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
     copy_store(&fixtures.join(&name), &root.path().join("store"));
+    crate::common::raise_to_format_5(&root.path().join("store"));
     let is_valid = |data: &[u8]| data == b"a small state" || data == [0x5a; 3000];
     let base = Base::new(&shim, &setup, name, root.path().to_owned(), is_valid);
     let is_of_upgrade = |point: &Point| point.kind == "wal" && point.writes();
