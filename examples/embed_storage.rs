@@ -72,7 +72,7 @@ fn apply(storage: &RaftMachineStorage, entries: &[Entry]) -> raft_rocks::Result<
     let Some(last) = entries.last() else {
         return Ok(());
     };
-    let mut batch = storage.batch().applied_index(last.index);
+    let mut batch = storage.batch().set_applied(last.index);
     // A new leader starts its term with an empty entry.
     for entry in entries.iter().filter(|entry| !entry.data.is_empty()) {
         batch = batch.put("values", "last", &entry.data[..]);

@@ -159,7 +159,7 @@ impl Node {
         let Some(last) = entries.last() else {
             return Ok(());
         };
-        let mut batch = self.storage.batch().applied_index(last.index);
+        let mut batch = self.storage.batch().set_applied(last.index);
         for entry in entries {
             let command = std::str::from_utf8(&entry.data)?;
             // A new leader starts its term with an empty entry.

@@ -360,7 +360,7 @@ impl RaftMachineStorage {
     /// [`ErrorKind::InvalidInput`]: terms decrease, or a committed entry would change.
     /// [`ErrorKind::InvalidInput`]: the log contains them and later ones. Nothing was written.
     pub fn append(&self, entries: &[Entry]) -> Result<()> {
-        self.batch().entries(entries).write()
+        self.batch().append(entries).write()
     }
 
     /// Stores term, vote and commit, but never lowers the commit. The commit belongs to the log after
@@ -372,7 +372,7 @@ impl RaftMachineStorage {
     /// [`ErrorKind::InvalidInput`], [`ErrorKind::InvalidInput`]: the term would fall or its vote change.
     /// [`ErrorKind::InvalidInput`]: the commit is past the log. Nothing was written.
     pub fn set_hard_state(&self, hard_state: &HardState) -> Result<()> {
-        self.batch().hard_state(hard_state).write()
+        self.batch().set_hard_state(hard_state).write()
     }
 
     /// Stores the configuration and the applied index it belongs to. An applied index that is
@@ -384,7 +384,7 @@ impl RaftMachineStorage {
     /// [`ErrorKind::OutOfDate`]: the index would decrease. [`ErrorKind::InvalidInput`]: it is past the
     /// log. Nothing was written.
     pub fn set_conf_state(&self, conf_state: &ConfState, applied: u64) -> Result<()> {
-        self.batch().conf_state(conf_state, applied).write()
+        self.batch().set_conf_state(conf_state, applied).write()
     }
 
     /// Raises the stored commit to `index`, or does nothing for a lower one. A node that uses
@@ -393,7 +393,7 @@ impl RaftMachineStorage {
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: `index` is past the log. Nothing was written.
     pub fn set_commit(&self, index: u64) -> Result<()> {
-        self.batch().commit_index(index).write()
+        self.batch().set_commit(index).write()
     }
 
     /// Records that the state machine has applied all entries up to `index`, which also marks them
@@ -404,7 +404,7 @@ impl RaftMachineStorage {
     /// log. [`ErrorKind::InvalidInput`]: the entries include a configuration change, which needs
     /// [`set_conf_state`](Self::set_conf_state). Nothing was written.
     pub fn set_applied(&self, index: u64) -> Result<()> {
-        self.batch().applied_index(index).write()
+        self.batch().set_applied(index).write()
     }
 
     /// Founds a group: stores a snapshot at index 1 and term 1 with the first configuration and `data`, the
@@ -434,20 +434,18 @@ impl RaftMachineStorage {
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
     pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
-        self.batch().initialize(conf_state).write()
+        self.batch().initialize_with_conf_state(conf_state).write()
     }
 
     /// Removes the entries before `to`, which becomes the first index; does nothing when they are
-    /// gone already. The term at `to - 1` stays readable. Also restores a missing reserve for a
-    /// full disk. The space of the entries returns in the background, without further writes.
+    /// gone already. The term at `to - 1` stays readable. The space of the entries returns in the
+    /// background, without further writes, and so does a missing reserve for a full disk.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
     /// snapshot and no producer is registered. Nothing was written.
     pub fn compact(&self, to: u64) -> Result<()> {
-        self.batch().compact(to).write_beside()?;
-        self.store.inner.db.space.refill_reserves();
-        Ok(())
+        self.batch().compact(to).write()
     }
 
     /// Stores `data`, the state machine's state at `index`, as the group's snapshot. `conf_state`
@@ -520,9 +518,9 @@ impl RaftMachineStorage {
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         if self.is_stored(snapshot) {
             // The empty write fails on a poisoned store or a destroyed group.
-            return self.batch().must_sync(true).write();
+            return self.batch().must_sync().write();
         }
-        self.batch().snapshot(snapshot).write()
+        self.batch().apply_snapshot(snapshot).write()
     }
 
     /// Opens the stored snapshot's data for reading; `None` when there is no snapshot.

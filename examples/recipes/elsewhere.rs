@@ -66,7 +66,7 @@ impl Machine for Elsewhere {
             self.index = last.index;
             self.save()?;
         }
-        let batch = storage.batch().conf_state(members, last.index);
+        let batch = storage.batch().set_conf_state(members, last.index);
         Ok(batch.write_unsynced()?)
     }
 

@@ -106,8 +106,8 @@ impl Node {
             if let Ok(members) = changed {
                 self.members = members;
                 // After a restart with the former members, their majority may be gone.
-                let batch = self.raw.store().batch().commit_index(entry.index);
-                batch.must_sync(true).write()?;
+                let batch = self.raw.store().batch().set_commit(entry.index);
+                batch.must_sync().write()?;
             }
         }
         // raft-rs 0.7 leaves it to the application to end the term of a removed or demoted leader.

@@ -26,7 +26,7 @@ pub fn create(dir: &Path, options: StoreOptions, id: u64, founders: Option<&[u64
         // The bytes are a snapshot of the initial state, which has no counters here.
         batch = batch.bootstrap((voters.to_vec(), vec![]), b"");
     }
-    Ok(batch.must_sync(true).write()?)
+    Ok(batch.must_sync().write()?)
 }
 
 /// Replaces [`create`] for a store that was imported from the former storage of node `id`. `data` is
@@ -41,7 +41,7 @@ pub fn adopt(dir: &Path, options: StoreOptions, id: u64, data: &[u8]) -> Result<
         storage.create_snapshot(applied, &storage.conf_state(), data)?;
     }
     // Without entry 1, a node that joins gets a snapshot, and with it the configuration.
-    let batch = storage.batch().compact(applied.min(1) + 1).must_sync(true);
+    let batch = storage.batch().compact(applied.min(1) + 1).must_sync();
     Ok(batch
         .put_metadata(NODE_ID, identity(&storage, id)?)
         .write()?)

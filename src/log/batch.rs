@@ -187,9 +187,10 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Returns whether the write has only metadata and keys of the application, which are not kept in memory.
+    /// Returns whether readers may see the write before it is durable. Metadata and keys of the application are not
+    /// kept in memory, and raft acknowledges no compaction.
     #[inline]
-    pub(crate) fn has_only_keys(&self) -> bool {
+    pub(crate) fn may_be_visible_early(&self) -> bool {
         let Some(Rest {
             install: None,
             truncate: None,
@@ -197,7 +198,7 @@ impl<'a> Write<'a> {
             conf_state: None,
             applied: None,
             create: None,
-            compact: None,
+            compact: _,
             initialize: None,
             metadata: _,
             application: _,

@@ -179,6 +179,9 @@ impl Worker {
             if events.deleted_records {
                 self.unsegmented = None;
             }
+            if events.deleted_entries {
+                self.refills = Backoff::default();
+            }
             if let Err(e) = db.replace_damaged_states() {
                 log::error!("cannot replace a damaged table of the states: {e}");
             }

@@ -1,6 +1,7 @@
 //! The builder of one atomic write of a group.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,7 +24,7 @@ use crate::rocks::db::tables::application::ApplicationPut;
 ///
 /// A snapshot or entries delete the log after them. If they do not conflict with that log, the write fails
 /// with [`ErrorKind::InvalidInput`], unless it has a [`ready`](Batch::ready), a
-/// [`hard_state`](Batch::hard_state) that changes the stored one, as that of a `Ready` does, or a
+/// [`set_hard_state`](Batch::set_hard_state) that changes the stored one, as that of a `Ready` does, or a
 /// [`truncate`](Batch::truncate).
 #[must_use = "nothing is written before `write` is called"]
 pub struct Batch<'a> {
@@ -58,7 +59,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds the snapshot, the entries and the hard state of a `Ready`. After `take_entries`, add the taken
-    /// ones with [`entries`](Batch::entries). A configuration change among the entries proves that the previous
+    /// ones with [`append`](Batch::append). A configuration change among the entries proves that the previous
     /// one is committed, so the write raises the stored commit index to that one.
     ///
     /// The write fails with [`ErrorKind::InvalidInput`] if the `Ready` shows that entries are missing. The store
@@ -72,26 +73,27 @@ impl<'a> Batch<'a> {
             self.snapshot = Some(ready.snapshot());
         }
         if let Some(hard_state) = ready.hs() {
-            self = self.hard_state(hard_state);
+            self = self.set_hard_state(hard_state);
         }
-        self.entries(ready.entries()).must_sync(ready.must_sync())
+        self.write.must_sync |= ready.must_sync();
+        self.append(ready.entries())
     }
 
     /// Founds a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.
     pub fn bootstrap(mut self, conf_state: impl Into<ConfState>, data: &'a [u8]) -> Self {
         self.bootstrap = Some(data);
-        self.initialize(conf_state)
+        self.initialize_with_conf_state(conf_state)
     }
 
     /// Gives an empty group its first configuration, with the danger for new nodes that this has in
     /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state).
-    pub fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
+    pub fn initialize_with_conf_state(mut self, conf_state: impl Into<ConfState>) -> Self {
         self.write.rest().initialize = Some(Box::new((&conf_state.into()).into()));
         self
     }
 
     /// Installs a received snapshot.
-    pub fn snapshot(mut self, snapshot: &'a Snapshot) -> Self {
+    pub fn apply_snapshot(mut self, snapshot: &'a Snapshot) -> Self {
         self.snapshot = Some(snapshot);
         self
     }
@@ -115,34 +117,34 @@ impl<'a> Batch<'a> {
 
     /// Appends entries, after those of earlier calls.
     #[inline]
-    pub fn entries(mut self, entries: &'a [Entry]) -> Self {
+    pub fn append(mut self, entries: &'a [Entry]) -> Self {
         self.write.push_entries(entries);
         self
     }
 
     /// Stores term, vote and commit.
     #[inline]
-    pub fn hard_state(mut self, hard_state: &HardState) -> Self {
+    pub fn set_hard_state(mut self, hard_state: &HardState) -> Self {
         self.write.hard_state = Some(hard_state.into());
         self
     }
 
     /// Stores the configuration and the applied index it belongs to.
-    pub fn conf_state(mut self, conf_state: &ConfState, applied: u64) -> Self {
+    pub fn set_conf_state(mut self, conf_state: &ConfState, applied: u64) -> Self {
         self.write.rest().conf_state = Some((Box::new(conf_state.into()), applied));
         self
     }
 
     /// Raises the stored commit.
     #[inline]
-    pub fn commit_index(mut self, index: u64) -> Self {
+    pub fn set_commit(mut self, index: u64) -> Self {
         self.write.commit = Some(index);
         self
     }
 
     /// Records the applied index. The write fails with [`ErrorKind::InvalidInput`] if the index passes a
-    /// configuration change that no [`conf_state`](Batch::conf_state) covers.
-    pub fn applied_index(mut self, index: u64) -> Self {
+    /// configuration change that no [`set_conf_state`](Batch::set_conf_state) covers.
+    pub fn set_applied(mut self, index: u64) -> Self {
         self.write.rest().applied = Some(index);
         self
     }
@@ -202,13 +204,13 @@ impl<'a> Batch<'a> {
     /// Makes the write durable as the policy demands, even if Raft does not need it. Without this,
     /// application data, metadata and the applied index are not synced: the log can restore them.
     #[inline]
-    pub fn must_sync(mut self, must_sync: bool) -> Self {
-        self.write.must_sync |= must_sync;
+    pub fn must_sync(mut self) -> Self {
+        self.write.must_sync = true;
         self
     }
 
-    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless this one has only keys of the
-    /// application, and metadata of a group that exists.
+    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless this one has nothing but a
+    /// compaction, keys of the application, or metadata of a group that exists.
     ///
     /// # Errors
     /// Those of the methods of [`RaftMachineStorage`](crate::RaftMachineStorage) that write one
@@ -220,16 +222,11 @@ impl<'a> Batch<'a> {
         let may_create = |rest: &Rest<'_>| {
             !rest.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
         };
-        if self.write.has_only_keys() && !self.write.rest.as_deref().is_some_and(may_create) {
+        if self.write.may_be_visible_early() && !self.write.rest.as_deref().is_some_and(may_create)
+        {
             return self.log.write_beside(self.write);
         }
         self.log.write(self.write)
-    }
-
-    /// As [`write`](Batch::write), but other writers of the group need not wait for the sync.
-    pub(super) fn write_beside(mut self) -> Result<()> {
-        self.prepare()?;
-        self.log.write_beside(self.write)
     }
 
     /// Writes all parts, or none, without waiting for a sync. The write survives a killed process,
@@ -371,5 +368,13 @@ impl<'a> Batch<'a> {
         let mut incoming = IncomingSnapshot::staged(*staged);
         incoming.record.conf_state = metadata.get_conf_state().into();
         Ok(incoming)
+    }
+}
+
+impl fmt::Debug for Batch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batch")
+            .field("group", &self.log.group())
+            .finish_non_exhaustive()
     }
 }

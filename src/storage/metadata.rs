@@ -26,7 +26,7 @@ impl RaftMachineStorage {
     /// # let dir = tempfile::tempdir()?;
     /// # let store = raft_rocks::RaftStore::open(dir.path(), Default::default())?;
     /// let group = store.group(7)?;
-    /// group.batch().put_metadata("node", "3").must_sync(true).write()?;
+    /// group.batch().put_metadata("node", "3").must_sync().write()?;
     /// assert_eq!(group.metadata("node")?, Some(b"3".to_vec()));
     /// store.destroy_group(7)?;
     /// assert_eq!(store.group(7)?.metadata("node")?, None);

@@ -31,10 +31,9 @@ use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 /// let mut split = store.batch();
 /// for (id, keys) in [(2, "a..m"), (3, "m..z")] {
 ///     let group = store.group(id)?;
-///     split.push(group.batch().bootstrap(([1], []), b"").put_metadata("keys", keys));
+///     split = split.push(group.batch().bootstrap(([1], []), b"").put_metadata("keys", keys));
 /// }
-/// split.destroy_group(1);
-/// split.write()?;
+/// split.destroy_group(1).write()?;
 /// assert_eq!(store.groups()?, [2, 3]);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -73,16 +72,14 @@ impl RaftStore {
     /// # Errors
     /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the outcome is unknown until the store is reopened.
     pub fn destroy_group(&self, id: u64) -> Result<()> {
-        let mut batch = self.batch();
-        batch.destroy_group(id);
-        batch.write()
+        self.batch().destroy_group(id).write()
     }
 }
 
 impl StoreBatch {
     /// Adds the write of one group, and clones its entries. The data of a large snapshot is written to its
     /// file now. If that fails, or the group belongs to another store, the whole batch will be refused.
-    pub fn push(&mut self, part: Batch<'_>) {
+    pub fn push(mut self, part: Batch<'_>) -> Self {
         let log = Arc::clone(part.log());
         let write = if log.is_in(&self.store.inner.commits) {
             part.into_write()
@@ -91,23 +88,26 @@ impl StoreBatch {
         };
         match write {
             Ok(write) => self.parts.push(OwnedPart::Write(log, write.into_owned())),
-            Err(error) => self.refuse(error.in_batch(log.group())),
+            Err(error) => return self.refuse(error.in_batch(log.group())),
         }
+        self
     }
 
     /// Adds the destruction of a group, as in [`RaftStore::destroy_group`]. The batch is then synced under
     /// every policy. A later part for this group refuses the batch.
-    pub fn destroy_group(&mut self, id: u64) {
+    pub fn destroy_group(mut self, id: u64) -> Self {
         self.parts.push(OwnedPart::Destroy(id));
+        self
     }
 
     /// Adds the parts of `other` after those of this batch. A batch of another store refuses this one.
-    pub fn merge(&mut self, mut other: StoreBatch) {
+    pub fn merge(mut self, mut other: StoreBatch) -> Self {
         if !Arc::ptr_eq(&self.store.inner, &other.store.inner) {
             return self.refuse(foreign());
         }
         self.parts.append(&mut other.parts);
         self.refusal = self.refusal.take().or(other.refusal);
+        self
     }
 
     /// Returns the number of parts.
@@ -153,8 +153,9 @@ impl StoreBatch {
         })
     }
 
-    fn refuse(&mut self, error: Error) {
+    fn refuse(mut self, error: Error) -> Self {
         self.refusal.get_or_insert(error);
+        self
     }
 
     /// Stages the parts and passes them to `commit`, with the claim of the destroyed groups.

@@ -20,8 +20,8 @@ pub fn entry_of(group: u64, index: u64) -> Entry {
 pub fn step(store: &RaftStore) -> Result<()> {
     let (kept, sliding, mut batch) = (store.group(KEPT)?, store.group(SLIDING)?, store.batch());
     let index = kept.log_range().end;
-    batch.push(kept.batch().entries(&[entry_of(KEPT, index)]));
-    batch.push(sliding.batch().entries(&[entry_of(SLIDING, index)]));
+    batch = batch.push(kept.batch().append(&[entry_of(KEPT, index)]));
+    batch = batch.push(sliding.batch().append(&[entry_of(SLIDING, index)]));
     batch.write()?;
     if index.is_multiple_of(4) {
         sliding.create_snapshot(index, &conf_state(&[1]), b"")?;

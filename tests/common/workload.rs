@@ -67,18 +67,19 @@ impl Op {
     ) -> Result<()> {
         let batch = storage.batch();
         match self {
-            Op::Ready(entries, state) => {
-                batch.entries(entries).hard_state(state).submit(on_durable)
-            }
-            Op::Vote(state) => batch.hard_state(state).submit(on_durable),
-            Op::Applied(index) if index % 2 == 0 => batch.applied_index(*index).submit(on_durable),
+            Op::Ready(entries, state) => batch
+                .append(entries)
+                .set_hard_state(state)
+                .submit(on_durable),
+            Op::Vote(state) => batch.set_hard_state(state).submit(on_durable),
+            Op::Applied(index) if index % 2 == 0 => batch.set_applied(*index).submit(on_durable),
             Op::Applied(index) => {
-                batch.applied_index(*index).write_unsynced()?;
+                batch.set_applied(*index).write_unsynced()?;
                 // An empty submission keeps the order of acknowledgements.
                 storage.batch().submit(on_durable)
             }
             Op::Install(index, term, len) => batch
-                .snapshot(&installed(*index, *term, *len))
+                .apply_snapshot(&installed(*index, *term, *len))
                 .submit(on_durable),
             Op::Truncate(from) => batch.truncate(*from).submit(on_durable),
             Op::Snapshot(..) | Op::Compact(_) => {
@@ -91,11 +92,15 @@ impl Op {
 
     pub fn perform(&self, storage: &RaftMachineStorage) -> Result<()> {
         match self {
-            Op::Ready(entries, state) => storage.batch().entries(entries).hard_state(state).write(),
+            Op::Ready(entries, state) => storage
+                .batch()
+                .append(entries)
+                .set_hard_state(state)
+                .write(),
             Op::Vote(state) => storage.set_hard_state(state),
             // Both forms may be lost alone.
             Op::Applied(index) if index % 2 == 0 => storage.set_applied(*index),
-            Op::Applied(index) => storage.batch().applied_index(*index).write_unsynced(),
+            Op::Applied(index) => storage.batch().set_applied(*index).write_unsynced(),
             Op::Snapshot(index, len) => {
                 storage.create_snapshot(*index, &conf_state(&[1, 2, 3]), &vec![FILL; *len])
             }

@@ -90,16 +90,16 @@ fn write(dir: &Path, version: u32) {
     zero.compact(4).unwrap();
     zero.batch()
         .put("kv", "key", "value")
-        .applied_index(7)
+        .set_applied(7)
         .write()
         .unwrap();
     let seven = store.group(7).unwrap();
     let received = snapshot(100, 9, &[7, 8], vec![0x5a; LARGE]);
     seven
         .batch()
-        .snapshot(&received)
+        .apply_snapshot(&received)
         .put_metadata("name", "value")
-        .entries(&entries(101..103, 9))
+        .append(&entries(101..103, 9))
         .write()
         .unwrap();
     drop((zero, seven));

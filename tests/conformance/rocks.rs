@@ -136,19 +136,19 @@ impl StoreUnderTest for Rocks {
     }
 
     fn write(&mut self, write: &ReadyWrite) -> Step {
-        let mut batch = self.storage().batch().entries(&write.entries);
+        let mut batch = self.storage().batch().append(&write.entries);
         if let Some(snapshot) = &write.snapshot {
-            batch = batch.snapshot(snapshot);
+            batch = batch.apply_snapshot(snapshot);
         }
         if let Some(hard_state) = &write.hard_state {
-            batch = batch.hard_state(hard_state);
+            batch = batch.set_hard_state(hard_state);
         }
         Ok(batch.write()?)
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Step {
         // The snapshot of a `Ready`, which also replaces a log that it matches.
-        let batch = self.storage().batch().snapshot(snapshot);
+        let batch = self.storage().batch().apply_snapshot(snapshot);
         Ok(batch.truncate(snapshot.get_metadata().index + 1).write()?)
     }
 
@@ -181,7 +181,7 @@ impl AsyncStoreUnderTest for Rocks {
     }
 
     fn submit_applied(&mut self, applied: u64) -> Option<Step> {
-        let batch = self.storage().batch().applied_index(applied);
+        let batch = self.storage().batch().set_applied(applied);
         Some(batch.submit(drop).map_err(Into::into))
     }
 
@@ -196,7 +196,7 @@ impl AsyncStoreUnderTest for Rocks {
     /// Blocks the committer in a callback, and all later writes in RocksDB.
     fn hold(&mut self) -> Step {
         let (pause, at_it, release) = Pause::new();
-        let batch = self.storage().batch().must_sync(true);
+        let batch = self.storage().batch().must_sync();
         batch.submit(move |_| pause.wait())?;
         at_it.recv()?;
         self.held.push(release);

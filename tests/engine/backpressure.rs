@@ -23,7 +23,7 @@ fn submitters_block_while_the_queue_is_full() {
             for index in 1..9 {
                 let append = [entry(index, 1, vec![7; 16 << 10])];
                 let (callback, _) = report();
-                storage.batch().entries(&append).submit(callback).unwrap();
+                storage.batch().append(&append).submit(callback).unwrap();
             }
         }
     });
@@ -37,7 +37,7 @@ fn submitters_block_while_the_queue_is_full() {
     drop(release);
     submitter.join().unwrap();
     store.sync().unwrap();
-    assert_eq!(queued(store), (0, 0));
+    assert_eq!(queued(&store), (0, 0));
     assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
 }
 
@@ -83,14 +83,14 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
         |storage| storage.set_applied(2),
         |storage| {
             let mut batch = storage.store().batch();
-            batch.push(storage.batch().applied_index(2));
+            batch = batch.push(storage.batch().set_applied(2));
             batch.submit(drop)
         },
         |storage| storage.batch().put("data", "key", "value").write(),
-        |storage| storage.batch().put("data", "", "").must_sync(true).write(),
+        |storage| storage.batch().put("data", "", "").must_sync().write(),
         |storage| storage.batch().put_metadata("name", "value").write(),
         |storage| storage.batch().put_metadata("name", "value").submit(drop),
-        |storage| storage.batch().applied_index(2).write_unsynced(),
+        |storage| storage.batch().set_applied(2).write_unsynced(),
         |storage| storage.create_snapshot(2, &storage.conf_state(), b"state"),
         |storage| storage.create_snapshot(2, &storage.conf_state(), &vec![7; 2 << 20]),
         |storage| storage.compact(2),
@@ -99,7 +99,7 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
         let log = entries(2..5, 1);
-        let append = storage.batch().entries(&log[2..]);
+        let append = storage.batch().append(&log[2..]);
         write_in_full_queue(&storage, write, || append.submit_unbounded(drop).unwrap()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 4);
         drop(storage);
@@ -119,10 +119,10 @@ fn blocking_write_waits_for_room() {
 fn write_that_is_refused_after_its_wait_returns_its_room() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
-    let newer = storage.batch().applied_index(3);
+    let newer = storage.batch().set_applied(3);
     let refused = write_in_full_queue(
         &storage,
-        |storage| storage.batch().applied_index(2).write_unsynced(),
+        |storage| storage.batch().set_applied(2).write_unsynced(),
         || newer.submit_unbounded(drop).unwrap(),
     );
     assert!(matches!(
@@ -138,10 +138,10 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
     let tail = entries(4..60, 1);
-    let append = storage.batch().entries(&tail);
+    let append = storage.batch().append(&tail);
     let written = write_in_full_queue(
         &storage,
-        |storage| storage.batch().entries(&entries(4..5, 2)).submit(drop),
+        |storage| storage.batch().append(&entries(4..5, 2)).submit(drop),
         || append.submit_unbounded(drop).unwrap(),
     );
     written.and_then(|()| storage.sync()).unwrap();
@@ -165,7 +165,7 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
         until_stalls(&store, 1);
         // It is too large to enter the queue together with the destruction.
         let append = [entry(4, 1, vec![7; 100 << 10])];
-        let writer = scope.spawn(move || storage.batch().entries(&append).submit(drop));
+        let writer = scope.spawn(move || storage.batch().append(&append).submit(drop));
         until_stalls(&store, 2);
         drop(release);
         writer.join().unwrap()
@@ -200,7 +200,7 @@ fn write_larger_than_the_queue_is_accepted() {
     let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
     let (callback, reports) = report();
     let append = [entry(1, 1, vec![7; 1 << 20])];
-    storage.batch().entries(&append).submit(callback).unwrap();
+    storage.batch().append(&append).submit(callback).unwrap();
     reports.recv().unwrap().unwrap();
 }
 
@@ -255,7 +255,7 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
         |storage| storage.append(&entries(1..2, 1)),
         |storage| {
             let mut batch = storage.store().batch();
-            batch.push(storage.batch().entries(&entries(1..2, 1)));
+            batch = batch.push(storage.batch().append(&entries(1..2, 1)));
             batch.submit(drop)
         },
     ];
@@ -292,7 +292,7 @@ fn large_write_precedes_later_writers_of_its_group() {
         scope.spawn(|| {
             storage
                 .batch()
-                .entries(&[entry(1, 1, vec![7; 100_000])])
+                .append(&[entry(1, 1, vec![7; 100_000])])
                 .submit(drop)
                 .unwrap()
         });

@@ -44,11 +44,11 @@ impl Writer {
             index += 1;
             let entries = [entry(index, index, vec![index as u8; 2000])];
             let state = hard_state(index, 1, index);
-            let batch = self.first.batch().entries(&entries).hard_state(&state);
+            let batch = self.first.batch().append(&entries).set_hard_state(&state);
             let key = self.first.group_id().to_be_bytes();
             let batch = batch
                 .put("machine", key, index.to_be_bytes())
-                .applied_index(index);
+                .set_applied(index);
             batch.write().unwrap();
             self.second.append(&entries).unwrap();
             if index % 3 == 0 {
@@ -172,7 +172,7 @@ fn backup_and_store_share_no_logs() {
     // One family is not flushed, so the log before the newest one is still needed.
     let machine = [0_u8; 8];
     let batch = storage.batch().put("machine", machine, machine);
-    batch.must_sync(true).write().unwrap();
+    batch.must_sync().write().unwrap();
     let db = storage.store().raw_database();
     db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
         .unwrap();

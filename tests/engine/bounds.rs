@@ -214,7 +214,7 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
     let group = store.group(0).unwrap();
     for index in 1..=400u64 {
         let entries = [entry(index, 1, vec![7; 64 << 10])];
-        let batch = group.batch().entries(&entries);
+        let batch = group.batch().append(&entries);
         batch.put(FAMILY, index.to_be_bytes(), "v").write().unwrap();
         compact_keeping(&group, 0);
     }
@@ -243,7 +243,7 @@ fn restarts_leave_few_files() {
     for id in 1..=60u64 {
         let store = RaftStore::open(&dir, options()).unwrap();
         let (group, entries) = (store.group(id).unwrap(), entries(1..2, 1));
-        let batch = group.batch().entries(&entries);
+        let batch = group.batch().append(&entries);
         batch.put(FAMILY, id.to_be_bytes(), "v").write().unwrap();
         settle(&store);
     }

@@ -117,7 +117,7 @@ fn ready_without_its_taken_entries_is_refused() {
         storage
             .batch()
             .ready(&ready)
-            .entries(&taken)
+            .append(&taken)
             .write()
             .unwrap();
         assert_eq!(storage.last_index(), Ok(12));
@@ -193,8 +193,8 @@ fn applied_index_does_not_skip_a_configuration_change() {
     let mut quick = unsynced();
     quick.verify = VerifyOnOpen::Quick;
     for options in [unsynced(), quick, unsynced()] {
-        let outdated = storage.batch().conf_state(&storage.conf_state(), 10);
-        for refused in [storage.set_applied(11), outdated.applied_index(12).write()] {
+        let outdated = storage.batch().set_conf_state(&storage.conf_state(), 10);
+        for refused in [storage.set_applied(11), outdated.set_applied(12).write()] {
             assert!(
                 matches!(
                     refused,

@@ -76,7 +76,7 @@ fn commit_and_applied_index_alone_need_no_sync() {
         storage
             .batch()
             .put("kv", "a", "1")
-            .applied_index(5)
+            .set_applied(5)
             .write()
             .unwrap()
     };
@@ -87,8 +87,8 @@ fn commit_and_applied_index_alone_need_no_sync() {
         storage
             .batch()
             .put("kv", "a", "2")
-            .applied_index(6)
-            .must_sync(true)
+            .set_applied(6)
+            .must_sync()
             .write()
             .unwrap()
     };

@@ -36,7 +36,7 @@ pub fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
         // Fails as soon as the sender is dropped.
         let _ = released.recv();
     };
-    storage.batch().must_sync(true).submit(held).unwrap();
+    storage.batch().must_sync().submit(held).unwrap();
     at_it.recv().unwrap();
     release
 }
@@ -102,7 +102,7 @@ fn blocking_and_submitted_writes_keep_their_order() {
     let release = hold_up(&storage);
     let (callback, submitted) = report();
     let first = entries(1..4, 1);
-    storage.batch().entries(&first).submit(callback).unwrap();
+    storage.batch().append(&first).submit(callback).unwrap();
     assert_eq!(storage.last_index().unwrap(), 3);
     let blocking = thread::spawn({
         let storage = storage.clone();
@@ -132,7 +132,7 @@ fn queued_writes_share_a_batch_and_a_sync() {
             let (storage, sender) = (store.group(group).unwrap(), sender.clone());
             let callback = move |result: Result<()>| sender.send((group, result)).unwrap();
             let append = entries(index..index + 1, 1);
-            storage.batch().entries(&append).submit(callback).unwrap();
+            storage.batch().append(&append).submit(callback).unwrap();
         }
     };
     submit(1);
@@ -165,7 +165,7 @@ fn submitted_write_is_synced_before_its_callback() {
         let syncs = store.stats().wal_syncs;
         let (callback, reports) = report();
         let append = [entry(index, 1, "x")];
-        storage.batch().entries(&append).submit(callback).unwrap();
+        storage.batch().append(&append).submit(callback).unwrap();
         reports.recv().unwrap().unwrap();
         assert!(store.stats().wal_syncs > syncs, "entry {index}");
         assert_eq!(storage.persisted_index(), index);
@@ -184,7 +184,7 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     let (callback, reports) = report();
     let tail = entries(4..9, 2);
     let state = hard_state(2, 1, 3);
-    let batch = storage.batch().entries(&tail).hard_state(&state);
+    let batch = storage.batch().append(&tail).set_hard_state(&state);
     batch.submit(callback).unwrap();
     assert_eq!(
         (storage.last_index().unwrap(), storage.persisted_index()),
@@ -221,7 +221,7 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
     // Of the same term as the removed entry, which is still on disk.
     let new = [entry(3, 1, "new")];
     let (callback, later) = report();
-    storage.batch().entries(&new).submit(callback).unwrap();
+    storage.batch().append(&new).submit(callback).unwrap();
     assert_eq!(storage.read_entries(3..4, None).unwrap(), new);
     drop(release);
     reports.recv().unwrap().unwrap();
@@ -244,11 +244,11 @@ fn write_without_sync_is_acknowledged_in_order() {
         move |result: Result<()>| sender.send((name, result)).unwrap()
     };
     let append = entries(6..7, 1);
-    let synced = storage.batch().entries(&append);
+    let synced = storage.batch().append(&append);
     synced.submit(callback("entries")).unwrap();
     storage
         .batch()
-        .commit_index(3)
+        .set_commit(3)
         .submit(callback("commit"))
         .unwrap();
     storage.batch().submit(callback("nothing")).unwrap();
@@ -258,7 +258,7 @@ fn write_without_sync_is_acknowledged_in_order() {
     assert_eq!(store.stats().syncs - syncs, 1);
     storage
         .batch()
-        .commit_index(4)
+        .set_commit(4)
         .submit(callback("alone"))
         .unwrap();
     reports.recv().unwrap().1.unwrap();
@@ -276,14 +276,14 @@ fn unsynced_write_returns_before_earlier_syncs() {
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let append = entries(1..6, 1);
-    let submitted = storage.batch().entries(&append);
+    let submitted = storage.batch().append(&append);
     submitted.submit(callback).unwrap();
     let (wrote, written) = mpsc::channel();
     let (other, own) = (store.group(1).unwrap(), storage.clone());
     let writer = thread::spawn(move || {
         let put = other.batch().put("application", "key", "value");
         put.write_unsynced().unwrap();
-        let applied = own.batch().applied_index(5).put("application", "k", "v");
+        let applied = own.batch().set_applied(5).put("application", "k", "v");
         applied.write_unsynced().unwrap();
         wrote.send(()).unwrap();
     });
@@ -312,15 +312,11 @@ fn unsynced_write_refuses_raft_state() {
     snapshot.mut_metadata().index = 5;
     snapshot.mut_metadata().term = 1;
     let refused = [
-        storage.batch().snapshot(&snapshot).write_unsynced(),
+        storage.batch().apply_snapshot(&snapshot).write_unsynced(),
         storage.batch().truncate(1).write_unsynced(),
-        storage.batch().entries(&append).write_unsynced(),
-        storage.batch().hard_state(&vote).write_unsynced(),
-        storage
-            .batch()
-            .applied_index(0)
-            .must_sync(true)
-            .write_unsynced(),
+        storage.batch().append(&append).write_unsynced(),
+        storage.batch().set_hard_state(&vote).write_unsynced(),
+        storage.batch().set_applied(0).must_sync().write_unsynced(),
     ];
     for result in refused {
         assert!(matches!(result.unwrap_err(), Error(Reason::SyncRequired)));
@@ -339,11 +335,7 @@ fn failed_unsynced_write_poisons_the_store() {
     drop(storage);
     let store = unwritable(dir.path(), unsynced());
     let storage = store.group(0).unwrap();
-    let failed = storage
-        .batch()
-        .applied_index(2)
-        .write_unsynced()
-        .unwrap_err();
+    let failed = storage.batch().set_applied(2).write_unsynced().unwrap_err();
     assert!(
         matches!(
             failed,
@@ -354,11 +346,7 @@ fn failed_unsynced_write_poisons_the_store() {
         ),
         "{failed}"
     );
-    let refused = storage
-        .batch()
-        .applied_index(3)
-        .write_unsynced()
-        .unwrap_err();
+    let refused = storage.batch().set_applied(3).write_unsynced().unwrap_err();
     assert!(
         matches!(refused, Error(Reason::Poisoned { .. })),
         "{refused}"
@@ -374,7 +362,11 @@ fn repeated_vote_waits_for_the_sync_of_the_first() {
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let vote = hard_state(5, 2, 0);
-    storage.batch().hard_state(&vote).submit(callback).unwrap();
+    storage
+        .batch()
+        .set_hard_state(&vote)
+        .submit(callback)
+        .unwrap();
     let again = thread::spawn({
         let storage = storage.clone();
         move || storage.set_hard_state(&hard_state(5, 2, 0))
@@ -394,9 +386,9 @@ fn empty_synced_write_waits_for_submitted_writes() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
     let append = entries(1..4, 1);
-    let batch = storage.batch().entries(&append);
+    let batch = storage.batch().append(&append);
     batch.submit(|result| result.unwrap()).unwrap();
-    storage.batch().must_sync(true).write().unwrap();
+    storage.batch().must_sync().write().unwrap();
     assert_eq!(storage.persisted_index(), 3);
 }
 
@@ -406,7 +398,7 @@ fn refused_submission_changes_nothing_and_drops_its_callback() {
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     let (callback, reports) = report();
     let gap = entries(5..6, 1);
-    let refused = storage.batch().entries(&gap).submit(callback).unwrap_err();
+    let refused = storage.batch().append(&gap).submit(callback).unwrap_err();
     assert!(
         matches!(refused, Error(Reason::Gap { last: 0, first: 5 })),
         "{refused}"
@@ -434,7 +426,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
         let callback = move |result: Result<()>| sender.send((group, result)).unwrap();
         let append = entries(1..2, 1);
         // The first write may fail before the last one is submitted.
-        match storage.batch().entries(&append).submit(callback) {
+        match storage.batch().append(&append).submit(callback) {
             Ok(()) => accepted += 1,
             Err(refused) => assert!(
                 matches!(refused, Error(Reason::Poisoned { .. })),
@@ -476,12 +468,8 @@ fn callback_cannot_write_or_open_groups() {
     let callback = move |_: Result<()>| {
         let append = entries(1..2, 1);
         let blocking = inside.append(&append).unwrap_err();
-        let submitted = inside.batch().entries(&append).submit(|_| {}).unwrap_err();
-        let unsynced = inside
-            .batch()
-            .applied_index(0)
-            .write_unsynced()
-            .unwrap_err();
+        let submitted = inside.batch().append(&append).submit(|_| {}).unwrap_err();
+        let unsynced = inside.batch().set_applied(0).write_unsynced().unwrap_err();
         let sync = inside.sync().unwrap_err();
         let opened = inside.store().group(7).unwrap_err();
         let destroyed = inside.store().destroy_group(7).unwrap_err();
@@ -525,7 +513,7 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
             let sender = sender.clone();
             let callback = move |result: Result<()>| sender.send(result).unwrap();
             let append = [entry(index, 1, "x")];
-            storage.batch().entries(&append).submit(callback).unwrap();
+            storage.batch().append(&append).submit(callback).unwrap();
         }
         drop((storage, sender));
         let results: Vec<_> = reports.try_iter().collect();
@@ -567,7 +555,7 @@ fn drop_in_callback(policy: FsyncPolicy) {
         drop(inside);
         callback(result);
     };
-    storage.batch().must_sync(true).submit(hold).unwrap();
+    storage.batch().must_sync().submit(hold).unwrap();
     drop(storage);
     drop(release);
     reports.recv().unwrap().unwrap();
@@ -604,11 +592,15 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
     let count = move |_| sender.send(common::snapshot_files(&path).len()).unwrap();
     storage
         .batch()
-        .entries(&entries(4..5, 1))
+        .append(&entries(4..5, 1))
         .submit(count)
         .unwrap();
     let newer = common::snapshot(9, 2, &[1, 2], "new");
-    storage.batch().snapshot(&newer).submit(callback).unwrap();
+    storage
+        .batch()
+        .apply_snapshot(&newer)
+        .submit(callback)
+        .unwrap();
     assert_eq!(storage.log_range(), 10..10);
     assert_eq!(files(), one + 1, "old and new");
     drop(release);
@@ -623,22 +615,22 @@ fn append_with_one_invalid_part_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     let (log, next, voted) = (entries(1..3, 2), entries(3..6, 2), hard_state(2, 1, 0));
-    let first = storage.batch().entries(&log).hard_state(&voted);
+    let first = storage.batch().append(&log).set_hard_state(&voted);
     first.write().unwrap();
-    let append = || storage.batch().entries(&next);
+    let append = || storage.batch().append(&next);
     let with_middle =
         |index, term| storage.append(&[next[0].clone(), entry(index, term, ""), next[2].clone()]);
     let refusals = [
-        append().commit_index(6).write(),
-        append().hard_state(&hard_state(2, 1, 6)).write(),
-        append().hard_state(&hard_state(2, 3, 0)).write(),
-        append().hard_state(&hard_state(1, 1, 0)).write(),
+        append().set_commit(6).write(),
+        append().set_hard_state(&hard_state(2, 1, 6)).write(),
+        append().set_hard_state(&hard_state(2, 3, 0)).write(),
+        append().set_hard_state(&hard_state(1, 1, 0)).write(),
         storage.append(&next[1..]),
         with_middle(5, 2),
         with_middle(4, 1),
     ];
     assert!(refusals.iter().all(Result::is_err), "{refusals:?}");
-    append().commit_index(5).write().unwrap();
+    append().set_commit(5).write().unwrap();
     assert_eq!(
         (storage.log_range(), storage.hard_state().commit),
         (1..6, 5)

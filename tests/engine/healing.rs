@@ -458,10 +458,7 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
             let entries: Vec<Entry> = (first..first + 200).map(long).collect();
             storage.append(&entries).unwrap();
             let (applied, row) = (first + 50, [group as u8, round as u8]);
-            let batch = storage
-                .batch()
-                .applied_index(applied)
-                .put_metadata(row, row);
+            let batch = storage.batch().set_applied(applied).put_metadata(row, row);
             batch.put("rows", row, row).write().unwrap();
             let members = conf_state(&[1]);
             storage.create_snapshot(applied, &members, b"").unwrap();
@@ -581,7 +578,7 @@ fn damaged_record_that_was_deleted_is_found_and_replaced() {
     // The open writes a table, and the next one another with the deletion.
     let store = RaftStore::open(dir.path(), unsynced()).unwrap();
     let storage = store.group(0).unwrap();
-    storage.batch().applied_index(95).write().unwrap();
+    storage.batch().set_applied(95).write().unwrap();
     storage.create_snapshot(95, &conf_state(&[1]), b"").unwrap();
     storage.compact(90).unwrap();
     drop(storage);

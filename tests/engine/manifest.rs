@@ -46,7 +46,7 @@ fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreO
     loop {
         let term = storage.hard_state().term + 1;
         let state = hard_state(term, 1, 0);
-        let mut batch = storage.batch().hard_state(&state);
+        let mut batch = storage.batch().set_hard_state(&state);
         if let Some(family) = options.column_families.first() {
             batch = batch.put(family, term.to_string(), "");
         }

@@ -48,7 +48,7 @@ fn prefix_selects_metadata_and_refused_write_changes_none() {
     let all: [&[u8]; 5] = [b"", b"a\xff", b"a\xff\xff", b"b", b"\xff"];
     all.iter().for_each(|name| put(&group, name));
     let gap = entries(5..6, 1);
-    let refused = group.batch().delete_metadata("b").entries(&gap).write();
+    let refused = group.batch().delete_metadata("b").append(&gap).write();
     assert!(matches!(refused, Err(Error(Reason::Gap { .. }))));
     for (prefix, expected) in [
         (all[0], &all[..]),

@@ -133,7 +133,7 @@ fn queue(recorded: &Recorded) {
         move || {
             for index in 1..9 {
                 let append = [entry(index, 1, vec![7; 16 << 10])];
-                storage.batch().entries(&append).submit(|_| {}).unwrap();
+                storage.batch().append(&append).submit(|_| {}).unwrap();
             }
         }
     });
@@ -322,10 +322,10 @@ fn panic_in_the_recorder_leaves_writes_running() {
     let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
     metrics::with_local_recorder(&Panics, || {
         storage.append(&entries(1..4, 1)).unwrap();
-        storage.batch().applied_index(3).write_unsynced().unwrap();
+        storage.batch().set_applied(3).write_unsynced().unwrap();
         let (sender, durable) = mpsc::channel();
         let more = entries(4..6, 1);
-        let submitted = storage.batch().entries(&more);
+        let submitted = storage.batch().append(&more);
         submitted
             .submit(move |result| sender.send(result).unwrap())
             .unwrap();

@@ -38,7 +38,7 @@ fn create(dir: &Path, groups: Range<u64>) {
     let log: Vec<_> = log.collect();
     for id in groups {
         let group = store.group(id).unwrap();
-        let batch = group.batch().entries(&log).applied_index(APPLIED);
+        let batch = group.batch().append(&log).set_applied(APPLIED);
         batch.write().unwrap();
     }
     store.close().unwrap();

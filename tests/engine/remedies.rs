@@ -30,11 +30,11 @@ fn refused_entries_are_written_after_their_remedies() {
         .apply_snapshot(&snapshot(first - 1, 2, &[1], ""))
         .unwrap();
     let later = entries(first..25, 2);
-    refused!(Error(Reason::SyncRequired) = storage.batch().entries(&later).write_unsynced());
+    refused!(Error(Reason::SyncRequired) = storage.batch().append(&later).write_unsynced());
     storage
         .batch()
-        .entries(&later)
-        .commit_index(21)
+        .append(&later)
+        .set_commit(21)
         .write()
         .unwrap();
 
@@ -45,7 +45,7 @@ fn refused_entries_are_written_after_their_remedies() {
     refused!(Error(Reason::AlreadyInLog { index, .. }) = storage.append(&later[..2]));
     storage
         .batch()
-        .entries(&later[..2])
+        .append(&later[..2])
         .truncate(index + 1)
         .write()
         .unwrap();
@@ -72,7 +72,7 @@ fn node_with_a_refused_vote_starts_again_from_the_store() {
         };
         assert!(grants(&mut nodes[0], 1, 4).unwrap());
         refused!(
-            (Error(Reason::AlreadyVoted { .. } | Reason::HardStateOutOfDate { .. })) =
+            Error(Reason::AlreadyVoted { .. } | Reason::HardStateOutOfDate { .. }) =
                 grants(&mut nodes[1], 3, term)
         );
         drop(nodes);
@@ -147,7 +147,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
         file.write_all(data).unwrap();
         follower
             .batch()
-            .snapshot(&sent)
+            .apply_snapshot(&sent)
             .staged_snapshot(file.finish()?)
             .write()
     };
@@ -179,7 +179,7 @@ fn call_from_a_callback_succeeds_on_another_thread() {
     let (_dir, storage) = member();
     let (inner, (sender, notified)) = (storage.clone(), mpsc::channel());
     let callback = move |_| sender.send((inner.set_applied(5), inner)).unwrap();
-    storage.batch().must_sync(true).submit(callback).unwrap();
+    storage.batch().must_sync().submit(callback).unwrap();
     refused!(Error(Reason::CalledFromCallback) = notified.recv().unwrap().0);
     storage.set_applied(5).unwrap();
 }

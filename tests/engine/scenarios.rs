@@ -80,11 +80,11 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
     let (old, new) = (Cell::new(0), Cell::new(0));
     let before = |store: &RaftStore| {
         let storage = group(store);
-        let batch = storage.batch().hard_state(&hard_state(1, 2, 20));
+        let batch = storage.batch().set_hard_state(&hard_state(1, 2, 20));
         // Some entries lie after the index of the snapshot, and must not survive it.
         batch
-            .entries(&entries(1..141, 1))
-            .applied_index(15)
+            .append(&entries(1..141, 1))
+            .set_applied(15)
             .write()
             .unwrap();
         storage
@@ -95,8 +95,8 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
     let install = |store: &RaftStore| {
         let storage = group(store);
         // Further entries in the same write.
-        let batch = storage.batch().snapshot(&installed);
-        batch.entries(&entries(101..105, 7)).write().unwrap();
+        let batch = storage.batch().apply_snapshot(&installed);
+        batch.append(&entries(101..105, 7)).write().unwrap();
     };
     crash_states::each(&unsynced(), before, install, |dir| {
         let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
@@ -131,14 +131,14 @@ fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
     let (old, new) = (Cell::new(0), Cell::new(0));
     let before = |store: &RaftStore| {
         let batch = group(store);
-        let batch = batch.batch().hard_state(&hard_state(1, 1, 5));
-        batch.entries(&entries(1..141, 1)).write().unwrap();
+        let batch = batch.batch().set_hard_state(&hard_state(1, 1, 5));
+        batch.append(&entries(1..141, 1)).write().unwrap();
     };
     // Enough entries for a range deletion.
     let conflict = |store: &RaftStore| {
         let storage = group(store);
-        let batch = storage.batch().hard_state(&hard_state(2, 2, 5));
-        batch.entries(&entries(10..13, 2)).write().unwrap();
+        let batch = storage.batch().set_hard_state(&hard_state(2, 2, 5));
+        batch.append(&entries(10..13, 2)).write().unwrap();
     };
     crash_states::each(&unsynced(), before, conflict, |dir| {
         let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();

@@ -110,12 +110,7 @@ fn replaced_entries_are_not_read_from_an_older_segment() {
         group.append(&entries(1..20, 1)).unwrap();
         seal(&store);
         let new: Vec<_> = (5..9).map(|index| entry(index, 1, "new")).collect();
-        group
-            .batch()
-            .truncate(5)
-            .entries(&new[..2])
-            .write()
-            .unwrap();
+        group.batch().truncate(5).append(&new[..2]).write().unwrap();
         group.append(&new[2..]).unwrap();
         copy_live(&store, dir.path(), killed.path());
         for group in [
@@ -392,7 +387,7 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
         );
         group
             .batch()
-            .entries(&entries)
+            .append(&entries)
             .put("rows", number.to_le_bytes(), [7; 16 << 10])
             .write()
             .unwrap();
@@ -412,8 +407,8 @@ fn quick_open_of_many_groups_reads_little() {
             let entries = [entry(index, 1, vec![7; 1 << 10])];
             group
                 .batch()
-                .entries(&entries)
-                .applied_index(index.min(6))
+                .append(&entries)
+                .set_applied(index.min(6))
                 .write()
                 .unwrap();
         }

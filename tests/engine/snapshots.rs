@@ -201,7 +201,7 @@ fn reference_payload_carries_a_descriptor_only() {
     assert!(
         follower
             .batch()
-            .snapshot(&message)
+            .apply_snapshot(&message)
             .staged_snapshot(wrong)
             .write()
             .is_err()
@@ -222,7 +222,7 @@ fn reference_payload_carries_a_descriptor_only() {
     let staged = writer.finish().unwrap();
     follower
         .batch()
-        .snapshot(&message)
+        .apply_snapshot(&message)
         .staged_snapshot(staged)
         .write()
         .unwrap();
@@ -435,19 +435,19 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
         storage.apply_snapshot(&own(9)),
         storage
             .batch()
-            .snapshot(&own(7))
-            .applied_index(7)
+            .apply_snapshot(&own(7))
+            .set_applied(7)
             .submit(drop),
         storage.append(&entries(5..9, 1)),
         storage
             .batch()
-            .snapshot(&own(7))
-            .hard_state(&storage.hard_state())
+            .apply_snapshot(&own(7))
+            .set_hard_state(&storage.hard_state())
             .write(),
         storage
             .batch()
-            .entries(&entries(5..9, 1))
-            .hard_state(&hard_state(1, 2, 6))
+            .append(&entries(5..9, 1))
+            .set_hard_state(&hard_state(1, 2, 6))
             .write(),
     ] {
         let error = result.unwrap_err();

@@ -65,7 +65,7 @@ fn start_waits_for_the_submitted_writes_of_its_group_only() {
     let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
     let release = hold_up(&storage);
     let submitted = entries(1..4, 1);
-    storage.batch().entries(&submitted).submit(drop).unwrap();
+    storage.batch().append(&submitted).submit(drop).unwrap();
     let writes = store.stats().writes;
     std::thread::scope(|scope| {
         let start = scope.spawn(|| start_node(2, &storage).map(|_| storage.persisted_index()));

@@ -127,19 +127,19 @@ fn application_data_and_applied_index_are_one_write() {
         .batch()
         .put("kv", "x", "1")
         .put("kv", "y", "2")
-        .applied_index(2)
+        .set_applied(2)
         .write()
         .unwrap();
     storage
         .batch()
         .delete("kv", "y")
-        .applied_index(3)
+        .set_applied(3)
         .write()
         .unwrap();
     let refused = storage
         .batch()
         .put("kv", "x", "lost")
-        .applied_index(9)
+        .set_applied(9)
         .write();
     assert!(matches!(
         refused,
@@ -212,7 +212,7 @@ fn store_works_in_a_family_of_the_application() {
         group
             .batch()
             .put("mine", id.to_be_bytes(), "state")
-            .applied_index(40)
+            .set_applied(40)
             .write()
             .unwrap();
         group
@@ -484,7 +484,7 @@ fn store_reopens_right_after_close() {
         assert_eq!(next, 1 + round);
         let append = entries(next..next + 1, 1);
         // Neither the callback nor the fetching thread keeps the store open.
-        let batch = storage.batch().entries(&append);
+        let batch = storage.batch().append(&append);
         batch.submit(|result| result.unwrap()).unwrap();
         storage.set_async_fetch(Some(Arc::new(|_| {}))).unwrap();
         storage.close().unwrap();

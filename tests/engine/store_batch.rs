@@ -14,9 +14,9 @@ fn groups<const N: usize>(store: &RaftStore) -> [RaftMachineStorage; N] {
 }
 
 /// Adds the next entry of a group.
-fn push_next(batch: &mut StoreBatch, group: &RaftMachineStorage) {
+fn push_next(batch: StoreBatch, group: &RaftMachineStorage) -> StoreBatch {
     let next = group.log_range().end;
-    batch.push(group.batch().entries(&entries(next..next + 1, 1)));
+    batch.push(group.batch().append(&entries(next..next + 1, 1)))
 }
 
 #[test]
@@ -25,14 +25,14 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     let store = RaftStore::open(dir.path(), small_files()).unwrap();
     let fill = |group: RaftMachineStorage| {
         let mut batch = group.store().batch();
-        batch.push(group.batch().entries(&entries(1..4, 1)));
-        batch.push(group.batch().entries(&entries(3..6, 2)).applied_index(4));
+        batch = batch.push(group.batch().append(&entries(1..4, 1)));
+        batch = batch.push(group.batch().append(&entries(3..6, 2)).set_applied(4));
         batch
     };
     let filling = groups::<8>(&store).map(|group| thread::spawn(move || fill(group)));
     let mut merged = store.batch();
     for thread in filling {
-        merged.merge(thread.join().unwrap());
+        merged = merged.merge(thread.join().unwrap());
     }
     assert_eq!((merged.len(), store.groups().unwrap()), (16, vec![]));
     merged.write().unwrap();
@@ -57,11 +57,11 @@ fn batch_is_synced_if_any_part_needs_it() {
     for (applied, syncs) in [(1, 1), (2, 2), (3, 3)] {
         let mut batch = store.batch();
         if applied == 2 {
-            push_next(&mut batch, &b);
+            batch = push_next(batch, &b);
         }
-        batch.push(a.batch().applied_index(applied));
+        batch = batch.push(a.batch().set_applied(applied));
         if applied == 3 {
-            push_next(&mut batch, &b);
+            batch = push_next(batch, &b);
         }
         batch.write().unwrap();
         assert_eq!(store.stats().syncs, syncs);
@@ -75,9 +75,12 @@ fn invalid_part_refuses_the_batch_and_names_its_group() {
     let [a, b, c] = groups(&store);
     c.append(&entries(1..3, 1)).unwrap();
     let mut batch = store.batch();
-    batch.push(a.batch().snapshot(&snapshot(5, 1, &[1], vec![7; 100_000])));
-    batch.destroy_group(2);
-    batch.push(b.batch().entries(&entries(2..3, 1)));
+    batch = batch.push(
+        a.batch()
+            .apply_snapshot(&snapshot(5, 1, &[1], vec![7; 100_000])),
+    );
+    batch = batch.destroy_group(2);
+    batch = batch.push(b.batch().append(&entries(2..3, 1)));
     assert_eq!(snapshot_files(dir.path()).len(), 1);
     let error = batch.submit(|_| panic!("called")).unwrap_err();
     let Error(Reason::BatchRefused { group: 1, source }) = &error else {
@@ -97,8 +100,8 @@ fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
     let mut batch = store.batch();
     let old = store.group(3).unwrap();
     store.destroy_group(3).unwrap();
-    push_next(&mut batch, &store.group(3).unwrap());
-    push_next(&mut batch, &old);
+    batch = push_next(batch, &store.group(3).unwrap());
+    batch = push_next(batch, &old);
     let Err(Error(Reason::BatchRefused { group: 3, source })) = batch.write() else {
         panic!("not refused");
     };
@@ -114,13 +117,13 @@ fn parts_of_another_store_refuse_the_batch() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [own, other] = [0, 1].map(|at| RaftStore::open(&dirs[at], unsynced()).unwrap());
     let (mut pushed, mut merged, mut theirs) = (own.batch(), own.batch(), other.batch());
-    push_next(&mut pushed, &other.group(4).unwrap());
-    theirs.destroy_group(4);
-    merged.merge(theirs);
+    pushed = push_next(pushed, &other.group(4).unwrap());
+    theirs = theirs.destroy_group(4);
+    merged = merged.merge(theirs);
     assert!(!pushed.is_empty() && !merged.is_empty());
     let mut outer = own.batch();
-    push_next(&mut outer, &own.group(1).unwrap());
-    outer.merge(pushed);
+    outer = push_next(outer, &own.group(1).unwrap());
+    outer = outer.merge(pushed);
     let error = outer.write().unwrap_err();
     assert!(matches!(
         error,
@@ -141,9 +144,9 @@ fn submitted_batch_is_readable_before_it_is_persisted() {
     let [a, b] = groups(&store);
     let release = hold_up(&a);
     let mut batch = store.batch();
-    batch.push(a.batch().entries(&entries(1..3, 1)));
-    batch.push(b.batch().entries(&entries(1..5, 1)));
-    batch.push(a.batch().entries(&entries(3..5, 1)));
+    batch = batch.push(a.batch().append(&entries(1..3, 1)));
+    batch = batch.push(b.batch().append(&entries(1..5, 1)));
+    batch = batch.push(a.batch().append(&entries(3..5, 1)));
     let (callback, reports) = report();
     batch.submit(callback).unwrap();
     let check = |persisted| {
@@ -169,7 +172,7 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
     b.create_snapshot(2, &conf_state(&[1]), &data).unwrap();
     let release = hold_up(&a);
     let mut batch = store.batch();
-    batch.destroy_group(1);
+    batch = batch.destroy_group(1);
     let (callback, reports) = report();
     batch.submit(callback).unwrap();
     let refused = b.append(&entries(4..5, 1));
@@ -199,8 +202,8 @@ fn failed_batch_changes_no_group() {
     let [a, b] = groups(&store);
     let fill = || {
         let mut batch = store.batch();
-        push_next(&mut batch, &b);
-        batch.destroy_group(0);
+        batch = push_next(batch, &b);
+        batch = batch.destroy_group(0);
         batch
     };
     let (error, op) = (fill().write().unwrap_err(), RocksOp::Write);
@@ -226,8 +229,10 @@ fn batches_with_any_order_of_groups_do_not_block_each_other() {
             for _ in 0..4 {
                 let group = store.group(random.u64(..6)).unwrap();
                 match random.u8(..12) {
-                    0 => batch.destroy_group(group.group_id()),
-                    _ => batch.push(group.batch().truncate(1).entries(&entries(1..3, round))),
+                    0 => batch = batch.destroy_group(group.group_id()),
+                    _ => {
+                        batch = batch.push(group.batch().truncate(1).append(&entries(1..3, round)))
+                    }
                 }
             }
             let result = match random.bool() {

@@ -51,7 +51,7 @@ impl Crashed {
             let index = storage.log_range().end;
             let entries = [entry(index, index, vec![index as u8; 5 * PAGE])];
             let state = hard_state(index, 1, 0);
-            let batch = storage.batch().entries(&entries).hard_state(&state);
+            let batch = storage.batch().append(&entries).set_hard_state(&state);
             batch.write().unwrap();
             let log = wal_files(live.path()).pop().unwrap();
             (used(&log), index, log)

@@ -238,7 +238,7 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
             for index in 1..500 {
                 let len = if index % 50 == 0 { 200_000 } else { 600 };
                 let entries = [entry(index, 1, vec![7; len])];
-                let batch = storage.batch().entries(&entries).put("kv", "key", "value");
+                let batch = storage.batch().append(&entries).put("kv", "key", "value");
                 let (dir, sender) = (dir.path().to_owned(), sender.clone());
                 let observe = move |result: Result<_>| {
                     let first = first_sequence(&dir, recycle_wal);
@@ -304,7 +304,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         let entries = [entry(index, 1, vec![7; len])];
         let batch = storage
             .batch()
-            .entries(&entries)
+            .append(&entries)
             .put("kv", "key", vec![7; len]);
         batch.write().unwrap();
         let log = wal_files(dir.path()).pop();
@@ -328,7 +328,7 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
     for _ in 0..200 {
         let next = storage.log_range().end;
         let entries = entries(next..next + 20, 1);
-        let batch = storage.batch().entries(&entries).put("kv", "key", "value");
+        let batch = storage.batch().append(&entries).put("kv", "key", "value");
         batch.write().unwrap();
     }
     storage.sync().unwrap();
@@ -372,7 +372,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     let storage = RaftMachineStorage::open(live.path(), options.clone()).unwrap();
     let put = |index: u64| {
         let entries = entries(index..index + 1, 1);
-        let batch = storage.batch().entries(&entries);
+        let batch = storage.batch().append(&entries);
         batch.put(FAMILY, "key", "old").write().unwrap();
     };
     put(1);
@@ -415,7 +415,7 @@ fn close_leaves_one_empty_log() {
             for _ in 0..200 {
                 let next = storage.log_range().end;
                 let entries = entries(next..next + 20, 1);
-                let mut batch = storage.batch().entries(&entries);
+                let mut batch = storage.batch().append(&entries);
                 if let Some(family) = families.first() {
                     batch = batch.put(*family, next.to_be_bytes(), "row");
                 }

@@ -303,10 +303,12 @@ fn compaction_restores_the_reserve() {
         let voters = conf_state(&[1]);
         storage.set_hard_state(&hard_state(1, 1, 2)).unwrap();
         storage.create_snapshot(1, &voters, b"state").unwrap();
+        assert_eq!(reserved(disk), 0, "restored on a full disk");
         disk.make_room(0);
-        assert_eq!(reserved(disk), 0, "restored before the compaction");
         storage.compact(2).unwrap();
-        assert!(reserved(disk) >= sizes.reserve_bytes());
+        until_blocking("the reserve returns", || {
+            (reserved(disk) >= sizes.reserve_bytes()).then_some(())
+        });
     };
     on(
         "ext4",

@@ -251,12 +251,17 @@ fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
 fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
     let (number, mut batch) = (store.group(TWINS[0])?.log_range().end, store.batch());
     let entries = [common::entry(number, 1, random_bytes(100))];
-    batch.push(store.group(TWINS[0])?.batch().entries(&entries));
-    batch.destroy_group(TOKEN + number - 1);
+    batch = batch.push(store.group(TWINS[0])?.batch().append(&entries));
+    batch = batch.destroy_group(TOKEN + number - 1);
     let len = if number.is_multiple_of(8) { 70_000 } else { 1 };
     let snapshot = common::snapshot(number, 1, &[1], random_bytes(len));
-    batch.push(store.group(TOKEN + number)?.batch().snapshot(&snapshot));
-    batch.push(store.group(TWINS[1])?.batch().entries(&entries));
+    batch = batch.push(
+        store
+            .group(TOKEN + number)?
+            .batch()
+            .apply_snapshot(&snapshot),
+    );
+    batch = batch.push(store.group(TWINS[1])?.batch().append(&entries));
     if setup.syncs == Syncs::Submitted {
         let (ended, end) = mpsc::channel();
         batch.submit(move |result| drop(ended.send(result)))?;

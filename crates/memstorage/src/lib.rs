@@ -206,7 +206,7 @@ impl MemStorageCore {
         stored(
             self.storage
                 .batch()
-                .snapshot(&snapshot)
+                .apply_snapshot(&snapshot)
                 .truncate(end)
                 .write(),
         );
@@ -245,7 +245,7 @@ impl MemStorageCore {
     pub fn append(&mut self, entries: &[Entry]) -> Result<()> {
         if let Some(last) = entries.last() {
             let batch = self.storage.batch().truncate(last.index.saturating_add(1));
-            stored(batch.entries(entries).write());
+            stored(batch.append(entries).write());
         }
         self.store_commit();
         Ok(())

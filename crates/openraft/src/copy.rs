@@ -85,7 +85,7 @@ impl<T: Types> GroupLog<T> {
         if let Some(vote) = vote {
             batch = batch.put_metadata(VOTE, vote);
         }
-        submit(batch.must_sync(true)).await
+        submit(batch.must_sync()).await
     }
 }
 

@@ -156,7 +156,7 @@ impl<T: Types> GroupLog<T> {
     pub(crate) async fn save_vote(&self, vote: &T::Vote) -> Result<()> {
         let encoded = encode_record(VOTE, vote)?;
         let batch = self.group.batch().put_metadata(VOTE, encoded);
-        submit(batch.must_sync(true)).await
+        submit(batch.must_sync()).await
     }
 
     /// Submits the committed log id, which becomes durable with the next sync.
@@ -166,7 +166,7 @@ impl<T: Types> GroupLog<T> {
         };
         let index = engine_index(T::index(log_id));
         // After a failure the store refuses the next write.
-        self.group.batch().commit_index(index).submit(drop)
+        self.group.batch().set_commit(index).submit(drop)
     }
 
     /// Submits entries, which are readable at once. Callbacks run in the order of the calls.
@@ -239,7 +239,7 @@ impl<T: Types> GroupLog<T> {
         let log = self.group.log_range();
         let follows = |first: &Entry| first.index == log.end;
         if entries.first().is_none_or(follows) {
-            return self.group.batch().entries(&entries).submit(on_durable);
+            return self.group.batch().append(&entries).submit(on_durable);
         }
         let _exclusive = self.rewrites.write();
         let purged = self.purged()?.map(|id| engine_index(T::index(&id)));
@@ -251,13 +251,13 @@ impl<T: Types> GroupLog<T> {
             }
             _ => None,
         };
-        let mut batch = self.group.batch().entries(&entries);
+        let mut batch = self.group.batch().append(&entries);
         if let Some(last) = entries.last() {
             // The engine sees no conflict between two leaders of one term.
             batch = batch.truncate(last.index.saturating_add(1));
         }
         if let Some(start) = &start {
-            batch = batch.snapshot(start);
+            batch = batch.apply_snapshot(start);
         }
         batch.submit(on_durable)
     }
@@ -274,12 +274,14 @@ impl<T: Types> GroupLog<T> {
             return Ok(submit(batch));
         }
         if is_in_log {
-            return Ok(submit(batch.applied_index(index).compact(index + 1)));
+            return Ok(submit(batch.set_applied(index).compact(index + 1)));
         }
         *rewrites += 1;
         let start = empty_log_after(index, engine_term::<T>(log_id));
         // The engine sees no conflict between two leaders of one term.
-        let batch = batch.snapshot(&start).truncate(index.saturating_add(1));
+        let batch = batch
+            .apply_snapshot(&start)
+            .truncate(index.saturating_add(1));
         Ok(submit(batch))
     }
 }

@@ -301,8 +301,8 @@ fn write_old_group(store: &RaftStore, id: u64, commands: &[Old], purged: Option<
         old.data = postcard::to_stdvec(&entry).unwrap().into();
         group
             .batch()
-            .commit_index(old.index)
-            .entries(&[old])
+            .set_commit(old.index)
+            .append(&[old])
             .write()
             .unwrap();
     }

@@ -135,7 +135,7 @@ pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>
         Store::RaftRocks => ours(StoreOptions::default())?,
         Store::RaftRocksQuick => {
             let options =
-                StoreOptions::default().with_damage_policy(raft_rocks::DamagePolicy::Continue);
+                StoreOptions::default().with_damage_policy(::raft_rocks::DamagePolicy::Continue);
             // The scrub never ends, so a wait for the end of background I/O would not either.
             ours(options.with_scrub_bytes_per_second(Some(0)))?
         }

@@ -123,7 +123,7 @@ impl Workload {
         let (group, mut entries) = (store.group(id)?, Vec::new());
         let hard_state = source.hard_state();
         source.fill(&mut entries, BATCH_ENTRIES, ENTRY_BYTES);
-        let mut batch = group.batch().entries(&entries).hard_state(&hard_state);
+        let mut batch = group.batch().append(&entries).set_hard_state(&hard_state);
         self.batches += 1;
         if self.batches.is_multiple_of(16 * BATCHES_PER_MIB) {
             // Tables of rising keys never overlap, so RocksDB has no reason to merge them.

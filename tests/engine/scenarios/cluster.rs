@@ -115,8 +115,8 @@ impl Node {
             conf_state = Some(self.raft.apply_conf_change(&change).unwrap());
         }
         let batch = match &conf_state {
-            Some(conf_state) => self.storage.batch().conf_state(conf_state, last.index),
-            None => self.storage.batch().applied_index(last.index),
+            Some(conf_state) => self.storage.batch().set_conf_state(conf_state, last.index),
+            None => self.storage.batch().set_applied(last.index),
         };
         counted(batch, count(&self.storage), entries)
             .write()

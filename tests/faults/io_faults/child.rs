@@ -330,7 +330,7 @@ impl<'a> Writer<'a> {
                 let (told, results) = mpsc::channel();
                 let on_durable = move |result: Result<()>| told.send(result).unwrap();
                 let waited = storage.set_hard_state(&vote);
-                let submitted = storage.batch().hard_state(&vote).submit(on_durable);
+                let submitted = storage.batch().set_hard_state(&vote).submit(on_durable);
                 let all = [waited, submitted.and_then(|()| results.recv().unwrap())];
                 if !all
                     .iter()

@@ -74,7 +74,7 @@ fn entries(common: &Common, args: &DumpArgs, reading: &Reading, group: u64) -> R
     }
     match scanned {
         Ok(()) => Ok(is_sound),
-        Err(e @ (Error(Reason::Rocks { .. } | Reason::Corruption { .. }))) => {
+        Err(e @ Error(Reason::Rocks { .. } | Reason::Corruption { .. })) => {
             eprintln!("raft-rocks-ctl: group {group}: {e}");
             Ok(false)
         }

@@ -464,7 +464,7 @@ mod tests {
         let log = scratch.store.clone();
         let entries = [(1, 7, 1), (2, 8, 1), (3, 7, 2), (4, 7, 2), (5, 8, 2)]
             .map(|(index, client, sequence)| command(index, client, sequence));
-        log.batch().entries(&entries).write().unwrap();
+        log.batch().append(&entries).write().unwrap();
         let mut applier = Applier::open(log.clone(), SharedCount(log.clone())).unwrap();
         let results = apply_all(&mut applier, &entries)
             .into_iter()
@@ -488,8 +488,8 @@ mod tests {
         (change.index, change.term) = (4, 1);
         change.set_entry_type(EntryType::EntryConfChangeV2);
         log.batch()
-            .entries(&entries(1..4))
-            .entries(&[change])
+            .append(&entries(1..4))
+            .append(&[change])
             .write()
             .unwrap();
         let mut applier = Applier::open(log.clone(), SharedCount(log.clone())).unwrap();

@@ -184,11 +184,7 @@ impl LogStore for RaftMachineStorage {
         staged: Option<StagedSnapshot>,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
-        let mut batch = self
-            .batch()
-            .ready(ready)
-            .commit_index(commit)
-            .must_sync(true);
+        let mut batch = self.batch().ready(ready).set_commit(commit).must_sync();
         if let Some(staged) = staged {
             batch = batch.staged_snapshot(staged);
         }
@@ -196,12 +192,12 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
-        let batch = self.batch().conf_state(conf_state, applied);
+        let batch = self.batch().set_conf_state(conf_state, applied);
         with_writes(batch, self, writes).write_unsynced()
     }
 
     fn write(&self, writes: &Writes) -> Result<()> {
-        with_writes(self.batch().must_sync(true), self, writes).write()
+        with_writes(self.batch().must_sync(), self, writes).write()
     }
 
     fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -236,7 +232,7 @@ impl LogStore for RaftMachineStorage {
         if self.creation_id().is_none() {
             // Other nodes learn the id before the first write of raft.
             let batch = self.batch().put_metadata(METADATA_PREFIX, []);
-            batch.must_sync(true).write()?;
+            batch.must_sync().write()?;
         }
         // Groups from before creation ids have zero, and so keep the id that their cluster knows.
         let creation_id = u128::from_be_bytes(self.creation_id().unwrap_or_default());
@@ -267,8 +263,11 @@ impl LogStore for RaftMachineStorage {
         let metadata = snapshot.mut_metadata();
         (metadata.index, metadata.term) = (staged.index(), staged.term());
         metadata.set_conf_state(staged.conf_state());
-        let batch = self.batch().snapshot(&snapshot).staged_snapshot(staged);
-        batch.must_sync(true).write()
+        let batch = self
+            .batch()
+            .apply_snapshot(&snapshot)
+            .staged_snapshot(staged);
+        batch.must_sync().write()
     }
 
     fn open_snapshot(&self) -> Result<Option<(u64, SnapshotReader)>> {

@@ -62,7 +62,7 @@ impl Contender for RaftRocks {
         match hard_state {
             None => group.append(entries)?,
             Some(hard_state) => {
-                let batch = group.batch().entries(entries).hard_state(hard_state);
+                let batch = group.batch().append(entries).set_hard_state(hard_state);
                 batch.write()?;
             }
         }
@@ -76,9 +76,9 @@ impl Contender for RaftRocks {
         hard_state: Option<HardState>,
         done: Done,
     ) -> Result<()> {
-        let mut batch = self.group(group)?.batch().entries(&entries);
+        let mut batch = self.group(group)?.batch().append(&entries);
         if let Some(hard_state) = &hard_state {
-            batch = batch.hard_state(hard_state);
+            batch = batch.set_hard_state(hard_state);
         }
         Ok(batch.submit(move |result| done(result.map_err(Into::into)))?)
     }
@@ -86,11 +86,11 @@ impl Contender for RaftRocks {
     fn submit_all(&self, appends: &[Append], done: Done) -> Result<()> {
         let mut all = self.group(0)?.store().batch();
         for (group, entries, hard_state) in appends {
-            let mut batch = self.group(*group)?.batch().entries(entries);
+            let mut batch = self.group(*group)?.batch().append(entries);
             if let Some(hard_state) = hard_state {
-                batch = batch.hard_state(hard_state);
+                batch = batch.set_hard_state(hard_state);
             }
-            all.push(batch);
+            all = all.push(batch);
         }
         Ok(all.submit(move |result| done(result.map_err(Into::into)))?)
     }

@@ -426,7 +426,7 @@ impl Play {
             let (group, mut single) = (groups.entry(id).or_default(), self.store()?.batch());
             if let Some(parts) = parts {
                 let (write, staged) = self.resolve_write(id, group, parts)?;
-                single.push(write.to_batch(&self.storage(id)?, staged));
+                single = single.push(write.to_batch(&self.storage(id)?, staged));
                 let outcome = if destroyed.contains(&id) {
                     Err(Refusal::GroupDestroyed)
                 } else {
@@ -436,12 +436,12 @@ impl Play {
                 at_write = at_write.or(outcome.err().map(|refusal| (id, refusal)));
                 shown += &format!("; group {id}{}", write.shown);
             } else {
-                single.destroy_group(id);
+                single = single.destroy_group(id);
                 *group = Group::default();
                 destroyed.insert(id);
                 shown += &format!("; destroy group {id}");
             }
-            batch.merge(single);
+            batch = batch.merge(single);
         }
         let expected = at_push.or(at_write);
         self.log(format!("store batch{shown} -> refusal {expected:?}"));
@@ -551,29 +551,32 @@ impl Resolved {
         storage: &'a RaftMachineStorage,
         staged: Option<StagedSnapshot>,
     ) -> Batch<'a> {
-        let (write, mut batch) = (&self.write, storage.batch().must_sync(self.must_sync));
+        let (write, mut batch) = (&self.write, storage.batch());
+        if self.must_sync {
+            batch = batch.must_sync();
+        }
         // Another order than that of their effect.
         if let Some(applied) = write.applied {
-            batch = batch.applied_index(applied);
+            batch = batch.set_applied(applied);
         }
         if let Some(hard_state) = &write.hard_state {
-            batch = batch.hard_state(hard_state);
+            batch = batch.set_hard_state(hard_state);
         }
-        batch = batch.entries(&write.entries);
+        batch = batch.append(&write.entries);
         if let Some(from) = write.truncate {
             batch = batch.truncate(from);
         }
         if let Some(snapshot) = &self.carried {
-            batch = batch.snapshot(snapshot);
+            batch = batch.apply_snapshot(snapshot);
         }
         if let Some(staged) = staged {
             batch = batch.staged_snapshot(staged);
         }
         if let Some((conf_state, applied)) = &write.conf_state {
-            batch = batch.conf_state(conf_state, *applied);
+            batch = batch.set_conf_state(conf_state, *applied);
         }
         if let Some(commit) = write.commit {
-            batch = batch.commit_index(commit);
+            batch = batch.set_commit(commit);
         }
         batch = match write.metadata.clone() {
             Some((name, Some(value))) => batch.put_metadata(name, value),

@@ -70,7 +70,7 @@ async fn several_writes_share_one_sync() {
     // Counts on the thread that syncs, before any later write can add a sync.
     let (sender, after) = tokio::sync::oneshot::channel();
     let count = move |_| sender.send(store.stats()).unwrap_or_default();
-    storage.batch().must_sync(true).submit(count).unwrap();
+    storage.batch().must_sync().submit(count).unwrap();
 
     hosts.disk.open();
     let after = within_deadline("the sync", after).await.unwrap();
@@ -243,7 +243,7 @@ async fn start_waits_for_submitted_writes_while_other_groups_run() {
     let mut entry = raft::eraftpb::Entry::default();
     (entry.index, entry.term) = (log.log_range().end, log.hard_state().term);
     let index = entry.index;
-    log.batch().entries(&[entry]).submit(drop).unwrap();
+    log.batch().append(&[entry]).submit(drop).unwrap();
 
     let builder = hosts.builder(1, 0).unwrap();
     let start = tokio::spawn(builder.join(Vec::new(), Default::default()));
