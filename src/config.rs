@@ -69,7 +69,7 @@ pub enum VerifyOnOpen {
     Full,
     /// What a node needs to start: the states, the metadata, the entries that are not applied, and the snapshot file
     /// unless later entries are applied. Of the other entries it reads the first, the last, and about twenty for each
-    /// change of the term. An open is full nevertheless if damage was found before, in the group or in a table.
+    /// change of the term. If damage was found in the group or in a table before, the open reads everything.
     Quick,
 }
 
@@ -167,16 +167,18 @@ pub struct StoreOptions {
     /// [`damage_policy`](Self::damage_policy).
     pub verify: VerifyOnOpen,
 
-    /// Gets the first damage that a read finds in the entries or the snapshot of each open group, and in the tables of
-    /// each column family, before the read returns.
-    /// It runs on the reading thread, which may be raft's, and must neither block nor call or own the store.
-    /// The callback changes nothing else about the store. Default: `None`.
+    /// A callback for damage. It gets the first damage that a read finds in each open group and in each column family,
+    /// before the read returns. It changes nothing else about the store. Default: `None`.
+    ///
+    /// The callback runs on the reading thread, which may be raft's. It must not block, call the store, or own a handle
+    /// of it.
     pub on_damage: Option<DamageCallback>,
 
-    /// The rate at which a thread reads all tables, and then the log and the snapshot file of each open group, again
-    /// and again. It reads without pauses after another read has found damage, and
-    /// [on request](crate::RaftStore::request_scrub); with `Some(0)` only then. Default: `None`, which is 1 MiB/s
-    /// under [`DamagePolicy::Continue`] and no thread otherwise.
+    /// The rate of the scrub, a thread that repeatedly reads all SST files, and then the log and the snapshot of each
+    /// open group. Default: `None`, which is 1 MiB/s under [`DamagePolicy::Continue`], and no scrub otherwise.
+    ///
+    /// The scrub runs at full speed after another read has found damage, and [on
+    /// request](crate::RaftStore::request_scrub). With `Some(0)` it runs only in these two cases.
     pub scrub_bytes_per_second: Option<u64>,
 
     /// Memory for the latest entries of all groups together, in bytes. The oldest writes are evicted first,
@@ -184,12 +186,13 @@ pub struct StoreOptions {
     /// [`write_queue_bytes`](Self::write_queue_bytes). Default: 32 MiB. 0 disables the cache.
     pub entry_cache_bytes: usize,
 
-    /// Size of the unacknowledged writes of all groups, in bytes, at which
-    /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block.
-    /// Waiting writes enter the queue in order, and a larger one when the earlier ones are acknowledged. A write counts
-    /// with its uncompressed size, and is checked only after its wait.
-    /// Writes of [`submit_unbounded`](crate::Batch::submit_unbounded) take room from later writes, but never wait.
-    /// Default: 64 MiB. Minimum: 64 KiB.
+    /// Size of the unacknowledged writes of all groups, in uncompressed bytes, at which
+    /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block. Default: 64 MiB.
+    /// Minimum: 64 KiB.
+    ///
+    /// Waiting writes enter the queue in order, and are checked against the log after their wait. A write that is
+    /// larger than the queue enters it when the earlier ones are acknowledged. Writes of
+    /// [`submit_unbounded`](crate::Batch::submit_unbounded) count towards the limit, but never wait.
     pub write_queue_bytes: usize,
 
     /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new write-ahead log
@@ -198,13 +201,12 @@ pub struct StoreOptions {
     pub memtable_bytes: usize,
 
     /// Memory for memtables and the block cache that this store shares with others of the process, for
-    /// instance one per disk. Default: `None`, its own.
+    /// instance one per disk. Default: `None`, which shares nothing.
     pub memory: Option<MemoryBudget>,
 
-    /// Size of an entry's data, in bytes, from which it is compressed with LZ4, if that makes it shorter.
-    /// Worthwhile for text and similar data of a few hundred bytes and more: fewer bytes are written, and
-    /// more entries fit into the cache, for more CPU time. Once a store was opened with this option, versions
-    /// that do not know it refuse the store. Default: `None`, never.
+    /// Size of an entry's data, in bytes, from which it is compressed with LZ4, if that makes it shorter. This pays for
+    /// text and similar data of a few hundred bytes and more. It costs CPU time, but fewer bytes are written, and more
+    /// entries fit into the cache. Default: `None`, which compresses nothing.
     pub compress_bytes_min: Option<usize>,
 
     /// Size of the largest snapshot, in bytes, that is stored in the database and not in a file.
@@ -225,11 +227,12 @@ pub struct StoreOptions {
     /// Default: none.
     pub column_families: Vec<String>,
 
-    /// A directory on another device for the write-ahead logs, so that flushes, compactions and snapshots
-    /// do not delay syncs. Created if missing; several stores can name the same, because each makes a
-    /// subdirectory, but not that of another database. The first open with another directory moves the logs there, and later ones must name it,
-    /// too. To move them back, name the directory `db` of the store. Tools find the logs themselves. Default:
-    /// `None`, next to the tables.
+    /// A directory on another device for the WAL, so that flushes, compactions and snapshots do not delay syncs. The
+    /// store creates a subdirectory in it, so several stores can share it. It must not be the directory of another
+    /// database. Default: `None`, which keeps the WAL next to the SST files.
+    ///
+    /// The first open with a new directory moves the WAL there, and later opens must name the same directory. To move
+    /// the WAL back, name the directory `db` of the store. `raft-rocks-ctl` finds the WAL without this option.
     pub wal_dir: Option<PathBuf>,
 
     /// Whether old write-ahead logs are overwritten, which spares each sync the file system's
@@ -423,7 +426,7 @@ impl StoreOptions {
     /// Checks the ranges of all fields.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`] has the first field that is out of range.
+    /// [`ErrorKind::InvalidInput`]: the text names the first field that is out of range.
     pub fn validate(&self) -> Result<()> {
         let interval = match self.fsync {
             FsyncPolicy::Interval(interval) => interval,

@@ -146,21 +146,21 @@ impl RaftStore {
     /// Makes all earlier writes durable, under every fsync policy.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`]: the sync failed, and the store is poisoned. [`ErrorKind::Failed`]: an
-    /// earlier write or sync failed.
+    /// [`ErrorKind::Failed`]: this sync or an earlier write has failed, and the store is poisoned.
     pub fn sync(&self) -> Result<()> {
         self.inner.commits.barrier(batch::Sync::Force)
     }
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
-    /// opened again. The memtables are written to tables first, so that the next open has nothing to replay; not on
-    /// a nearly full disk, during a rewrite of tables, or after [`with_db`](Self::with_db).
+    /// opened again. The memtables are written to tables first, so that the next open has nothing to replay. The store
+    /// skips that step on a nearly full disk, during a rewrite of tables, or after [`with_db`](Self::with_db).
     ///
     /// Dropping the last handle syncs and closes the store too, but writes no tables and cannot return an error.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist; the store is closed when
-    /// the last of them is dropped. [`ErrorKind::Failed`]: also if its files were deleted. Otherwise as [`RaftStore::sync`].
+    /// - [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist. All writes are synced, and the store is
+    ///   closed when the last of them is dropped.
+    /// - [`ErrorKind::Failed`]: a write or sync has failed, or the files of the store were deleted.
     pub fn close(self) -> Result<()> {
         // The sync counts as a write.
         let synced_writes = self.stats().writes + 1;
@@ -255,8 +255,8 @@ impl fmt::Debug for RaftStore {
 /// configurations are durable when the call returns. A write of the commit or applied index alone
 /// is not synced, because a restarted node learns them again.
 ///
-/// Every write can return [`ErrorKind::Failed`] (nothing was written), [`ErrorKind::Failed`] (the outcome
-/// is unknown, and the store is poisoned) and [`ErrorKind::OutOfDate`].
+/// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`], after which its
+/// outcome is unknown and the store is poisoned. It returns [`ErrorKind::OutOfDate`] if the group was destroyed.
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.
@@ -268,7 +268,7 @@ impl RaftMachineStorage {
     /// Closes the store, as [`RaftStore::close`] does.
     ///
     /// # Errors
-    /// As there. A `RawNode` holds a handle too: drop it first.
+    /// As [`RaftStore::close`]. A `RawNode` holds a handle too, so drop it first.
     pub fn close(self) -> Result<()> {
         let RaftMachineStorage { group, store } = self;
         drop(group);
@@ -355,10 +355,10 @@ impl RaftMachineStorage {
     /// `Ready`, such as entries of a term that the hard state lacks, and each write costs a sync.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the entries start past the log's end, or skip an index.
-    /// [`ErrorKind::OutOfDate`]: they start before the log. [`ErrorKind::InvalidInput`],
-    /// [`ErrorKind::InvalidInput`]: terms decrease, or a committed entry would change.
-    /// [`ErrorKind::InvalidInput`]: the log contains them and later ones. Nothing was written.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::InvalidInput`]: the entries leave a gap, their terms decrease, they would change a committed
+    ///   entry, or the log already contains them and later ones.
+    /// - [`ErrorKind::OutOfDate`]: the entries start before the log.
     pub fn append(&self, entries: &[Entry]) -> Result<()> {
         self.batch().append(entries).write()
     }
@@ -369,8 +369,8 @@ impl RaftMachineStorage {
     /// at once.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`], [`ErrorKind::InvalidInput`]: the term would fall or its vote change.
-    /// [`ErrorKind::InvalidInput`]: the commit is past the log. Nothing was written.
+    /// [`ErrorKind::InvalidInput`]: the term would decrease, the vote of the term would change, or the commit index is
+    /// past the log. Nothing was written.
     pub fn set_hard_state(&self, hard_state: &HardState) -> Result<()> {
         self.batch().set_hard_state(hard_state).write()
     }
@@ -381,8 +381,9 @@ impl RaftMachineStorage {
     /// unchanged configuration.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: the index would decrease. [`ErrorKind::InvalidInput`]: it is past the
-    /// log. Nothing was written.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
+    /// - [`ErrorKind::InvalidInput`]: the index is past the log.
     pub fn set_conf_state(&self, conf_state: &ConfState, applied: u64) -> Result<()> {
         self.batch().set_conf_state(conf_state, applied).write()
     }
@@ -400,9 +401,10 @@ impl RaftMachineStorage {
     /// as committed. Write the machine's data in the same [`batch`](Self::batch), or before.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: the index would decrease. [`ErrorKind::InvalidInput`]: it is past the
-    /// log. [`ErrorKind::InvalidInput`]: the entries include a configuration change, which needs
-    /// [`set_conf_state`](Self::set_conf_state). Nothing was written.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
+    /// - [`ErrorKind::InvalidInput`]: the index is past the log, or it passes a configuration change, which needs
+    ///   [`set_conf_state`](Self::set_conf_state).
     pub fn set_applied(&self, index: u64) -> Result<()> {
         self.batch().set_applied(index).write()
     }
@@ -415,9 +417,10 @@ impl RaftMachineStorage {
     /// new node: create one after each added node, or [register a producer](Self::set_snapshot_producer).
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. [`ErrorKind::InvalidInput`]: the
-    /// configuration is joint, has no voter, or has the id 0 or an id twice. [`ErrorKind::Io`]: the file of large
-    /// `data` could not be written. Nothing was written.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::AlreadyExists`]: the group has a configuration or a log.
+    /// - [`ErrorKind::InvalidInput`]: the configuration is joint, has no voter, has the id 0, or has an id twice.
+    /// - [`ErrorKind::Io`]: the file for large `data` could not be written.
     pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
         self.batch().bootstrap(conf_state, data).write()
     }
@@ -453,9 +456,10 @@ impl RaftMachineStorage {
     /// with its configuration.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: the stored snapshot is newer. [`ErrorKind::OutOfDate`],
-    /// [`ErrorKind::InvalidInput`]: `index` is not in the log, so its term is unknown. [`ErrorKind::Io`]:
-    /// the file could not be written. Nothing was changed.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::OutOfDate`]: the stored snapshot is newer, or `index` is compacted.
+    /// - [`ErrorKind::InvalidInput`]: `index` is past the log.
+    /// - [`ErrorKind::Io`]: the file could not be written.
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
         let mut metadata = SnapshotMetadata::default();
         metadata.index = index;
@@ -496,7 +500,7 @@ impl RaftMachineStorage {
     /// Stores a staged file as [`create_snapshot`](Self::create_snapshot) stores data.
     ///
     /// # Errors
-    /// As there; [`ErrorKind::InvalidInput`], [`ErrorKind::InvalidInput`]: the file was staged for
+    /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file was staged for
     /// another group, or with another term than the log's. A refused file is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
         staged.check_group(self.group_id())?;
@@ -507,14 +511,15 @@ impl RaftMachineStorage {
     /// Installs a snapshot received from the leader: replaces the whole log, and moves the applied
     /// and commit indexes to the snapshot's. A node uses [`write_ready`](Self::write_ready), for
     /// the reason at [`append`](Self::append). A snapshot of this node's own state machine is stored with
-    /// [`create_snapshot`](Self::create_snapshot). The stored snapshot itself changes nothing, and succeeds.
+    /// [`create_snapshot`](Self::create_snapshot). A call with the snapshot that is
+    /// already stored succeeds and changes nothing.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: the commit is past it. [`ErrorKind::InvalidInput`]: it is empty,
-    /// or its term contradicts the committed entries.
-    /// [`ErrorKind::InvalidInput`]: the log contains its last entry and later ones.
-    /// [`ErrorKind::NotFound`]: it is a reference, see [`Batch::staged_snapshot`]. Nothing
-    /// was written.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::OutOfDate`]: the commit index is past the snapshot.
+    /// - [`ErrorKind::InvalidInput`]: the snapshot is empty, its term contradicts the committed entries, or the log
+    ///   contains its last entry and later ones.
+    /// - [`ErrorKind::NotFound`]: the snapshot is a reference, whose file needs [`Batch::staged_snapshot`].
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         if self.is_stored(snapshot) {
             // The empty write fails on a poisoned store or a destroyed group.
@@ -658,8 +663,10 @@ impl RaftMachineStorage {
     /// [`initial_state`](raft::Storage::initial_state). Call it first on another thread if that of raft must not block.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: a write or sync of any group has failed; drop all handles of the store,
-    /// and open its directory again. [`ErrorKind::OutOfDate`], [`ErrorKind::InvalidInput`].
+    /// - [`ErrorKind::Failed`]: a write or sync of any group has failed. Drop all handles of the store, and open it
+    ///   again.
+    /// - [`ErrorKind::OutOfDate`]: the group was destroyed.
+    /// - [`ErrorKind::InvalidInput`]: the caller is a callback of the store.
     pub fn wait_until_durable(&self) -> Result<()> {
         self.group.log.wait_until_durable()
     }
@@ -684,7 +691,7 @@ impl fmt::Debug for RaftMachineStorage {
 }
 
 /// Makes the snapshots that raft asks for and that are not stored; registered with
-/// [`RaftMachineStorage::set_snapshot_producer`]. A function of the request is one, too.
+/// [`RaftMachineStorage::set_snapshot_producer`]. Closures that take the request implement it.
 pub trait SnapshotProducer: Send + Sync {
     /// Starts making a snapshot on another thread: this runs on raft's and must not block. Raft
     /// asks again until a snapshot is stored; the next request comes after this one is dropped.
@@ -698,7 +705,8 @@ impl<F: Fn(SnapshotRequest) + Send + Sync> SnapshotProducer for F {
 }
 
 /// A request for a snapshot. Call [`create_snapshot`](RaftMachineStorage::create_snapshot) on
-/// [`storage`](Self::storage), then drop the request. Dropping it alone reports a failure.
+/// [`storage`](Self::storage), then drop the request. If you drop it without a snapshot, the store
+/// makes another request when raft asks again.
 #[derive(Debug)]
 pub struct SnapshotRequest {
     storage: RaftMachineStorage,

@@ -486,7 +486,7 @@ impl Editor {
     /// Applies `changes` in order, in one atomic and synced write.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the result is known after
+    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the result is known after
     /// reopening.
     pub fn write(&self, changes: &[Change]) -> Result<()> {
         let mut staged = BatchEncoder::default();
@@ -588,7 +588,7 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 /// a new node id: under the old id the node may vote twice.
 ///
 /// # Errors
-/// [`ErrorKind::Corruption`], [`ErrorKind::Corruption`]: the backup is damaged.
+/// [`ErrorKind::Corruption`]: the backup is damaged.
 /// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: `backup` is none.
 /// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Io`], [`ErrorKind::Failed`]. `dir` was not
 /// created.

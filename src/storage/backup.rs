@@ -38,9 +38,9 @@ impl RaftStore {
     /// `raft_rocks::tools::restore`: under its old id the node could vote twice.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the database is not the store's own
-    /// ([`with_db`](RaftStore::with_db)), or `dir` is not empty. [`ErrorKind::Failed`],
-    /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made; its parts are deleted.
+    /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`with_db`](RaftStore::with_db)), or `dir`
+    ///   is not empty.
+    /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
         self.inner.db.wal.synced()?;

@@ -85,14 +85,17 @@ impl<'a> Batch<'a> {
         self.initialize_with_conf_state(conf_state)
     }
 
-    /// Gives an empty group its first configuration, with the danger for new nodes that this has in
-    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state).
+    /// Gives an empty group its first configuration, as
+    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does. Read the warning there
+    /// if the group may grow.
     pub fn initialize_with_conf_state(mut self, conf_state: impl Into<ConfState>) -> Self {
         self.write.rest().initialize = Some(Box::new((&conf_state.into()).into()));
         self
     }
 
-    /// Installs a received snapshot.
+    /// Installs a received snapshot, which replaces the whole log. Unlike the
+    /// [method of the storage](crate::RaftMachineStorage::apply_snapshot), it makes no exception for the snapshot that
+    /// is already stored, because the other parts of the batch continue the replaced log.
     pub fn apply_snapshot(mut self, snapshot: &'a Snapshot) -> Self {
         self.snapshot = Some(snapshot);
         self
@@ -160,8 +163,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Puts a [metadata record](crate::RaftMachineStorage::metadata) of the group, which then
-    /// exists. Add [`must_sync`](Batch::must_sync) unless the log can restore the record.
+    /// Puts a [metadata record](crate::RaftMachineStorage::metadata) of the group, and creates the
+    /// group if it is new. Add [`must_sync`](Batch::must_sync) unless the log can restore the record.
     pub fn put_metadata(mut self, name: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         self.write
             .rest()
@@ -213,9 +216,9 @@ impl<'a> Batch<'a> {
     /// compaction, keys of the application, or metadata of a group that exists.
     ///
     /// # Errors
-    /// Those of the methods of [`RaftMachineStorage`](crate::RaftMachineStorage) that write one
-    /// part, and [`ErrorKind::Failed`]: nothing was written. [`ErrorKind::Failed`]: the write or its sync
-    /// failed; the outcome is unknown until the store is reopened, so acknowledge nothing.
+    /// Each part has the errors of the method of [`RaftMachineStorage`](crate::RaftMachineStorage) with the same name,
+    /// and nothing is written after them. After [`ErrorKind::Failed`], the outcome is unknown until the store is opened
+    /// again, so acknowledge nothing.
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
         // Metadata may create its group, which must not be visible before it is durable.
@@ -271,8 +274,8 @@ impl<'a> Batch<'a> {
     /// [`RaftStore::stats`]: crate::RaftStore::stats
     ///
     /// # Errors
-    /// As [`write`](Batch::write), but for [`ErrorKind::Failed`], which `on_durable` gets. After an
-    /// error nothing is written, and `on_durable` is not called.
+    /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
+    /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
         self.log.submit(self.write, Submission::Bounded, on_durable)

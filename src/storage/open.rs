@@ -25,14 +25,14 @@ impl RaftStore {
     /// that has run before should use [`open_existing`](Self::open_existing).
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: `dir` holds other data and no store; nothing was changed.
-    /// [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
-    /// [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
-    /// [`ErrorKind::Corruption`]: the log ends before the last recorded sync.
-    /// [`ErrorKind::Unsupported`], [`ErrorKind::Unsupported`]: a newer version wrote the store;
-    /// nothing was changed.
-    /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file is damaged or unreadable.
-    /// [`ErrorKind::InvalidInput`]: no data was changed.
+    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds other data and no store. No data was
+    ///   changed.
+    /// - [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
+    /// - [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
+    /// - [`ErrorKind::NotFound`]: the directory of the WAL is missing.
+    /// - [`ErrorKind::Corruption`]: a file is damaged, or the WAL ends before the last recorded sync.
+    /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
+    /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, IfMissing::Create)
     }
@@ -58,10 +58,11 @@ impl RaftStore {
     /// After large deletions the store flushes and compacts this family; a close waits for that.
     ///
     /// # Errors
-    /// As [`RaftStore::open`]; [`ErrorKind::Locked`]: another store uses the same column family or
-    /// snapshot directory. [`ErrorKind::InvalidInput`]: the database has no such column family, an
-    /// option is refused, or a store was poisoned since the database was opened; nothing was written. If the error's
-    /// field is `accepted_db_options`, [`StoreOptions::accepted_db_options`] can accept the option.
+    /// As [`RaftStore::open`]. Nothing was written after these errors:
+    /// - [`ErrorKind::Locked`]: another store uses the same column family or snapshot directory.
+    /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is refused, or a store
+    ///   was poisoned since the database was opened. The text says whether [`StoreOptions::accepted_db_options`] can
+    ///   accept the option.
     pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
         RaftStore::in_family(db, column_family, options, IfMissing::Create)
     }

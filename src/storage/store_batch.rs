@@ -70,7 +70,7 @@ impl RaftStore {
     /// remain. The node forgets its vote, so it must not return to its group under the same id.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the outcome is unknown until the store is reopened.
+    /// [`ErrorKind::Failed`]: the outcome is unknown until the store is opened again.
     pub fn destroy_group(&self, id: u64) -> Result<()> {
         self.batch().destroy_group(id).write()
     }
@@ -94,13 +94,14 @@ impl StoreBatch {
     }
 
     /// Adds the destruction of a group, as in [`RaftStore::destroy_group`]. The batch is then synced under
-    /// every policy. A later part for this group refuses the batch.
+    /// every policy. The store refuses a batch with a later part for this group.
     pub fn destroy_group(mut self, id: u64) -> Self {
         self.parts.push(OwnedPart::Destroy(id));
         self
     }
 
-    /// Adds the parts of `other` after those of this batch. A batch of another store refuses this one.
+    /// Adds the parts of `other` after those of this batch. If `other` belongs to another store, the write
+    /// will be refused.
     pub fn merge(mut self, mut other: StoreBatch) -> Self {
         if !Arc::ptr_eq(&self.store.inner, &other.store.inner) {
             return self.refuse(foreign());
@@ -123,10 +124,9 @@ impl StoreBatch {
     /// Writes all parts, or none. Syncs if any part needs it.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`] names a group whose part is invalid, and has the error of [`Batch::write`] for
-    /// that part. [`ErrorKind::InvalidInput`]: a batch of another store was merged. After these and
-    /// [`ErrorKind::Failed`], nothing was written. [`ErrorKind::Failed`]: the write or its sync failed; the outcome is
-    /// unknown until the store is reopened, so acknowledge nothing.
+    /// An invalid part has its error of [`Batch::write`], and [`Error::group`] names its group. A part of another store
+    /// is [`ErrorKind::InvalidInput`]. Nothing was written after these. After [`ErrorKind::Failed`], the outcome is
+    /// unknown until the store is opened again, so acknowledge nothing.
     pub fn write(self) -> Result<()> {
         self.commit(|write, _| write.write())
     }
@@ -137,8 +137,8 @@ impl StoreBatch {
     /// A destroyed group refuses writes at once. [`RaftStore::group`] waits until its destruction is durable.
     ///
     /// # Errors
-    /// As [`write`](Self::write), but for [`ErrorKind::Failed`], which `on_durable` gets. After an error nothing is
-    /// written, and `on_durable` is not called.
+    /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
+    /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         // After an error this handle drops the callback, whose destructor may need the locks and the claim.
         let slot = Arc::new(Mutex::new(Some(on_durable)));
