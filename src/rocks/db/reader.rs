@@ -86,3 +86,11 @@ impl<'a> DatabaseReader<'a> {
         options
     }
 }
+
+impl std::fmt::Debug for DatabaseReader<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("DatabaseReader")
+            .field("path", &self.path())
+            .finish_non_exhaustive()
+    }
+}
