@@ -18,7 +18,7 @@ fuzz_target!(|bytes: &[u8]| {
     let commands = commands(bytes, &one_by_one);
     let commands: Vec<_> = (1..)
         .zip(&commands)
-        .map(|(index, data)| Command { index, data })
+        .map(|(index, data)| Command::new(index, data))
         .collect();
     let mut outputs = Vec::new();
     for command in &commands {

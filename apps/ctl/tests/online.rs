@@ -16,6 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
+use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
@@ -279,7 +280,7 @@ async fn commands_require_certificate_of_cluster() {
     ];
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(settings.config.id.take().unwrap());
+        let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
         let pem = authority.issue(&party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
@@ -316,7 +317,7 @@ async fn repair_copies_entries_from_node_without_leader() {
     let stranger = Files::of(&impostor, &authority, &Party::Client);
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(settings.config.id.unwrap());
+        let party = Party::Node(NodeNumber(settings.config.id.unwrap()));
         let pem = authority.issue(&party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
@@ -436,7 +437,7 @@ async fn add_invites_waiting_node() {
     let client = Files::of(&authority, &authority, &Party::Client);
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(settings.config.id.take().unwrap());
+        let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
         let pem = authority.issue(&party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::{Authority, Pem};
 
@@ -50,7 +51,10 @@ pub fn run(args: &CertsArgs) -> anyhow::Result<()> {
     created.with_context(|| format!("--dir {}: cannot create it", dir.display()))?;
     let authority = open_authority(args)?;
     let (name, pem) = match (args.party.node, args.party.host.first()) {
-        (Some(id), _) => (format!("node-{id}"), authority.issue(&Party::Node(id))?),
+        (Some(id), _) => (
+            format!("node-{id}"),
+            authority.issue(&Party::Node(NodeNumber(id)))?,
+        ),
         (None, Some(host)) => {
             let issued = authority.issue_to_host(args.party.host.clone());
             (format!("host-{host}"), issued?)

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::recovery::Store;
-use raft_rocks_driver::{JoinFilter, MembershipError, Node, NodeOptions, node_number};
+use raft_rocks_driver::{JoinFilter, MembershipError, Node, NodeOptions};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -141,7 +141,7 @@ impl Instance {
         slot.set_started(Arc::clone(&served));
         let clients = ServerTask::spawn(|shutdown| server.serve(listener, shutdown));
         tracing::info!(
-            id = node.id(),
+            id = node.id().0,
             "serving clients at {}, nodes at {}",
             addresses.clients,
             addresses.peers
@@ -287,7 +287,7 @@ fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOp
     // A certificate cannot be revoked, so the removal of its node has to lock it out.
     options.join_filter = Some(JoinFilter::new(|node, members| {
         if members.has_left(node.id) {
-            return Err(MembershipError::RetiredId(node_number(node.id)).to_string());
+            return Err(MembershipError::RetiredId(node.id.number().first_id()).to_string());
         }
         Ok(())
     }));

@@ -5,9 +5,9 @@ use std::pin::pin;
 
 use anyhow::{Context as _, anyhow, bail};
 use raft_rocks::tools::describe;
-use raft_rocks_driver::recovery::{Origin, Store};
+use raft_rocks_driver::recovery::Store;
 use raft_rocks_driver::{
-    Identity, JoinOptions, Node, NodeOptions, RequestError, StartError, node_number,
+    Identity, JoinOptions, Node, NodeId, NodeOptions, Origin, RequestError, StartError,
 };
 use raft_rocks_grpc::{Invitation, Invitations};
 
@@ -23,7 +23,7 @@ pub struct Starter<'a> {
     pub options: NodeOptions,
     pub config: &'a Config,
     /// The id of `--id` or of the certificate.
-    pub id: Option<u64>,
+    pub id: Option<NodeId>,
 }
 
 impl Starter<'_> {
@@ -63,17 +63,15 @@ impl Starter<'_> {
             );
         }
         if config.join.is_empty() {
-            let id = id.unwrap_or(1);
+            let id = id.unwrap_or(NodeId(1));
             tracing::info!("creating a new cluster as node {id}");
             return self.start_as(Origin::Bootstrap(id)).await;
         }
-        let options = JoinOptions {
-            id,
-            // Not by default: the disk may not be mounted yet.
-            replaces: id.filter(|_| config.replace),
-            replaces_by_address: config.replace,
-            ..JoinOptions::default()
-        };
+        let mut options = JoinOptions::default();
+        options.id = id;
+        // Not by default: the disk may not be mounted yet.
+        options.replaces = id.filter(|_| config.replace);
+        options.replaces_by_address = config.replace;
         self.join(config.join.clone(), options).await
     }
 
@@ -86,7 +84,7 @@ impl Starter<'_> {
         let (stored, config) = (identity.node_id, self.config);
         if let Some(requested) = self
             .id
-            .filter(|id| *id != stored && *id != node_number(stored))
+            .filter(|id| *id != stored && *id != stored.number().first_id())
         {
             return Err(StartError::WrongId { stored, requested }.into());
         }
@@ -96,12 +94,10 @@ impl Starter<'_> {
             .is_some_and(|old| identity.cluster_id == old)
         {
             // The new cluster has another id, so the flag has no effect at the next start.
-            let forced = self
-                .store
-                .start_with(GROUP, self.machine, self.options, |builder| {
-                    builder.force_new_cluster()
-                });
-            return forced.await.map_err(lift);
+            let old_cluster_id = identity.cluster_id.clone();
+            return self
+                .start_as(Origin::ForceNewCluster { old_cluster_id })
+                .await;
         }
         if config.force_new_cluster.is_some() {
             tracing::info!("--force-new-cluster is ignored: the node belongs to cluster {cluster}");
@@ -154,12 +150,11 @@ impl Starter<'_> {
     }
 
     async fn accept(self, invitation: Invitation) -> anyhow::Result<Node<Machine>> {
-        let options = JoinOptions {
-            id: self.id.or(invitation.id),
-            promote: invitation.promote,
-            replaces: None,
-            replaces_by_address: false,
-        };
+        let mut options = JoinOptions::default();
+        options.id = self.id.or(invitation.id);
+        options.promote = invitation.promote;
+        options.replaces = None;
+        options.replaces_by_address = false;
         match self.join(invitation.members.clone(), options).await {
             Ok(node) => {
                 invitation.joined(node.id());

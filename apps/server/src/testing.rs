@@ -139,7 +139,7 @@ impl Cluster {
             .raft
             .conf_state
             .get_voters()
-            .contains(&status.raft.id)
+            .contains(&status.raft.id.0)
     }
 
     /// Waits until a node is a voter.

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use expect_test::expect_file;
+use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_testkit::{Server, Signal, command};
@@ -123,7 +124,7 @@ fn clients_learn_how_many_may_connect() {
 fn client_without_tls_is_logged() {
     let dir = scratch();
     let pem = Authority::new("blue").unwrap();
-    let pem = pem.issue(&Party::Node(1)).unwrap();
+    let pem = pem.issue(&Party::Node(NodeNumber(1))).unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
         fs::write(&path, text).unwrap();

@@ -10,6 +10,7 @@ mod common;
 use std::time::Duration;
 
 use common::{Client, Cluster, Connect, until};
+use raft_rocks_driver::{NodeId, NodeNumber};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
@@ -458,7 +459,7 @@ async fn follower_with_redirect_try_names_leader() {
         let leader = cluster.client_address(1);
         let mut second = cluster.raw(2).await;
         until("the leader is known", || async {
-            (cluster.nodes[&2].node().leader().leader == Some(1)).then_some(())
+            (cluster.nodes[&2].node().leader().leader == Some(NodeId(1))).then_some(())
         })
         .await;
         second
@@ -627,7 +628,7 @@ async fn nodes_take_ids_from_certificates() {
     let mut cluster = Cluster::default();
     let authority = Authority::new("blue").unwrap();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(settings.config.id.take().unwrap());
+        let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
         let pem = authority.issue(&party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());

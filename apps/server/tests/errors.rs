@@ -11,7 +11,7 @@ use std::io;
 
 use common::{Cluster, Connect};
 use expect_test::expect_file;
-use raft_rocks_driver::{NodeInfo, RequestError};
+use raft_rocks_driver::{NodeId, NodeInfo, RequestError};
 use raft_rocks_server::kv::{CommandError, Machine, MemoryRows};
 use raft_rocks_server::resp::FramingError;
 use raft_rocks_server::service::admin::AdminError;
@@ -20,12 +20,7 @@ use reqwest::{Client, Method};
 
 #[test]
 fn error_types() {
-    let node = || {
-        Some(Box::new(NodeInfo {
-            id: 2,
-            ..NodeInfo::default()
-        }))
-    };
+    let node = || Some(Box::new(NodeInfo::new(2, "")));
     let errors: [&dyn std::error::Error; 18] = [
         &FrontendError::NotLeader(node()),
         &FrontendError::NotLeader(None),
@@ -35,14 +30,14 @@ fn error_types() {
         &AdminError::UnknownMember("a:1".to_owned()),
         &AdminError::AmbiguousAddress {
             address: "a:1".to_owned(),
-            ids: vec![1, 2],
+            ids: vec![NodeId(1), NodeId(2)],
         },
         &AdminError::OtherId {
             address: "a:1".to_owned(),
-            found: 2,
-            expected: 3,
+            found: NodeId(2),
+            expected: NodeId(3),
         },
-        &AdminError::IsVoter(2),
+        &AdminError::IsVoter(NodeId(2)),
         &CommandError::Version(9),
         &CommandError::Malformed("too short".to_owned()),
         &FramingError::Inline(10),

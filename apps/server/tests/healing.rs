@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use common::{Cluster, Connect, until};
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{VerifyOnOpen, keys};
+use raft_rocks_driver::{NodeId, NodeNumber};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::internal::{SupplyError, fetch_entries};
 use raft_rocks_grpc::{Party, Tls};
@@ -61,7 +62,7 @@ async fn damaged_entries_are_copied_from_others() {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
         let (node, ca) = (settings.config.id.unwrap(), &authority.pem().certificate);
-        let pem = authority.issue(&Party::Node(node)).unwrap();
+        let pem = authority.issue(&Party::Node(NodeNumber(node))).unwrap();
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
         settings.store.verify = VerifyOnOpen::Full;
     });
@@ -281,7 +282,7 @@ async fn node_without_others_deletes_damaged_entries() {
     fs::write(files.next().unwrap(), "damaged").unwrap();
     cluster.start(1).await;
     let status = cluster.nodes[&1].node().status().await.unwrap().raft;
-    assert_eq!((status.id, status.first_index), (1, 11));
+    assert_eq!((status.id, status.first_index), (NodeId(1), 11));
     let metrics = reqwest::get(cluster.url(1, "/metrics")).await.unwrap();
     let metrics = metrics.text().await.unwrap();
     assert!(metrics.contains("\nraft_rocks_server_store_repairs_total "));

@@ -42,8 +42,8 @@ impl Waiting {
     async fn joined(self, cluster: &mut Cluster) -> u64 {
         let instance = self.starting.await.unwrap().unwrap();
         let id = instance.node().id();
-        cluster.nodes.insert(id, instance);
-        id
+        cluster.nodes.insert(id.0, instance);
+        id.0
     }
 }
 

@@ -490,10 +490,7 @@ impl Bench {
 
     fn apply(&mut self, commands: &[Vec<u8>]) -> Vec<Vec<OperationResult>> {
         let mut writes = Writes::default();
-        let commands: Vec<_> = commands
-            .iter()
-            .map(|data| Command { index: 1, data })
-            .collect();
+        let commands: Vec<_> = commands.iter().map(|data| Command::new(1, data)).collect();
         let outputs = self.machine().apply_batch(&commands, &mut writes).unwrap();
         if let Bench::Rocks(_, storage) = self {
             LogStore::write(storage, &writes).unwrap();
@@ -713,10 +710,7 @@ fn append_refuses_value_above_size_limit() {
 fn command_of_later_version_stops_node() {
     let mut bench = Bench::memory();
     let command = [9; 20];
-    let command = Command {
-        index: 7,
-        data: &command,
-    };
+    let command = Command::new(7, &command);
     let refused = bench
         .machine()
         .apply_batch(&[command], &mut Writes::default())

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use common::{Cluster, Connect, until};
-use raft_rocks_driver::StartError;
+use raft_rocks_driver::{NodeId, NodeNumber, StartError};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
@@ -59,7 +59,7 @@ async fn node_replaces_damaged_or_lost_store() {
     // The certificate stays valid under the new ids.
     cluster.configure = Box::new(move |settings| {
         let (node, ca) = (settings.config.id.unwrap(), &authority.pem().certificate);
-        let pem = authority.issue(&Party::Node(node)).unwrap();
+        let pem = authority.issue(&Party::Node(NodeNumber(node))).unwrap();
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
         settings.config.replace = replace.load(Ordering::Relaxed);
     });
@@ -93,12 +93,12 @@ async fn node_replaces_damaged_or_lost_store() {
         has_new_disk.store(false, Ordering::Relaxed);
         let new = cluster.nodes[&damaged].node().id();
         assert!(
-            new > 1_000_000_000 && new % 1_000_000_000 == damaged,
+            new > NodeId(1_000_000_000) && new.number() == damaged,
             "{what}: {new}"
         );
         cluster.until_voter(damaged).await;
         ids.retain(|id| id % 1_000_000_000 != damaged);
-        ids.push(new);
+        ids.push(new.0);
         ids.sort_unstable();
         assert_eq!(voters(&cluster, other).await, ids, "{what}");
         let mut client = cluster.client(damaged).await;

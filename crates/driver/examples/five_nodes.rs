@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Durability, HostOptions, Node, NodeOptions, RequestError,
-    SnapshotSource, StateMachine, Writes, store_options,
+    Builder, Command, Consistency, Durability, HostOptions, Node, NodeId, NodeOptions, Origin,
+    RequestError, SnapshotSource, StateMachine, Writes, store_options,
 };
 use raft_rocks_testkit::LocalNetwork;
 
@@ -104,7 +104,16 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
     }
     let mut nodes = BTreeMap::new();
     for (id, builder) in builders {
-        nodes.insert(id, builder.bootstrap_with(id, [7; 16], members.clone())?);
+        nodes.insert(
+            id,
+            builder
+                .start(Origin::BootstrapWith {
+                    id: NodeId(id),
+                    cluster_id: [7; 16],
+                    members: members.clone(),
+                })
+                .await?,
+        );
     }
     let any = |nodes: &BTreeMap<u64, Node<Sum>>| nodes.values().next().cloned().ok_or("no node");
     let mut session = {
@@ -118,7 +127,7 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
         repeated(async || node.propose_in(session, [number]).await).await?;
         session.sequence += 1;
         let halted = match number {
-            30 => Vec::from_iter(node.leader().leader),
+            30 => Vec::from_iter(node.leader().leader.map(u64::from)),
             60 => IDS.to_vec(),
             _ => continue,
         };
@@ -129,7 +138,10 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
         }
         if nodes.is_empty() {
             for id in IDS {
-                nodes.insert(id, prepare(dir, &network, id)?.open()?);
+                nodes.insert(
+                    id,
+                    prepare(dir, &network, id)?.start(Origin::Existing).await?,
+                );
             }
         }
     }

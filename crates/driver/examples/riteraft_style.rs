@@ -10,7 +10,8 @@ use std::path::Path;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, store_options,
+    Builder, Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions,
+    Origin, store_options,
 };
 use raft_rocks_testkit::LocalNetwork;
 
@@ -81,7 +82,9 @@ async fn leader_known(node: &Node<Map>) -> Result<(), Failure> {
 
 async fn demo(dirs: &Path) -> Result<(), Failure> {
     let network = LocalNetwork::new(0);
-    let first = node(dirs, &network, "first")?.bootstrap(1)?;
+    let first = node(dirs, &network, "first")?
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await?;
     leader_known(&first).await?;
     send(&first, "colour=blue").await?;
     println!("node {} leads", first.id());
@@ -89,7 +92,8 @@ async fn demo(dirs: &Path) -> Result<(), Failure> {
     let mut others = Vec::new();
     for address in ["second", "third"] {
         let seeds = vec!["first".to_owned()];
-        let joined = node(dirs, &network, address)?.join(seeds, JoinOptions::default());
+        let joined =
+            node(dirs, &network, address)?.start(Origin::Join(seeds, JoinOptions::default()));
         let joined = joined.await?;
         leader_known(&joined).await?;
         println!("{address} joined as node {}", joined.id());

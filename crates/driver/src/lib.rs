@@ -1,15 +1,91 @@
 //! Replicates a [`StateMachine`] with raft-rs and a `raft-rocks` store. The driver runs the
 //! `RawNode`, and manages membership, reads, snapshots and restarts.
 //!
-//! Implement [`MemoryMachine`] or [`StateMachine`], and create one [`Host`] per store: with `raft_rocks_grpc::listen`,
-//! or on your own [`Transport`]. Its [`Builder`] starts a [`Node`] for each group. With the feature `recovery`,
-//! `recovery::supervise` opens the store, and repairs or replaces it after damage.
+//! 1. Implement [`MemoryMachine`], or [`StateMachine`] if the state is on disk.
+//! 2. Open a store with [`store_options`], and create one [`Host`] for it. `raft_rocks_grpc::listen`
+//!    returns a host that uses gRPC; [`Host::new`] takes your own [`Transport`].
+//! 3. Start a [`Node`] for each group with [`Builder::start`]. The [`Origin`] says whether the node
+//!    creates a cluster, joins one or restarts.
+//! 4. Write with [`Node::propose`], and read with [`Node::query`].
 //!
-//! # Later revisions of raft-rs
+//! # Example
 //!
-//! The driver also compiles with later revisions from the repository of raft-rs. Its feature `unreleased-raft` then
-//! adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader does not delay writes.
-//! `docs/reference/raft-revisions.md` names the tested revision and the rules that change.
+//! This cluster of one node replicates a text, and still has it after a restart.
+//!
+//! ```
+//! use std::{io, sync::Arc};
+//!
+//! use raft_rocks::{RaftStore, StoreOptions};
+//! use raft_rocks_driver::{
+//!     Consistency, Host, HostOptions, MemoryMachine, NodeId, NodeOptions, Origin, Packet,
+//!     SendError, Transport, store_options,
+//! };
+//!
+//! #[derive(Default)]
+//! struct Text(Vec<u8>);
+//!
+//! impl MemoryMachine for Text {
+//!     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+//!         self.0.extend(command);
+//!         Vec::new()
+//!     }
+//!
+//!     fn snapshot(&self) -> Vec<u8> {
+//!         self.0.clone()
+//!     }
+//!
+//!     fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+//!         self.0 = snapshot.to_vec();
+//!         Ok(())
+//!     }
+//! }
+//!
+//! /// A single node sends no packets.
+//! struct NoNetwork;
+//!
+//! impl Transport for NoNetwork {
+//!     fn send(&self, _address: &str, _packet: Packet) -> Result<(), SendError> {
+//!         Err(SendError::Unreachable)
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = tempfile::tempdir()?;
+//!     let store = RaftStore::open(dir.path(), store_options(StoreOptions::default()))?;
+//!     let host = Host::new(Arc::new(NoNetwork), HostOptions::new("first"))?;
+//!
+//!     // Only the first start creates the cluster. Further nodes would use `Origin::Join`.
+//!     let builder = host.builder(store.group(1)?, Text::default(), NodeOptions::default())?;
+//!     let node = builder.start(Origin::Bootstrap(NodeId(1))).await?;
+//!     node.watch_leader().wait_for(|known| known.leader.is_some()).await?;
+//!     node.propose("hello").await?;
+//!     node.shutdown().await;
+//!
+//!     // The driver brings an empty machine back to the stored state.
+//!     let builder = host.builder(store.group(1)?, Text::default(), NodeOptions::default())?;
+//!     let node = builder.start(Origin::Existing).await?;
+//!     node.watch_leader().wait_for(|known| known.leader.is_some()).await?;
+//!     let text = node.query(Consistency::Linearizable, |text| text.0.clone()).await?;
+//!     assert_eq!(text, b"hello");
+//!     node.shutdown().await;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! The [guide](https://docs.rs/crate/raft-rocks/latest/source/docs/guide/driver.md) continues with
+//! several nodes and many groups.
+//!
+//! # Cargo features
+//!
+//! - `protobuf-codec` (default) or `prost-codec` selects the codec of `raft`.
+//! - `recovery` adds `recovery::supervise`, which repairs or replaces a damaged store.
+//! - `metrics` reports the state of each host through the `metrics` facade.
+//! - `unreleased-raft` needs a
+//!   [later revision](https://docs.rs/crate/raft-rocks/latest/source/docs/reference/raft-revisions.md)
+//!   of raft-rs. It adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader
+//!   does not delay writes.
+//! - `core` exposes internals for this project's simulator, and is exempt from SemVer.
 
 mod apply;
 mod consensus;
@@ -32,8 +108,8 @@ pub use host::transport_handle::TransportHandle;
 pub use model::destruction::destroy_replica;
 pub use model::error::{Error, ErrorKind};
 pub use model::identity::Identity;
-pub use model::ids::{GroupId, NodeId, node_number};
-pub use model::log_store::{LogStore, METADATA, OnFetched, Writes};
+pub use model::ids::{GroupId, NodeId, NodeNumber};
+pub use model::log_store::{LogStore, Writes};
 pub use model::membership::{MemberChange, Membership, MembershipError, NodeInfo};
 pub use model::request::{Applied, RequestError, Session};
 pub use model::retention::LogLimits;
@@ -41,16 +117,24 @@ pub use model::state_machine::{
     Command, Durability, MemoryMachine, Preprocessor, SnapshotSource, StateMachine,
 };
 pub use node::Node;
-pub use node::lifecycle::{Builder, JoinOptions, StartError};
+pub use node::lifecycle::{Builder, StartError};
+pub use node::origin::{JoinOptions, Origin};
 pub use options::{HostOptions, JoinFilter, NodeOptions, store_options};
 pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};
 pub use protocol::wire::PacketError;
 pub use replica::{Leadership, NodeStatus};
 
+/// Items for the crates of this workspace, which may change in every release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::model::log_store::{METADATA, OnFetched};
+}
+
 /// The driver without threads, clock and sockets, for simulators.
 ///
 /// This module may change incompatibly in every release.
 #[cfg(feature = "core")]
+#[doc(hidden)]
 pub mod core {
     pub use crate::apply::applier::snapshots::SnapshotJob;
     pub use crate::apply::applier::{AppliedEntry, Applier, Progress};

@@ -8,6 +8,7 @@ pub(crate) mod ids;
 pub(crate) mod load;
 pub(crate) mod log_store;
 pub(crate) mod membership;
+mod protobuf;
 pub(crate) mod request;
 pub(crate) mod retention;
 pub(crate) mod sessions;
@@ -18,7 +19,7 @@ pub(crate) use self::budget::{Budget, Reservation, Share, SharedReservation};
 pub(crate) use self::destruction::has_machine_data;
 pub(crate) use self::error::{Error, Result, decode};
 pub(crate) use self::identity::Identity;
-pub(crate) use self::ids::{GroupId, NodeId, node_number, zone_of};
+pub(crate) use self::ids::{GroupId, NodeId, NodeNumber, RaftId, node_number, zone_of};
 pub(crate) use self::load::{GroupLoad, HostLoad, Load};
 pub(crate) use self::log_store::{DRIVER_FAMILY, LogStore, METADATA, Writes};
 pub(crate) use self::membership::{

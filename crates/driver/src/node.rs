@@ -2,7 +2,9 @@
 
 pub(crate) mod lifecycle;
 mod members;
+pub(crate) mod origin;
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,6 +66,15 @@ impl<M> Drop for Running<M> {
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.
 pub struct Node<M: StateMachine>(Arc<Running<M>>);
 
+impl<M: StateMachine> fmt::Debug for Node<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node")
+            .field("group", &self.0.group)
+            .field("id", &self.0.id)
+            .finish_non_exhaustive()
+    }
+}
+
 impl<M: StateMachine> Clone for Node<M> {
     fn clone(&self) -> Self {
         Node(Arc::clone(&self.0))
@@ -121,8 +132,8 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Replicates a command of a session: a repetition is applied once and returns the first
-    /// output.
+    /// Replicates a command at most once. A retry with the same [`Session`] is not applied again,
+    /// and returns the output of the first attempt.
     ///
     /// # Errors
     /// As [`propose`](Node::propose). [`RequestError::StaleSequence`]: a later command of the
@@ -220,8 +231,8 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// Reads this node's state machine with this consistency. `query` runs in the machine's place
-    /// and should be short.
+    /// Calls `query` with this node's state machine, once that has the requested consistency. The
+    /// machine applies no commands during the call, so keep it short.
     ///
     /// # Errors
     /// As [`read`](Node::read).
@@ -284,8 +295,9 @@ impl<M: StateMachine> Node<M> {
         self.0.mailbox.leadership.subscribe()
     }
 
-    /// Returns why the node has stopped, if it has: [`Error::ShutDown`] on request. Check
-    /// [`Error::is_damage`] before you open its store again.
+    /// Returns why the node has stopped, if it has. After a requested stop the kind is
+    /// [`Stopped`](crate::ErrorKind::Stopped). Check [`Error::is_damage`] before you open the store
+    /// again.
     pub fn stop_cause(&self) -> Option<Arc<Error>> {
         self.0.mailbox.stopped.borrow().clone()
     }
@@ -298,7 +310,7 @@ impl<M: StateMachine> Node<M> {
         self.cause()
     }
 
-    /// Stops the node in good order: transfers leadership, waits up to two election timeouts for
+    /// Stops the node gracefully: transfers leadership, waits up to two election timeouts for
     /// requests in progress, syncs, and releases the store.
     pub async fn shutdown(&self) {
         self.0.mailbox.input(Input::Shutdown);

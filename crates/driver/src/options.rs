@@ -24,28 +24,34 @@ pub struct HostOptions {
     pub address: String,
     /// The time between two ticks. Default: 100 ms.
     pub tick: Duration,
-    /// The runtime on which raft runs; `None`: one dedicated thread, but see gRPC's `listen`. On that of the transport
-    /// a request takes fewer thread switches, but a task that blocks there also delays heartbeats.
-    /// The runtime needs timers, and must run until all nodes have stopped. In its context the drop
-    /// of the last [`Node`](super::Node) does not wait; use [`halt`](super::Node::halt). Default:
-    /// `None`.
+    /// The runtime on which Raft runs. Default: `None`, which starts one dedicated thread;
+    /// `raft_rocks_grpc::listen` documents its own choice.
+    ///
+    /// Sharing the transport's runtime saves thread switches, but a task that blocks there also
+    /// delays heartbeats. The runtime needs timers, and must run until all nodes have stopped.
+    /// Dropping the last [`Node`](super::Node) inside it does not wait for the node to stop; use
+    /// [`halt`](super::Node::halt).
     pub runtime: Option<Handle>,
-    /// Threads for state machines, started as needed. Other groups continue as long as fewer machines
-    /// block. Default: 4.
+    /// The maximum number of threads that run state machines. If this many machines block at once,
+    /// all other groups wait. Default: 4.
     pub apply_threads: usize,
-    /// The same for writing and reading snapshots, for compactions, and for the start of joining nodes.
-    /// As many further threads restore machines from received snapshots. Default: 4.
+    /// The maximum number of threads that write and read snapshots, compact logs and start nodes. A
+    /// second pool of this size restores machines from received snapshots. Default: 4.
     pub snapshot_threads: usize,
-    /// Bytes of commands in progress; more are refused as [`Busy`](crate::RequestError::Busy). One group
-    /// gets at most this divided by `apply_threads`. Beyond half of the limit, a group gets one command, or else the
-    /// free bytes divided by the number of groups with commands, so that groups without a quorum do not block the
-    /// others. Default: 256 MiB.
+    /// The maximum total size of the commands in progress. Further commands fail with
+    /// [`Busy`](crate::RequestError::Busy). Default: 256 MiB.
+    ///
+    /// One group may use this limit divided by `apply_threads`. Once half of the limit is in use, a
+    /// group may use the free bytes divided by the number of groups with commands, but at least one
+    /// command. Groups without a quorum therefore cannot block the others.
     pub request_bytes_max: usize,
-    /// Bytes of received packets that wait for their group, and again of received entries that wait for the
-    /// disk. Further ones are dropped, but not heartbeats and votes. Default: 32 MiB.
+    /// The maximum total size of received packets that wait for their group. The same limit applies
+    /// separately to received entries that wait for the disk. The host drops further packets,
+    /// except for heartbeats and votes. Default: 32 MiB.
     pub received_bytes_max: usize,
-    /// Bytes of entries in the log that are not durable yet; proposals and received entries wait
-    /// beyond it. At most half of the store's `write_queue_bytes`: the rest is for the machines. Default: 16 MiB.
+    /// The maximum total size of log entries that are not durable yet. Further proposals and
+    /// received entries wait. It must not exceed half of the store's `write_queue_bytes`, because
+    /// the state machines need the other half. Default: 16 MiB.
     pub unpersisted_bytes_max: usize,
 }
 
@@ -86,7 +92,7 @@ impl HostOptions {
 
 type CheckJoin = dyn Fn(&NodeInfo, &Membership) -> Result<(), String> + Send + Sync;
 
-/// Decides on the leader whether a node may [join](crate::Builder::join) its group.
+/// Decides on the leader whether a node may [join](crate::Origin::Join) its group.
 #[derive(Clone)]
 pub struct JoinFilter(pub(crate) Arc<CheckJoin>);
 
@@ -94,7 +100,7 @@ impl JoinFilter {
     /// Creates a filter from a function of the new node and the current members.
     ///
     /// The node has its future id, and [`replaces`](NodeInfo::replaces) if a member has lost its store. Accept such
-    /// a node, or that member cannot recover. A certificate proves only the [number](crate::node_number) of the id.
+    /// a node, or that member cannot recover. A certificate proves only the [number](crate::NodeNumber) of the id.
     ///
     /// An error ends the join with [`Rejected`](crate::RequestError::Rejected) and this reason. The function runs in
     /// a task and must not block. It can run several times for one join.
@@ -116,7 +122,8 @@ impl fmt::Debug for JoinFilter {
 // A simulator must name every option.
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct NodeOptions {
-    /// Data about this node for all others, such as its address for clients: at most 16 KiB.
+    /// Application data that all members learn about this node, such as its address for clients.
+    /// Default: empty. Maximum: 16 KiB.
     pub context: Vec<u8>,
     /// Addresses at which a node that has moved looks for members, in addition to the stored ones: the
     /// others may have moved too, or have all been replaced. Default: none.
@@ -128,31 +135,35 @@ pub struct NodeOptions {
     pub forward_requests: bool,
     /// When snapshots are made, and how much of the log is kept.
     pub log: LogLimits,
-    /// Bytes of one command. Default: 1 MiB. Maximum: 4 MiB.
+    /// The maximum size of one command. Default: 1 MiB. Maximum: 4 MiB.
     pub command_bytes_max: usize,
-    /// Requests in progress; later ones wait. Default: 4096.
+    /// The maximum number of requests in progress. Further requests wait. Default: 4096.
     pub requests_max: usize,
     /// The time without progress after which a snapshot stream fails. Default: 30 s.
     pub snapshot_timeout: Duration,
-    /// The time after which [`join`](crate::Builder::join) fails. Default: 30 s.
+    /// The time after which a [join](crate::Origin::Join) fails. Default: 30 s.
     pub join_timeout: Duration,
     /// The filter for the joins of other nodes while this one leads; set it on every member. It does not apply to
     /// nodes that a member [adds](crate::Node::add_learner). Default: none, so every host that the transport accepts
     /// can join, also one that was removed.
     pub join_filter: Option<JoinFilter>,
-    /// Applied entries after which the nodes compare digests of them and of their results; 0: never. The same
-    /// on all nodes. A node with another digest than a majority of the voters stops with
-    /// [`Error::StateDiverged`](crate::Error::StateDiverged), and can
-    /// [replace](crate::JoinOptions::replaces) its store. Any other difference is only reported
-    /// ([`NodeStatus::differing_members`](crate::NodeStatus::differing_members)). At most one node a day
-    /// stops so. The machine must be deterministic in its outputs too. Default: 0.
+    /// The number of applied entries after which the nodes compare a digest of the entries and
+    /// their outputs. Use the same value on all nodes. Default: 0, which disables the comparison.
+    ///
+    /// The state machine's outputs must be deterministic. If a majority of the voters agree on
+    /// another digest, this node stops with an error of the kind
+    /// [`Damaged`](crate::ErrorKind::Damaged), and can [replace](crate::JoinOptions::replaces) its
+    /// store. At most one node per day stops for this reason. Other differences are only reported
+    /// in [`NodeStatus::differing_members`](crate::NodeStatus::differing_members).
     pub digest_entries: u64,
-    /// The version of the application, different for all versions whose machines may have different outputs.
-    /// Digests of different versions are not compared. Default: empty.
+    /// The version of the application. Change it whenever the state machine's outputs may change:
+    /// nodes compare digests only if their versions are equal. Default: empty.
     pub application_version: String,
-    /// The highest level of the application's features that this version supports. The leader puts the
-    /// highest one in force that all members support ([`Membership::level`](crate::Membership::level)). It
-    /// never falls: nodes with a lower one can neither join nor restart. Default: 0.
+    /// The highest feature level that this version of the application supports. Default: 0.
+    ///
+    /// Levels allow rolling upgrades. The leader raises [`Membership::level`] to the highest level
+    /// that all members support, and the application can then use the features of that level. The
+    /// cluster's level never falls, and a node below it can neither join nor restart.
     pub level: u32,
     /// Whether a removed node starts again as a new single-node cluster with its state, unless a later
     /// store has replaced it. Default: no.

@@ -1,8 +1,9 @@
-//! Keeps a host running when its store is damaged: repairs the store, or replaces it by a copy from the other
-//! members. Feature `recovery`; with the feature `core` alone, this module contains only the pure [`remedy`].
+//! Keeps a host running when its store is damaged. This module needs the feature `recovery`.
 //!
-//! `supervise` opens the store and passes it to a function of the application, which starts the groups. After
-//! damage it stops the groups, applies a [`Remedy`], and calls the function again. `docs/guide/recovery.md` has an example.
+//! `supervise` opens the store and passes it to a function of the application, which starts the
+//! groups. After damage it cancels that function and stops the groups. It then repairs the store,
+//! or replaces it with a copy from the other members, and calls the function again. The
+//! [guide](https://docs.rs/crate/raft-rocks/latest/source/docs/guide/recovery.md) has an example.
 
 #[cfg(feature = "recovery")]
 mod abandoned;
@@ -32,14 +33,16 @@ mod store;
 #[cfg(feature = "recovery")]
 mod supervisor;
 
-pub use self::remedy::{
-    Damage, GroupReports, Limits, Obstacle, Remedy, Report, Situation, Tried, remedy,
-};
+// The simulator runs the choice of a remedy.
+pub use self::remedy::Obstacle;
+#[cfg(feature = "core")]
+#[doc(hidden)]
+pub use self::remedy::{Damage, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy};
 #[cfg(feature = "recovery")]
 pub use self::{
     directory::check_directory,
     error::RecoveryError,
     options::RecoveryOptions,
-    store::{Origin, Store},
+    store::Store,
     supervisor::{supervise, supervise_until},
 };

@@ -32,8 +32,8 @@ use self::requests::{Caller, Requests, Wait};
 use crate::apply::{Applier, Comparison};
 use crate::consensus::peer::{self, Committed, OnDurable, Peer};
 use crate::model::{
-    Error, GroupLoad, Load, LogStore, NodeId, NodeInfo, Preprocessor, RequestKey, Reservation,
-    Result, Share, StateMachine, contains, has_machine_data,
+    Error, GroupLoad, Load, LogStore, NodeId, NodeInfo, Preprocessor, RaftId, RequestKey,
+    Reservation, Result, Share, StateMachine, contains, has_machine_data,
 };
 use crate::options::NodeOptions;
 use crate::protocol::{AddressBook, Body, ReceivedRequests, Rejection};
@@ -55,7 +55,7 @@ pub struct Replica<S: LogStore, R> {
     forwarded: RequestKey,
     received: ReceivedRequests,
     /// Nodes that could not be reached and have not sent a packet since.
-    unreachable: HashSet<NodeId>,
+    unreachable: HashSet<RaftId>,
     /// The highest term of an applied entry.
     applied_term: u64,
     memory: MemoryLimits,
@@ -102,7 +102,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let (checkpoint, store) = (applier.configure(&options), applier.store().clone());
         let has_leftover_data = applier.applied() == 0 && has_machine_data(&store)?;
         let state = (applier.applied(), applier.membership().clone());
-        let start = (identity.node_id, config.incarnation);
+        let start = (identity.node_id.0, config.incarnation);
         let mut peer = Peer::new(start, options.peer.clone(), store, state)?;
         peer.on_checkpoint(checkpoint);
         let mut replica = Replica {
@@ -315,8 +315,16 @@ impl<S: LogStore, R> Replica<S, R> {
 
     fn follow_leader(&mut self) {
         let (term, leader) = (self.peer.term(), self.peer.leader());
-        if self.leadership != (Leadership { term, leader }) {
-            self.leadership = Leadership { term, leader };
+        if self.leadership
+            != (Leadership {
+                term,
+                leader: leader.map(NodeId),
+            })
+        {
+            self.leadership = Leadership {
+                term,
+                leader: leader.map(NodeId),
+            };
             self.actions.push(Action::Leadership(self.leadership));
         }
         self.finish_transfers();
@@ -434,7 +442,7 @@ impl<S: LogStore, R> Replica<S, R> {
         raft.reads = self
             .requests
             .count(Wait::Round(0)..=Wait::Machine(u64::MAX));
-        let is_member = |id: &NodeId| contains(&raft.conf_state, *id);
+        let is_member = |id: &RaftId| contains(&raft.conf_state, *id);
         let differing = self.comparison.differing.iter().copied();
         NodeStatus {
             removed: self.book.identity.removed,
@@ -442,8 +450,8 @@ impl<S: LogStore, R> Replica<S, R> {
             requests: self.requests.len(),
             messages_dropped: self.messages_dropped,
             packets_refused: self.packets_refused,
-            differing_members: differing.filter(is_member).collect(),
-            successor: self.peer.successor(),
+            differing_members: differing.filter(is_member).map(NodeId).collect(),
+            successor: self.peer.successor().map(NodeId),
             raft,
         }
     }

@@ -25,10 +25,10 @@ use std::sync::{Arc, Weak};
 use clap::Parser;
 use parking_lot::Mutex;
 use raft_rocks::StoreOptions;
-use raft_rocks_driver::recovery::{Origin, RecoveryOptions, Store, supervise_until};
+use raft_rocks_driver::recovery::{RecoveryOptions, Store, supervise_until};
 use raft_rocks_driver::{
-    Consistency, ErrorKind, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions,
-    RequestError,
+    Consistency, ErrorKind, GroupId, HostOptions, JoinOptions, MemoryMachine, Node, NodeId,
+    NodeOptions, Origin, RequestError,
 };
 use raft_rocks_grpc::{Party, Tls};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -85,18 +85,18 @@ fn decode(bytes: &[u8]) -> io::Result<u64> {
 struct Shards {
     store: Store,
     /// The id of this host in the shards that it creates.
-    founder: u64,
+    founder: NodeId,
     options: NodeOptions,
-    nodes: Mutex<BTreeMap<u64, Node<Counter>>>,
+    nodes: Mutex<BTreeMap<GroupId, Node<Counter>>>,
 }
 
 impl Shards {
-    fn node(&self, shard: u64) -> Result<Node<Counter>> {
+    fn node(&self, shard: GroupId) -> Result<Node<Counter>> {
         let node = self.nodes.lock().get(&shard).cloned();
         Ok(node.ok_or(RequestError::NotLeader { leader: None })?)
     }
 
-    async fn start(&self, shard: u64, origin: Origin) -> Result<u64> {
+    async fn start(&self, shard: GroupId, origin: Origin) -> Result<u64> {
         if self.node(shard).is_err() {
             let (counter, options) = (Counter::default(), self.options.clone());
             let is_stored = matches!(origin, Origin::Existing);
@@ -112,10 +112,10 @@ impl Shards {
             };
             self.nodes.lock().insert(shard, node);
         }
-        Ok(self.node(shard)?.id())
+        Ok(self.node(shard)?.id().0)
     }
 
-    async fn leave(&self, shard: u64) -> Result<u64> {
+    async fn leave(&self, shard: GroupId) -> Result<u64> {
         if let Ok(node) = self.node(shard) {
             node.leave().await?;
         }
@@ -207,8 +207,8 @@ pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Res
         _ => None,
     };
     let founder = match tls.as_ref().map(Tls::party) {
-        Some(Party::Node(number)) => *number,
-        _ => 1,
+        Some(Party::Node(number)) => number.first_id(),
+        _ => NodeId(1),
     };
     let (host, _server) = raft_rocks_grpc::listen_on(peers, HostOptions::new(address), tls)?;
     let mut recovery = RecoveryOptions::default();

@@ -3,7 +3,9 @@
 use std::error::Error as _;
 use std::time::Duration;
 
-use raft_rocks_driver::{ErrorKind, Node, NodeInfo, RaftStatus, RequestError, StateMachine};
+use raft_rocks_driver::{
+    ErrorKind, Node, NodeId, NodeInfo, RaftStatus, RequestError, StateMachine,
+};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use tonic::{Code, Status};
 
@@ -24,7 +26,7 @@ pub struct Newcomer {
     /// The `host:port` at which other nodes reach the node. It must wait for an invitation, or be a learner.
     pub address: String,
     /// The id of the node. With `None`, the node uses its configured id, or the leader assigns one.
-    pub id: Option<u64>,
+    pub id: Option<NodeId>,
     /// Whether the node becomes a voter, or stays a learner.
     pub as_voter: bool,
 }
@@ -61,20 +63,20 @@ pub enum AddError {
         /// Address of the node.
         address: String,
         /// Its id.
-        found: u64,
+        found: NodeId,
         /// The requested id.
-        expected: u64,
+        expected: NodeId,
     },
     /// The member at this address is down, or has lost its store.
     #[doc(hidden)]
     #[error("member {0} has this address but does not respond there; start, replace or remove it")]
-    MemberAbsent(u64),
+    MemberAbsent(NodeId),
     /// The node was invited or promoted, but its state cannot be read.
     #[doc(hidden)]
     #[error("node {id} was invited or promoted, but its progress is unknown: {cause}")]
     ProgressUnknown {
         /// Id of the node.
-        id: u64,
+        id: NodeId,
         /// Why the state cannot be read.
         cause: RequestError,
     },
@@ -86,7 +88,7 @@ pub enum AddError {
     )]
     Behind {
         /// Id of the node.
-        id: u64,
+        id: NodeId,
         /// How long this call waited.
         timeout: Duration,
     },
@@ -160,7 +162,7 @@ pub async fn add_member<M: StateMachine>(
     tls: Option<&Tls>,
     newcomer: Newcomer,
     timeout: Duration,
-) -> Result<u64, AddError> {
+) -> Result<NodeId, AddError> {
     let deadline = Instant::now() + timeout;
     let status = node.status().await?.raft;
     let mut nodes = status.membership.nodes.iter();
@@ -197,7 +199,7 @@ pub async fn add_member<M: StateMachine>(
     wait_for_member(node, id, &newcomer, timeout, deadline).await
 }
 
-fn check_id(newcomer: &Newcomer, found: u64) -> Result<(), AddError> {
+fn check_id(newcomer: &Newcomer, found: NodeId) -> Result<(), AddError> {
     match newcomer.id {
         Some(expected) if expected != found => Err(AddError::OtherId {
             address: newcomer.address.clone(),
@@ -214,7 +216,7 @@ async fn wait_for_response(member: &NodeInfo, tls: Option<&Tls>) {
         if let Ok(channel) = connect(&member.address, tls).await {
             let mut client = ClusterClient::with_interceptor(channel, AddVersion);
             let status = client.status(Empty {}).await;
-            if status.is_ok_and(|status| status.get_ref().id == member.id) {
+            if status.is_ok_and(|status| status.get_ref().id == member.id.0) {
                 return;
             }
         }
@@ -227,7 +229,7 @@ async fn invite(
     tls: Option<&Tls>,
     newcomer: &Newcomer,
     members: Vec<String>,
-) -> Result<u64, ClientError> {
+) -> Result<NodeId, ClientError> {
     let address = &newcomer.address;
     let channel = connect(address, tls).await?;
     // The first response, even an error, proves that the receiver is a node that accepts our
@@ -247,22 +249,22 @@ async fn invite(
     }
     let mut client = NewcomerClient::with_interceptor(channel, AddVersion);
     let invitation = Invitation {
-        id: newcomer.id.unwrap_or(0),
+        id: newcomer.id.map_or(0, u64::from),
         members,
         promote: newcomer.as_voter,
     };
     let joined = client.invite(invitation).await;
     let joined = joined.map_err(|status| ClientError::of_invitation(address, &status))?;
-    Ok(joined.into_inner().id)
+    Ok(NodeId(joined.into_inner().id))
 }
 
 async fn wait_for_member<M: StateMachine>(
     node: &Node<M>,
-    id: u64,
+    id: NodeId,
     newcomer: &Newcomer,
     timeout: Duration,
     deadline: Instant,
-) -> Result<u64, AddError> {
+) -> Result<NodeId, AddError> {
     let mut poll = interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -282,6 +284,6 @@ async fn wait_for_member<M: StateMachine>(
     }
 }
 
-fn is_voter(status: &RaftStatus, id: u64) -> bool {
-    status.conf_state.get_voters().contains(&id)
+fn is_voter(status: &RaftStatus, id: NodeId) -> bool {
+    status.conf_state.get_voters().contains(&id.0)
 }

@@ -174,6 +174,7 @@ fn check_name(cluster: &str) -> Result<(), CertsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raft_rocks_driver::NodeNumber;
     use x509_parser::oid_registry;
 
     /// Regression: Python 3.13 and later refused the certificates.
@@ -181,7 +182,7 @@ mod tests {
     fn certificates_name_the_key_of_their_authority() {
         let authority = Authority::new("blue").unwrap();
         let host = authority.issue_to_host(vec!["10.0.0.1".to_owned()]);
-        let node = authority.issue(&Party::Node(1));
+        let node = authority.issue(&Party::Node(NodeNumber(1)));
         for pem in [host.unwrap(), node.unwrap()] {
             let (_, pem) = x509_parser::pem::parse_x509_pem(pem.certificate.as_bytes()).unwrap();
             let certificate = pem.parse_x509().unwrap();

@@ -6,7 +6,7 @@ use std::fmt;
 use std::future::Future;
 use std::time::Duration;
 
-use raft_rocks_driver::{Applied, Consistency, MemberChange, Session};
+use raft_rocks_driver::{Applied, Consistency, MemberChange, NodeId, Session};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
@@ -145,10 +145,10 @@ impl ClusterClient {
         };
         let call = |mut calls: VersionedCalls, request| async move { calls.propose(request).await };
         let proposed = self.request(ON_LEADER, request, call).await?;
-        Ok(Applied {
-            index: proposed.index,
-            output: proposed.answer.map(Into::into),
-        })
+        Ok(Applied::new(
+            proposed.index,
+            proposed.answer.map(Into::into),
+        ))
     }
 
     /// Waits until the node's state machine can be read with this consistency. Returns a lower
@@ -190,27 +190,28 @@ impl ClusterClient {
     pub async fn add(
         &mut self,
         address: &str,
-        id: Option<u64>,
+        id: Option<NodeId>,
         as_voter: bool,
-    ) -> Result<u64, ClientError> {
+    ) -> Result<NodeId, ClientError> {
         let timeout_ms = self.timeout.as_millis().try_into().unwrap_or(u64::MAX);
         let request = AddRequest {
             address: address.to_owned(),
-            id: id.unwrap_or(0),
+            id: id.map_or(0, u64::from),
             voter: as_voter,
             timeout_ms,
         };
         let call = |mut calls: VersionedCalls, request| async move { calls.add(request).await };
         // The node's timeout error has more detail than ours.
         let client = self.clone().with_timeout(self.timeout + REPORT_TIMEOUT);
-        Ok(client.request(ON_LEADER, request, call).await?.id)
+        Ok(NodeId(client.request(ON_LEADER, request, call).await?.id))
     }
 
     /// Transfers leadership to a voter and returns once it is the leader.
     ///
     /// # Errors
     /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
-    pub async fn transfer_leader(&mut self, to: u64) -> Result<(), ClientError> {
+    pub async fn transfer_leader(&mut self, to: impl Into<NodeId>) -> Result<(), ClientError> {
+        let to = to.into().0;
         let request = TransferLeaderRequest { to };
         let call = |mut calls: VersionedCalls, request| async move {
             calls.transfer_leader(request).await

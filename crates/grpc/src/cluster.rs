@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_driver::{Node, RequestError, Session, StateMachine};
+use raft_rocks_driver::{Node, NodeId, RequestError, Session, StateMachine};
 use tonic::{Request, Response, Status};
 
 use crate::add::{AddError, Newcomer, add_member};
@@ -48,7 +48,7 @@ impl<M: StateMachine> ClusterService<M> {
         let party = self.guard.check(request)?;
         let node = (self.node)().ok_or_else(|| self.starting())?;
         if let Some(Party::Node(number)) = party
-            && node.membership().has_left(number)
+            && node.membership().has_left(number.first_id())
         {
             return Err(Status::permission_denied(format!(
                 "node {number} was removed from the cluster"
@@ -128,12 +128,12 @@ impl<M: StateMachine> Cluster for ClusterService<M> {
         };
         let newcomer = Newcomer {
             address: request.address,
-            id: Some(request.id).filter(|id| *id != 0),
+            id: Some(request.id).filter(|id| *id != 0).map(NodeId),
             as_voter: request.voter,
         };
         let added = add_member(&node, self.guard.tls.as_ref(), newcomer, timeout).await;
         let id = added.map_err(AddError::into_status)?;
-        Ok(Response::new(AddResponse { id }))
+        Ok(Response::new(AddResponse { id: id.0 }))
     }
 
     async fn change_membership(

@@ -4,39 +4,39 @@ use raft_rocks::internal::{EntryId, SuppliedEntries};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft::StateRole;
-use raft_rocks_driver::{Consistency, MemberChange, NodeInfo, NodeStatus};
+use raft_rocks_driver::{Consistency, MemberChange, NodeId, NodeInfo, NodeStatus};
 
 use crate::proto::member_change::Change;
 use crate::proto::{self, EntriesResponse, Member, Progress, Role, StatusResponse};
 
 pub(crate) fn member(node: NodeInfo) -> Member {
     Member {
-        id: node.id,
+        id: node.id.0,
         address: node.address,
         store_id: node.store_id.into(),
         context: node.context.into(),
         promote: node.promote,
-        replaces: node.replaces.unwrap_or(0),
+        replaces: node.replaces.map_or(0, u64::from),
     }
 }
 
 pub(crate) fn node_info(member: Member) -> NodeInfo {
-    NodeInfo {
-        id: member.id,
-        address: member.address,
-        store_id: member.store_id.to_vec(),
-        context: member.context.to_vec(),
-        promote: member.promote,
-        replaces: Some(member.replaces).filter(|id| *id != 0),
-    }
+    let mut info = NodeInfo::new(member.id, member.address);
+    info.store_id = member.store_id.to_vec();
+    info.context = member.context.to_vec();
+    info.promote = member.promote;
+    info.replaces = Some(NodeId(member.replaces)).filter(|id| *id != 0);
+    info
 }
 
 pub(crate) fn change_to_proto(change: MemberChange) -> proto::MemberChange {
     let change = match change {
         MemberChange::Learner(node) => Change::Learner(member(node)),
         MemberChange::Voter(node) => Change::Voter(member(node)),
-        MemberChange::Promote(id) => Change::Promote(id),
-        MemberChange::Remove(id) => Change::Remove(id),
+        MemberChange::Promote(id) => Change::Promote(id.0),
+        MemberChange::Remove(id) => Change::Remove(id.0),
+        // The server refuses a message without a change.
+        _ => return proto::MemberChange::default(),
     };
     proto::MemberChange {
         change: Some(change),
@@ -48,17 +48,18 @@ pub(crate) fn change_from_proto(change: proto::MemberChange) -> Option<MemberCha
     Some(match change.change? {
         Change::Learner(node) => MemberChange::Learner(node_info(node)),
         Change::Voter(node) => MemberChange::Voter(node_info(node)),
-        Change::Promote(id) => MemberChange::Promote(id),
-        Change::Remove(id) => MemberChange::Remove(id),
+        Change::Promote(id) => MemberChange::Promote(NodeId(id)),
+        Change::Remove(id) => MemberChange::Remove(NodeId(id)),
     })
 }
 
 pub(crate) fn consistency_to_proto(consistency: Consistency) -> proto::Consistency {
     match consistency {
-        Consistency::Linearizable => proto::Consistency::Linearizable,
         Consistency::Lease => proto::Consistency::Lease,
         Consistency::Leader => proto::Consistency::Leader,
         Consistency::Stale => proto::Consistency::Stale,
+        // The strongest level also satisfies any that the protocol lacks.
+        _ => proto::Consistency::Linearizable,
     }
 }
 
@@ -85,7 +86,7 @@ pub(crate) fn status_response(
     };
     let members = raft.membership.nodes.into_iter().map(member);
     let progress = raft.progress.into_iter().map(|progress| Progress {
-        id: progress.id,
+        id: progress.id.0,
         matched: progress.matched,
         active: progress.recent_active,
         pending_snapshot: progress.pending_snapshot,
@@ -94,11 +95,11 @@ pub(crate) fn status_response(
     let clock = clock.unwrap_or_default().as_millis();
     StatusResponse {
         clock_ms: u64::try_from(clock).unwrap_or(0),
-        id: raft.id,
+        id: raft.id.0,
         cluster_id: cluster_id.into(),
         role: role.into(),
         term: raft.term,
-        leader: raft.leader.unwrap_or(0),
+        leader: raft.leader.map_or(0, u64::from),
         commit: raft.commit,
         applied: raft.applied,
         first_index: raft.first_index,
@@ -113,7 +114,7 @@ pub(crate) fn status_response(
         damaged,
         removed: status.removed,
         replaces_members: true,
-        differing_members: status.differing_members,
+        differing_members: status.differing_members.iter().map(|id| id.0).collect(),
     }
 }
 

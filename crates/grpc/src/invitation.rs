@@ -7,6 +7,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use raft_rocks_driver::NodeId;
 use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
@@ -20,8 +21,8 @@ use crate::proto::{self, AddResponse};
 /// instead, the sender gets an unknown outcome, and the node waits for another invitation.
 pub struct Invitation {
     /// The requested id, if any.
-    pub id: Option<u64>,
-    /// Addresses of members: the `seeds` of [`Builder::join`](raft_rocks_driver::Builder::join).
+    pub id: Option<NodeId>,
+    /// Addresses of members: the `seeds` of [`Origin::Join`](raft_rocks_driver::Origin::Join).
     pub members: Vec<String>,
     /// Whether the node becomes a voter once it has caught up.
     pub promote: bool,
@@ -70,13 +71,13 @@ impl fmt::Debug for Invitations {
     }
 }
 
-type Responder = oneshot::Sender<Result<u64, Status>>;
+type Responder = oneshot::Sender<Result<NodeId, Status>>;
 
 enum InvitationState {
     Waiting,
     Invited(proto::Invitation, Responder),
     Joining,
-    Joined(u64),
+    Joined(NodeId),
 }
 
 impl Default for Invitations {
@@ -107,7 +108,7 @@ impl Invitations {
             // Otherwise another clone was faster.
             if let Some(InvitationState::Invited(invitation, respond)) = taken {
                 return Invitation {
-                    id: Some(invitation.id).filter(|id| *id != 0),
+                    id: Some(invitation.id).filter(|id| *id != 0).map(NodeId),
                     members: invitation.members,
                     promote: invitation.promote,
                     joining: Joining {
@@ -126,7 +127,7 @@ impl Invitations {
     }
 
     /// Refuses all invitations, because the node has turned out to be the member `id`.
-    pub fn close(&self, id: u64) {
+    pub fn close(&self, id: NodeId) {
         if let InvitationState::Invited(_, respond) =
             self.state.send_replace(InvitationState::Joined(id))
         {
@@ -139,7 +140,7 @@ impl Invitations {
     fn invite(
         &self,
         invitation: proto::Invitation,
-    ) -> Result<oneshot::Receiver<Result<u64, Status>>, Status> {
+    ) -> Result<oneshot::Receiver<Result<NodeId, Status>>, Status> {
         let (respond, response) = oneshot::channel();
         let mut refused = None;
         self.state.send_if_modified(|state| match state {
@@ -160,7 +161,7 @@ impl Invitations {
     }
 }
 
-fn already_member(id: u64) -> Status {
+fn already_member(id: NodeId) -> Status {
     Status::failed_precondition(format!(
         "the node is already node {id} of a cluster; to join another one, start it with an empty directory"
     ))
@@ -168,7 +169,7 @@ fn already_member(id: u64) -> Status {
 
 impl Invitation {
     /// Reports that the node has joined under `id`.
-    pub fn joined(self, id: u64) {
+    pub fn joined(self, id: NodeId) {
         self.joining.state.send_replace(InvitationState::Joined(id));
         self.respond(Ok(id));
     }
@@ -189,7 +190,7 @@ impl Invitation {
         self.respond(Err(Status::failed_precondition(cause.to_string())));
     }
 
-    fn respond(mut self, result: Result<u64, Status>) {
+    fn respond(mut self, result: Result<NodeId, Status>) {
         self.joining.is_reported = true;
         // Fails when the caller has disconnected.
         let _ = self.respond.send(result);
@@ -213,7 +214,7 @@ impl Newcomer for NewcomerService {
             return Err(Status::invalid_argument("the invitation names no members"));
         }
         match self.invitations.invite(invitation)?.await {
-            Ok(Ok(id)) => Ok(Response::new(AddResponse { id })),
+            Ok(Ok(id)) => Ok(Response::new(AddResponse { id: id.0 })),
             Ok(Err(status)) => Err(status),
             Err(_) => Err(Status::unknown("the node stopped while it was joining")),
         }

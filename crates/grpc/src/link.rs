@@ -15,7 +15,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_rocks_driver::{Lane, SendError, TransportHandle};
+use raft_rocks_driver::{Lane, NodeNumber, SendError, TransportHandle};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -235,7 +235,10 @@ impl Task {
             && self.to != 0
             && self.lane == Lane::Messages
         {
-            handle.unreachable(&self.address, self.context.tls.is_some().then_some(self.to));
+            handle.unreachable(
+                &self.address,
+                self.context.tls.is_some().then_some(NodeNumber(self.to)),
+            );
         }
         // With jitter, so that senders do not return to a restarted receiver all at once.
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64())).await;

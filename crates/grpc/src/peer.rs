@@ -6,7 +6,7 @@
 //!    packet reaches raft.
 //! 2. tonic refuses messages whose declared length exceeds that of a packet, before it allocates.
 
-use raft_rocks_driver::{Lane, PacketError, ReceiveError, TransportHandle};
+use raft_rocks_driver::{Lane, NodeNumber, PacketError, ReceiveError, TransportHandle};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -71,7 +71,12 @@ impl PeerService {
         }
     }
 
-    fn accept(&self, packet: &[u8], certified: Option<u64>, lane: Lane) -> Result<(), Status> {
+    fn accept(
+        &self,
+        packet: &[u8],
+        certified: Option<NodeNumber>,
+        lane: Lane,
+    ) -> Result<(), Status> {
         let packet = self.handle.decode(packet).map_err(|e| match e {
             PacketError::EarlierProtocol => Status::failed_precondition(e.to_string()),
             _ => Status::invalid_argument(e.to_string()),

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use parking_lot::Mutex;
-use raft_rocks_driver::{ErrorKind, node_number};
+use raft_rocks_driver::{ErrorKind, NodeId, NodeNumber};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -92,8 +92,8 @@ impl TlsError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Party {
-    /// The node with this [number](node_number), below 10^9.
-    Node(u64),
+    /// The node with this number, below 10^9.
+    Node(NodeNumber),
     /// An operator or application, which may use the `Cluster` service but send no packets.
     Client,
 }
@@ -200,7 +200,7 @@ impl Tls {
             .ca_certificate(Certificate::from_pem(authority))
             .domain_name(match to {
                 0 => member_name(&self.cluster),
-                to => node_name(&self.cluster, node_number(to)),
+                to => node_name(&self.cluster, NodeId(to).number()),
             })
     }
 
@@ -247,7 +247,7 @@ fn credentials(authority: &str, certificate: &str, key: &str) -> Result<Credenti
 }
 
 /// Returns the DNS name of a node.
-pub(crate) fn node_name(cluster: &str, id: u64) -> String {
+pub(crate) fn node_name(cluster: &str, id: NodeNumber) -> String {
     format!("node-{id}.{cluster}.{DOMAIN}")
 }
 
@@ -289,7 +289,11 @@ fn party_of(name: &str) -> Option<(String, Party)> {
     let party = match party.strip_prefix("node-") {
         Some(number) => {
             let number = number.parse().ok();
-            Party::Node(number.filter(|number| *number != 0 && node_number(*number) == *number)?)
+            Party::Node(
+                number
+                    .map(NodeNumber)
+                    .filter(|number| *number != 0 && number.first_id().number() == *number)?,
+            )
         }
         None if party == "client" => Party::Client,
         None => return None,
@@ -299,14 +303,16 @@ fn party_of(name: &str) -> Option<(String, Party)> {
 
 #[cfg(test)]
 mod tests {
+    use raft_rocks_driver::NodeNumber;
+
     use super::*;
 
     #[test]
     fn name_maps_to_one_party_of_one_cluster() {
         let named = |name: &str| party_of(name);
         assert_eq!(
-            named(&node_name("blue", 7)),
-            Some(("blue".to_owned(), Party::Node(7)))
+            named(&node_name("blue", NodeNumber(7))),
+            Some(("blue".to_owned(), Party::Node(NodeNumber(7))))
         );
         let client = named("client.blue.raft-rocks.internal");
         assert_eq!(client, Some(("blue".to_owned(), Party::Client)));

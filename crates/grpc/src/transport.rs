@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use raft_rocks_driver::{Lane, Packet, SendError, Transport, TransportHandle, node_number};
+use raft_rocks_driver::{Lane, NodeNumber, Packet, SendError, Transport, TransportHandle};
 use tokio::runtime::Handle;
 
 use crate::link::{Link, LinkContext, TransportOptions};
@@ -78,7 +78,7 @@ impl GrpcTransport {
 }
 
 impl Transport for GrpcTransport {
-    fn certified_number(&self) -> Option<u64> {
+    fn certified_number(&self) -> Option<NodeNumber> {
         match self.context.tls.as_ref()?.party() {
             Party::Node(number) => Some(*number),
             Party::Client => None,
@@ -98,9 +98,9 @@ impl Transport for GrpcTransport {
         let receiver = Receiver {
             address: address.to_owned(),
             number: if self.context.tls.is_some() {
-                node_number(to)
+                to.number().0
             } else {
-                to.min(1)
+                to.0.min(1)
             },
             lane: packet.lane(),
             is_urgent: packet.is_urgent(),

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use common::{Cluster, until};
-use raft_rocks_driver::{Consistency, HostOptions, MemberChange, Session};
+use raft_rocks_driver::{Consistency, HostOptions, MemberChange, NodeId, NodeNumber, Session};
 use raft_rocks_grpc::certs::{Authority, CertsError, Pem};
 use raft_rocks_grpc::{
     ClientError, ClusterClient, ListenError, PROTOCOL, PROTOCOL_KEY, Party, Server, Tls, TlsError,
@@ -50,8 +50,8 @@ async fn client_proposes_reads_and_changes_membership() {
     })
     .await;
     client.transfer_leader(2).await.unwrap();
-    assert_eq!(cluster.nodes[&2].leader().leader, Some(2));
-    let unknown = vec![MemberChange::Promote(9)];
+    assert_eq!(cluster.nodes[&2].leader().leader, Some(NodeId(2)));
+    let unknown = vec![MemberChange::Promote(NodeId(9))];
     let refused = client.change_membership(unknown).await.unwrap_err();
     assert!(matches!(refused, ClientError::Refused { .. }), "{refused}");
     client.leave().await.unwrap();
@@ -104,7 +104,9 @@ async fn connect_reports_certificate_of_other_authority() {
     let address = cluster.address(1);
     let connect = async |tls| ClusterClient::connect(&address, tls).await.map(drop);
     connect(cluster.tls_of(&Party::Client)).await.unwrap();
-    connect(cluster.tls_of(&Party::Node(9))).await.unwrap();
+    connect(cluster.tls_of(&Party::Node(NodeNumber(9))))
+        .await
+        .unwrap();
 
     let impostor = Authority::new("blue").unwrap();
     let pem = impostor.issue(&Party::Client).unwrap();
@@ -228,21 +230,23 @@ async fn host_listens_once_its_certificates_and_address_are_corrected() {
     let unnamed = authority.issue_to_host(vec!["localhost".to_owned()]);
     assert!(matches!(load(unnamed.unwrap()), Err(TlsError::Name(_))));
     let mixed = Pem {
-        key: issue(Party::Node(1)).key,
-        ..issue(Party::Node(1))
+        key: issue(Party::Node(NodeNumber(1))).key,
+        ..issue(Party::Node(NodeNumber(1)))
     };
     assert!(matches!(load(mixed), Err(TlsError::Mismatch(_))));
 
     let tls = |party| load(issue(party)).unwrap();
-    let own = tls(Party::Node(1));
+    let own = tls(Party::Node(NodeNumber(1)));
     assert!(matches!(
-        own.renew(&tls(Party::Node(2))),
+        own.renew(&tls(Party::Node(NodeNumber(2)))),
         Err(TlsError::OtherParty)
     ));
-    let foreign = Authority::new("blue").unwrap().issue(&Party::Node(1));
+    let foreign = Authority::new("blue")
+        .unwrap()
+        .issue(&Party::Node(NodeNumber(1)));
     let foreign = load(foreign.unwrap()).unwrap();
     assert!(matches!(own.renew(&foreign), Err(TlsError::Untrusted(_))));
-    assert!(own.renew(&tls(Party::Node(1))).unwrap());
+    assert!(own.renew(&tls(Party::Node(NodeNumber(1)))).unwrap());
 
     let listen = |address: &str, tls| raft_rocks_grpc::listen(HostOptions::new(address), Some(tls));
     let address = common::free_address();

@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use common::{Cluster, until};
 use raft_rocks_driver::{
-    HostOptions, NodeInfo, Packet, PacketError, ReceiveError, SendError, Transport,
+    HostOptions, NodeId, NodeInfo, NodeNumber, Packet, PacketError, ReceiveError, SendError,
+    Transport,
 };
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::cluster_client::ClusterClient;
@@ -56,12 +57,8 @@ fn wire_packet(cluster_id: &[u8], from: u64, body: Vec<u8>) -> Vec<u8> {
 }
 
 fn join_packet(cluster_id: Vec<u8>, from: u64, node_id: u64) -> Packet {
-    let node = NodeInfo {
-        id: node_id,
-        address: "127.0.0.1:1".to_owned(),
-        store_id: vec![9; 16],
-        ..NodeInfo::default()
-    };
+    let mut node = NodeInfo::new(node_id, "127.0.0.1:1");
+    node.store_id = vec![9; 16];
     let (request, key, join) = (1_u8, (0_u64, fastrand::u64(..)), 2_u8);
     let body = postcard::to_allocvec(&(request, key, join, node)).unwrap();
     Packet::decode(&wire_packet(&cluster_id, from, body)).unwrap()
@@ -178,7 +175,7 @@ async fn server_ends_stream_with_malformed_or_earlier_packet_but_not_with_foreig
     let garbage = send_frames(channel.clone(), vec![vec![0xff; 100]]).await;
     assert_eq!(garbage.unwrap_err().code(), Code::InvalidArgument);
     let mut stranger = join_packet(vec![8; 16], 2, 2);
-    stranger.to = 1;
+    stranger.to = NodeId(1);
     // A raft message of the unknown type 99 is decoded only for the node's own cluster.
     let own = cluster.nodes[&1].cluster_id();
     let refused = send_frames(channel.clone(), vec![wire_message(&own, 99)]).await;
@@ -224,7 +221,9 @@ async fn certificate_authenticates_only_its_own_node() {
     let authority = cluster.authority.as_ref().unwrap();
 
     // Node 2 asks to join as node 3.
-    let second = connect(tls(authority, &Party::Node(2)), 1).await.unwrap();
+    let second = connect(tls(authority, &Party::Node(NodeNumber(2))), 1)
+        .await
+        .unwrap();
     let lie = join_packet(Vec::new(), 0, 3);
     let refused = send_frames(second.clone(), vec![lie.encode().unwrap()]).await;
     let refused = refused.unwrap_err();
@@ -245,21 +244,21 @@ async fn certificate_authenticates_only_its_own_node() {
     assert_eq!(status.unwrap().get_ref().id, 1);
 
     // The receiver is not node 7.
-    let expecting_another = connect(tls(authority, &Party::Node(2)), 7).await;
+    let expecting_another = connect(tls(authority, &Party::Node(NodeNumber(2))), 7).await;
     assert!(expecting_another.is_err());
 
     // Refused: another authority of the same name, another cluster, another cluster of the same
     // authority, and no TLS at all.
     let impostor = Authority::new("blue").unwrap();
     for tls in [
-        tls(&impostor, &Party::Node(2)),
-        tls(&Authority::new("red").unwrap(), &Party::Node(2)),
+        tls(&impostor, &Party::Node(NodeNumber(2))),
+        tls(&Authority::new("red").unwrap(), &Party::Node(NodeNumber(2))),
     ] {
         let connected = connect(tls, 1).await;
         assert!(connected.is_err());
     }
     let red = Authority::from_pem("red", authority.pem().clone()).unwrap();
-    let pem = red.issue(&Party::Node(2)).unwrap();
+    let pem = red.issue(&Party::Node(NodeNumber(2))).unwrap();
     let red = Endpoint::from_shared(uri.clone()).unwrap().tls_config(
         tonic::transport::ClientTlsConfig::new()
             .identity(tonic::transport::Identity::from_pem(
@@ -337,7 +336,7 @@ async fn receiver_whose_kernel_accepts_no_data_is_unreachable() {
 async fn receiver_without_tls_handshake_is_unreachable() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let authority = Authority::new("blue").unwrap();
-    let pem = authority.issue(&Party::Node(1)).unwrap();
+    let pem = authority.issue(&Party::Node(NodeNumber(1))).unwrap();
     let tls = Tls::from_pem(&authority.pem().certificate, &pem.certificate, &pem.key);
     let mut options = TransportOptions::default();
     options.connect_timeout = Duration::from_millis(200);
@@ -442,14 +441,14 @@ async fn certificate_of_removed_node_is_refused_under_every_id() {
     })
     .await;
     cluster.stop(2).await;
-    let tls = cluster.tls_of(&Party::Node(2)).unwrap();
+    let tls = cluster.tls_of(&Party::Node(NodeNumber(2))).unwrap();
     let endpoint = Endpoint::from_shared(format!("https://{}", cluster.address(1))).unwrap();
     let endpoint = endpoint.tls_config(tls.client_config(1)).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let before = cluster.nodes[&1].status().await.unwrap().packets_refused;
     let joins = join_packet(Vec::new(), 0, 1_000_000_002);
     let mut adds_another = join_packet(cluster.nodes[&1].cluster_id(), 1_000_000_002, 9);
-    adds_another.to = 1;
+    adds_another.to = NodeId(1);
     // The node refuses the first packet, and the server the second.
     let frames = [adds_another, joins].map(|packet| packet.encode().unwrap());
     let refused = send_frames(channel, frames.into()).await;
@@ -480,7 +479,7 @@ async fn heartbeats_do_not_wait_behind_entries() {
 #[tokio::test]
 async fn packet_that_the_certificate_does_not_cover_is_not_sent() {
     let authority = Authority::new("blue").unwrap();
-    let pem = authority.issue(&Party::Node(2)).unwrap();
+    let pem = authority.issue(&Party::Node(NodeNumber(2))).unwrap();
     let tls = Tls::from_pem(&authority.pem().certificate, &pem.certificate, &pem.key).unwrap();
     let transport = GrpcTransport::new(TransportOptions::default(), Some(tls)).unwrap();
     let join = |id| transport.send("127.0.0.1:1", join_packet(Vec::new(), 0, id));

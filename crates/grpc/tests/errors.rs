@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use expect_test::expect_file;
-use raft_rocks_driver::RequestError;
+use raft_rocks_driver::{NodeId, RequestError};
 use raft_rocks_grpc::certs::CertsError;
 use raft_rocks_grpc::{AddError, ClientError, TlsError};
 
@@ -45,17 +45,20 @@ fn error_types() {
         },
         &AddError::Request(RequestError::Busy),
         &AddError::Invite(unreachable()),
-        &AddError::MemberAbsent(2),
+        &AddError::MemberAbsent(NodeId(2)),
         &AddError::OtherId {
             address: address(),
-            found: 2,
-            expected: 3,
+            found: NodeId(2),
+            expected: NodeId(3),
         },
         &AddError::ProgressUnknown {
-            id: 2,
+            id: NodeId(2),
             cause: RequestError::Busy,
         },
-        &AddError::Behind { id: 2, timeout },
+        &AddError::Behind {
+            id: NodeId(2),
+            timeout,
+        },
         &AddError::NotJoined {
             address: address(),
             timeout,

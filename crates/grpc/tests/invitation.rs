@@ -10,6 +10,7 @@ mod common;
 use std::time::Duration;
 
 use common::{Cluster, DEADLINE, until};
+use raft_rocks_driver::{NodeId, NodeNumber};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{AddError, ClientError, ClusterClient, Newcomer, Party, Tls, add_member};
 
@@ -17,7 +18,7 @@ fn newcomer(address: &str) -> Newcomer {
     Newcomer::new(address)
 }
 
-fn is_refused(result: &Result<u64, AddError>) -> bool {
+fn is_refused(result: &Result<NodeId, AddError>) -> bool {
     let Err(AddError::Invite(error)) = result else {
         return false;
     };
@@ -55,7 +56,10 @@ async fn waiting_node_is_invited_and_promoted() {
     assert_eq!(voters(&cluster).await, [1, 2]);
     // Adding a voter again has no effect.
     assert_eq!(client.add(&address, None, true).await.unwrap(), 2);
-    let refused = client.add(&address, Some(3), true).await.unwrap_err();
+    let refused = client
+        .add(&address, Some(NodeId(3)), true)
+        .await
+        .unwrap_err();
     assert!(matches!(refused, ClientError::Refused { .. }), "{refused}");
 
     // With an id, through a follower, as a learner first.
@@ -64,7 +68,10 @@ async fn waiting_node_is_invited_and_promoted() {
     let mut client = ClusterClient::connect(&cluster.address(2), None)
         .await
         .unwrap();
-    assert_eq!(client.add(&address, Some(7), false).await.unwrap(), 7);
+    assert_eq!(
+        client.add(&address, Some(NodeId(7)), false).await.unwrap(),
+        7
+    );
     assert_eq!(cluster.invited(waiting).await, Some(7));
     assert_eq!(voters(&cluster).await, [1, 2]);
     assert_eq!(client.add(&address, None, true).await.unwrap(), 7);
@@ -100,7 +107,7 @@ async fn invitation_requires_certificate_of_cluster() {
     let address = cluster.address(2);
     let node = &cluster.nodes[&1];
     let impostor = Authority::new("blue").unwrap();
-    let pem = impostor.issue(&Party::Node(1)).unwrap();
+    let pem = impostor.issue(&Party::Node(NodeNumber(1))).unwrap();
     let ca = &cluster.authority.as_ref().unwrap().pem().certificate;
     let tls = Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap();
     for tls in [None, Some(&tls)] {
@@ -112,7 +119,10 @@ async fn invitation_requires_certificate_of_cluster() {
         .await
         .unwrap();
     let mut client = client.with_timeout(DEADLINE);
-    assert_eq!(client.add(&address, Some(2), true).await.unwrap(), 2);
+    assert_eq!(
+        client.add(&address, Some(NodeId(2)), true).await.unwrap(),
+        2
+    );
     assert_eq!(cluster.invited(waiting).await, Some(2));
 }
 
@@ -122,7 +132,7 @@ async fn invitation_with_taken_id_is_refused() {
     cluster.bootstrap().await;
     let waiting = cluster.wait_for_invitation(2).await;
     let mut taken = newcomer(&cluster.address(2));
-    taken.id = Some(1);
+    taken.id = Some(NodeId(1));
     let refused = add_member(&cluster.nodes[&1], None, taken, DEADLINE).await;
     assert!(is_refused(&refused), "{refused:?}");
     assert_eq!(cluster.invited(waiting).await, None);
@@ -229,10 +239,8 @@ async fn absent_member_is_not_added_again() {
     cluster.bootstrap().await;
     cluster.join(2).await;
     let leader = cluster.nodes[&1].clone();
-    let stored = raft_rocks_driver::NodeInfo {
-        promote: false,
-        ..leader.membership().node(2).unwrap().clone()
-    };
+    let mut stored = leader.membership().node(2).unwrap().clone();
+    stored.promote = false;
     until("a demotion", || async {
         leader.add_learner(stored.clone()).await.ok()
     })
@@ -245,7 +253,10 @@ async fn absent_member_is_not_added_again() {
         Duration::from_secs(1),
     )
     .await;
-    assert!(matches!(added, Err(AddError::MemberAbsent(2))), "{added:?}");
+    assert!(
+        matches!(added, Err(AddError::MemberAbsent(NodeId(2)))),
+        "{added:?}"
+    );
     assert_eq!(voters(&cluster).await, [1]);
 }
 
@@ -268,19 +279,25 @@ async fn node_is_added_once_each_refusal_is_corrected() {
     assert_eq!(add(None, DEADLINE).await.unwrap(), 2);
     cluster.invited(waiting).await;
     assert!(matches!(
-        add(Some(3), DEADLINE).await,
-        Err(AddError::OtherId { found: 2, .. })
+        add(Some(NodeId(3)), DEADLINE).await,
+        Err(AddError::OtherId {
+            found: NodeId(2),
+            ..
+        })
     ));
 
     cluster.crash(2).await;
     assert!(matches!(
         add(None, Duration::ZERO).await,
-        Err(AddError::MemberAbsent(2))
+        Err(AddError::MemberAbsent(NodeId(2)))
     ));
     cluster.reopen(2).await;
     for id in [None, Some(2)] {
         assert_eq!(
-            until("a response", async || add(id, DEADLINE).await.ok()).await,
+            until("a response", async || add(id.map(NodeId), DEADLINE)
+                .await
+                .ok())
+            .await,
             2
         );
     }

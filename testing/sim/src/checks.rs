@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use raft::eraftpb::{ConfState, Entry};
+use raft_rocks_driver::NodeId;
 
 /// The name of a broken rule, and the evidence.
 pub(crate) type Broken = (&'static str, String);
@@ -178,8 +179,8 @@ impl Checks {
         last.map(|(_, before)| before.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn retire(&mut self, ids: Vec<u64>) {
-        self.retired.extend(ids);
+    pub(crate) fn retire(&mut self, ids: Vec<NodeId>) {
+        self.retired.extend(ids.into_iter().map(u64::from));
     }
 
     pub(crate) fn is_retired(&self, id: u64) -> bool {

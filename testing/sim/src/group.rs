@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_rocks_driver::{Durability, NodeOptions, node_number};
+use raft_rocks_driver::{Durability, NodeOptions};
 use raft_storage_conformance::linearizability::Operation;
 
 use super::checks::Checks;
@@ -11,6 +11,7 @@ use super::network::Time;
 use super::node::Node;
 use super::store::SimStore;
 use super::swarm;
+use crate::ids::host_of;
 
 pub(crate) struct Group<S: SimStore> {
     pub id: u64,
@@ -47,7 +48,7 @@ impl<S: SimStore> Group<S> {
     /// Returns the node that has its store on this host.
     pub(crate) fn node_on(&self, host: u64) -> Option<u64> {
         let mut nodes = self.nodes.values();
-        let node = nodes.find(|node| node_number(node.id) == host && !node.is_lost)?;
+        let node = nodes.find(|node| host_of(node.id) == host && !node.is_lost)?;
         Some(node.id)
     }
 

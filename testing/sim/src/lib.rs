@@ -11,6 +11,7 @@ mod client;
 mod faults;
 mod group;
 mod host;
+mod ids;
 mod machine;
 mod network;
 mod node;

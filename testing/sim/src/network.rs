@@ -4,7 +4,8 @@
 use std::collections::{HashMap, HashSet};
 
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks_driver::node_number;
+
+use crate::ids::host_of;
 
 /// Microseconds.
 pub(crate) type Time = u64;
@@ -62,7 +63,7 @@ impl Network {
     }
 
     pub(crate) fn cut(&mut self, from: u64, to: u64) {
-        self.cut.insert((node_number(from), node_number(to)));
+        self.cut.insert((host_of(from), host_of(to)));
     }
 
     pub(crate) fn reconnect(&mut self) {
@@ -70,7 +71,7 @@ impl Network {
     }
 
     pub(crate) fn is_cut(&self, from: u64, to: u64) -> bool {
-        self.cut.contains(&(node_number(from), node_number(to)))
+        self.cut.contains(&(host_of(from), host_of(to)))
     }
 
     /// Decides the fate of a packet with these raft messages.

@@ -13,7 +13,7 @@ use raft_rocks_driver::core::{
     Applier, Committed, Envelope, Input, MemoryLimits, Replica, ReplicaConfig, SnapshotJob,
     load_identity,
 };
-use raft_rocks_driver::{Durability, Error, NodeOptions, Writes};
+use raft_rocks_driver::{Durability, Error, GroupId, NodeOptions, Writes};
 
 /// The application's level in its latest version.
 pub(crate) const LEVEL: u32 = 1;
@@ -233,7 +233,7 @@ impl<S: SimStore> Node<S> {
         // An alteration leaves the stored state right.
         identity.diverged = None;
         let config = ReplicaConfig {
-            group,
+            group: GroupId(group),
             identity,
             incarnation,
             address: self.address.clone(),

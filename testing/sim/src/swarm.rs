@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_rocks_driver::{HostOptions, LogLimits, NodeOptions, PeerOptions};
+use raft_rocks_driver::{HostOptions, LogLimits, NodeId, NodeOptions, PeerOptions};
 
 use super::node::{CLOCK_PERCENT_MIN, LEVEL, TICK};
 
@@ -89,7 +89,7 @@ fn draw_peer(rng: &mut Rng) -> PeerOptions {
         // Each start of a node draws its own, of at most this magnitude.
         priority: one_of(rng, &[0, 1, 100]),
         commit_zones: (1..NUMBERS)
-            .filter_map(|id| Some((id, id.checked_rem(zones)?)))
+            .filter_map(|id| Some((NodeId(id), id.checked_rem(zones)?)))
             .collect(),
         lease: rng
             .bool()

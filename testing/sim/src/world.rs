@@ -38,7 +38,7 @@ use super::store::SimStore;
 use super::swarm;
 use event::Event;
 use raft_rocks_driver::core::{Applier, save_identity};
-use raft_rocks_driver::{Error, HostOptions, Identity, Membership, NodeInfo, RaftStatus};
+use raft_rocks_driver::{Error, HostOptions, Identity, Membership, NodeId, NodeInfo, RaftStatus};
 use raft_storage_conformance::linearizability;
 
 const SECOND: Time = 1_000 * MILLISECOND;
@@ -268,14 +268,12 @@ impl<S: SimStore> World<S> {
     /// Describes the node with this id and store, which is to become a voter.
     fn info(&self, id: u64, store: &S) -> Result<NodeInfo, Broken> {
         let store_id = store.store_id().map_err(|e| unexplained(id)(e.into()))?;
-        Ok(NodeInfo {
-            id,
-            address: self.address(id),
-            store_id: store_id.to_vec(),
-            context: Vec::new(),
-            promote: true,
-            replaces: None,
-        })
+        let mut info = NodeInfo::new(id, self.address(id));
+        info.store_id = store_id.to_vec();
+        info.context = Vec::new();
+        info.promote = true;
+        info.replaces = None;
+        Ok(info)
     }
 
     /// Gives an empty store to a new node, which knows these members.
@@ -284,13 +282,11 @@ impl<S: SimStore> World<S> {
             let found = format!("{id} returns without log and vote");
             return Err(("a destroyed replica joins as a new member", found));
         }
-        let identity = Identity {
-            node_id: id,
-            cluster_id: known.cluster_id.clone(),
-            store_id: self.info(id, &store)?.store_id,
-            members: known.nodes.clone(),
-            ..Identity::default()
-        };
+        let mut identity = Identity::default();
+        identity.node_id = NodeId(id);
+        identity.cluster_id = known.cluster_id.clone();
+        identity.store_id = self.info(id, &store)?.store_id;
+        identity.members = known.nodes.clone();
         save_identity(&store, &identity).map_err(unexplained(id))?;
         self.group.nodes.insert(id, Node::new(id, store));
         Ok(())

@@ -16,7 +16,8 @@ use raft::{GetEntriesContext, RaftState, Ready, StorageError};
 use raft_rocks::SnapshotReference;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, Result};
-use raft_rocks_driver::{LogStore, METADATA, OnFetched, Writes};
+use raft_rocks_driver::internal::{METADATA, OnFetched};
+use raft_rocks_driver::{LogStore, Writes};
 
 /// Called when a write is durable or has failed.
 type OnDurable = Box<dyn FnOnce(Result<()>) + Send>;

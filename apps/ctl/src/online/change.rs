@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use raft_rocks_driver::MemberChange;
+use raft_rocks_driver::{MemberChange, NodeId};
 use raft_rocks_grpc::ClusterClient;
 use raft_rocks_grpc::proto::Member;
 use serde_json::{Value, json};
@@ -35,7 +35,10 @@ pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
         None => args.address.clone(),
     };
     eprintln!("adding {address}; waiting until it has caught up");
-    let id = node.client.add(&address, args.id, !args.learner).await?;
+    let id = node
+        .client
+        .add(&address, args.id.map(NodeId), !args.learner)
+        .await?;
     let role = if args.learner { "learner" } else { "voter" };
     let document = json!({ "id": id, "address": address, "voter": !args.learner });
     report(
@@ -70,7 +73,7 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
             // A leader that removes itself first transfers its leadership.
             Some(leader) => leader.with_timeout(args.target.timeout()).leave().await?,
             None => {
-                let change = vec![MemberChange::Remove(id)];
+                let change = vec![MemberChange::Remove(NodeId(id))];
                 node.client.change_membership(change).await?;
             }
         }

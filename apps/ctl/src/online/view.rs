@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use raft_rocks_driver::node_number;
+use raft_rocks_driver::NodeId;
 use raft_rocks_grpc::proto::{Member, Progress, Role, StatusResponse};
 use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ impl View {
                 || member.id.to_string() == name
                 || published(member, "client").as_str() == Some(name)
         };
-        let has_number = |member: &&Member| node_number(member.id).to_string() == name;
+        let has_number = |member: &&Member| NodeId(member.id).number().to_string() == name;
         let found = members.clone().find(is_named);
         found.or_else(|| members.find(has_number))
     }

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
+use raft_rocks_driver::NodeId;
 use raft_rocks_grpc::Newcomer;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -62,10 +63,10 @@ pub async fn add(
     Body(member): Body<NewMember>,
 ) -> Result<Json<AddedMember>, ApiError> {
     let mut newcomer = Newcomer::new(member.address);
-    newcomer.id = member.id.map(|WholeNumber(id)| id);
+    newcomer.id = member.id.map(|WholeNumber(id)| NodeId(id));
     newcomer.as_voter = member.voter.unwrap_or(true);
     let id = admin::add(&served.frontend, newcomer).await?;
-    Ok(Json(AddedMember { id }))
+    Ok(Json(AddedMember { id: id.0 }))
 }
 
 /// Remove a member, whose id is never used again

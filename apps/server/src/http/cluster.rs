@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::http::StatusCode;
 use raft::StateRole;
-use raft_rocks_driver::{Consistency, NodeInfo, NodeStatus, RaftStatus};
+use raft_rocks_driver::{Consistency, NodeId, NodeInfo, NodeStatus, RaftStatus};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
@@ -174,10 +174,10 @@ pub async fn history(
 fn this_node(served: &ServedNode, status: &NodeStatus, keys: Option<u64>) -> ThisNode {
     let raft = &status.raft;
     ThisNode {
-        id: raft.id,
+        id: raft.id.0,
         role: own_role(raft),
         term: raft.term,
-        leader: raft.leader,
+        leader: raft.leader.map(u64::from),
         commit: raft.commit,
         applied: raft.applied,
         first_index: raft.first_index,
@@ -188,7 +188,7 @@ fn this_node(served: &ServedNode, status: &NodeStatus, keys: Option<u64>) -> Thi
         disk_stall_s: status.disk_stall.as_secs_f64(),
         clock_ahead_s: served.frontend.clock().ahead_ms() as f64 / 1_000.0,
         clocks_disagree: served.frontend.clock().is_disputed(),
-        differing_members: status.differing_members.clone(),
+        differing_members: status.differing_members.iter().map(|id| id.0).collect(),
         requests: status.requests,
         connections: served.clients.connections(),
         keys,
@@ -199,7 +199,7 @@ fn member(node: &NodeInfo, status: &RaftStatus, leader: Option<&LeaderView>) -> 
     let progress = leader.and_then(|leader| leader.node(node.id));
     let last_index = leader.map_or(0, |leader| leader.last_index);
     Member {
-        id: node.id,
+        id: node.id.0,
         address: node.address.clone(),
         client_address: client_address(node),
         http_address: PublishedAddresses::of(node).http,
@@ -221,7 +221,7 @@ fn own_role(status: &RaftStatus) -> Role {
 }
 
 /// Returns the role that another node can know.
-fn role_of(status: &RaftStatus, id: u64) -> Role {
+fn role_of(status: &RaftStatus, id: NodeId) -> Role {
     match id {
         id if Some(id) == status.leader => Role::Leader,
         id if is_voter(status, id) => Role::Follower,
@@ -229,6 +229,6 @@ fn role_of(status: &RaftStatus, id: u64) -> Role {
     }
 }
 
-fn is_voter(status: &RaftStatus, id: u64) -> bool {
-    status.conf_state.get_voters().contains(&id)
+fn is_voter(status: &RaftStatus, id: NodeId) -> bool {
+    status.conf_state.get_voters().contains(&id.0)
 }

@@ -161,7 +161,7 @@ pub async fn add_node(Started(served): Started, node: BodyResult<NodeAndHost>) -
     let result = async {
         let NodeAndHost { id, host } = parsed(node)?;
         let mut newcomer = Newcomer::new(host);
-        newcomer.id = Some(id.number()?);
+        newcomer.id = Some(id.number()?.into());
         let added = admin::add(&served.frontend, newcomer).await;
         added.map_err(|e| ApiError::from(e).into())
     };

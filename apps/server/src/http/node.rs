@@ -135,7 +135,7 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
             .raft
             .conf_state
             .get_voters()
-            .contains(&status.raft.id)
+            .contains(&status.raft.id.0)
     {
         return Some(
             "learner: the node does not count for a majority; see /readyz?learner".to_owned(),
@@ -178,38 +178,25 @@ mod tests {
 
     use raft::StateRole;
     use raft::eraftpb::ConfState;
-    use raft_rocks_driver::Membership;
+    use raft_rocks_driver::NodeId;
 
     use super::*;
     use crate::service::leader_view::NodeProgress;
 
     /// A follower that has applied its whole log.
     fn follower(applied: u64) -> RaftStatus {
-        RaftStatus {
-            id: 2,
-            role: StateRole::Follower,
-            term: 1,
-            leader: Some(1),
-            commit: applied,
-            applied,
-            first_index: 1,
-            last_index: applied,
-            snapshot_index: 0,
-            snapshot_failures: 0,
-            proposals: 0,
-            reads: 0,
-            stalled_ticks: 0,
-            commit_zones: Default::default(),
-            has_pending_change: false,
-            conf_state: ConfState::from((vec![1, 2], vec![])),
-            membership: Membership::default(),
-            progress: Vec::new(),
-        }
+        let mut status = RaftStatus::default();
+        (status.id, status.role) = (NodeId(2), StateRole::Follower);
+        (status.term, status.leader) = (1, Some(NodeId(1)));
+        (status.commit, status.applied) = (applied, applied);
+        (status.first_index, status.last_index) = (1, applied);
+        status.conf_state = ConfState::from((vec![1, 2], vec![]));
+        status
     }
 
     fn leader(commit: u64, pending_snapshot: u64) -> LeaderView {
         let progress = NodeProgress {
-            id: 2,
+            id: NodeId(2),
             matched: 0,
             active: true,
             pending_snapshot,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
-use raft_rocks_driver::recovery;
+use raft_rocks_driver::{NodeId, recovery};
 use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
@@ -80,18 +80,18 @@ pub(super) fn check_client_exposure(
 }
 
 /// Returns the id on which `--id` and the certificate agree.
-pub(super) fn resolve_id(settings: &Settings) -> anyhow::Result<Option<u64>> {
-    let id = settings.config.id;
+pub(super) fn resolve_id(settings: &Settings) -> anyhow::Result<Option<NodeId>> {
+    let id = settings.config.id.map(NodeId);
     let Some(tls) = &settings.tls else {
         return Ok(id);
     };
     let Party::Node(certified) = *tls.party() else {
         bail!("--tls-cert belongs to a client; create one for the node");
     };
-    if let Some(id) = id.filter(|id| *id != certified) {
+    if let Some(id) = id.filter(|id| *id != certified.first_id()) {
         bail!("--tls-cert belongs to node {certified}, not to --id {id}; correct one of them");
     }
-    Ok(Some(certified))
+    Ok(Some(certified.first_id()))
 }
 
 /// Returns the address under which others reach what is bound to `bound`.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use raft_rocks_driver::{Host, HostOptions, Node};
+use raft_rocks_driver::{Host, HostOptions, Node, NodeId};
 use raft_rocks_grpc::{GrpcTransport, Invitations, Server, TransportOptions};
 use tokio::runtime::{EnterGuard, Handle, Runtime};
 
@@ -27,7 +27,7 @@ pub(crate) struct Endpoint {
     pub(super) metrics: DriverMetrics,
     pub(super) address: SocketAddr,
     /// The id of `--id` or of the certificate.
-    pub(super) id: Option<u64>,
+    pub(super) id: Option<NodeId>,
     pub(super) invitations: Option<Invitations>,
     /// The node once it has started. A joining one receives packets before.
     current: Arc<RwLock<Current>>,

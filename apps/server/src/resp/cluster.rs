@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::StateRole;
-use raft_rocks_driver::{NodeInfo, RaftStatus};
+use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus};
 use raft_rocks_grpc::Newcomer;
 use tokio::time::timeout;
 
@@ -85,10 +85,10 @@ fn state(status: &RaftStatus) -> &'static str {
     }
 }
 
-fn state_of(status: &RaftStatus, id: u64) -> &'static str {
+fn state_of(status: &RaftStatus, id: NodeId) -> &'static str {
     match id {
         id if Some(id) == status.leader => "Leader",
-        id if status.conf_state.get_voters().contains(&id) => "Follower",
+        id if status.conf_state.get_voters().contains(&id.0) => "Follower",
         _ => "Learner",
     }
 }
@@ -153,7 +153,7 @@ fn stats(status: &RaftStatus) -> Reply {
         ("state", state(status).to_owned()),
         ("id", status.id.to_string()),
         ("term", status.term.to_string()),
-        ("leader", status.leader.unwrap_or(0).to_string()),
+        ("leader", status.leader.unwrap_or_default().to_string()),
         ("commit_index", status.commit.to_string()),
         ("applied_index", status.applied.to_string()),
         ("first_log_index", status.first_index.to_string()),
@@ -173,8 +173,8 @@ fn stats(status: &RaftStatus) -> Reply {
 }
 
 /// Returns a node's id as clients of a Redis cluster expect it, with 40 digits.
-fn name(id: u64) -> String {
-    format!("{id:040x}")
+fn name(id: NodeId) -> String {
+    format!("{:040x}", id.0)
 }
 
 /// A member, and whether it can be reached as far as the leader knows.
@@ -232,7 +232,11 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
         let (role, leader, slots) = if Some(node.id) == status.leader {
             ("master", "-".to_owned(), format!(" 0-{SLOT_LAST}"))
         } else {
-            ("slave", name(status.leader.unwrap_or(0)), String::new())
+            (
+                "slave",
+                name(status.leader.unwrap_or_default()),
+                String::new(),
+            )
         };
         let (failed, link) = match is_active {
             true => ("", "connected"),

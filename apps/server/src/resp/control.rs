@@ -331,7 +331,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
                 "raft_id:{}\r\nraft_leader:{}\r\nraft_term:{}\r\nraft_commit:{}\r\n\
                  raft_applied:{}\r\n",
                 status.id,
-                status.leader.unwrap_or(0),
+                status.leader.unwrap_or_default(),
                 status.term,
                 status.commit,
                 status.applied

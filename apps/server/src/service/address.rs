@@ -42,10 +42,11 @@ mod tests {
 
     #[test]
     fn addresses_of_other_versions_are_read() {
-        let node = |context: &[u8]| NodeInfo {
-            address: "10.0.0.1:7482".to_owned(),
-            context: context.to_vec(),
-            ..NodeInfo::default()
+        let node = |context: &[u8]| {
+            let mut info = NodeInfo::default();
+            info.address = "10.0.0.1:7482".to_owned();
+            info.context = context.to_vec();
+            info
         };
         let old = node(br#"{"client":"10.0.0.1:7481"}"#);
         assert_eq!(client_address(&old), "10.0.0.1:7481");

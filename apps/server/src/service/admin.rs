@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_rocks_driver::{NodeInfo, RaftStatus, RequestError, node_number};
+use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus, RequestError};
 use raft_rocks_grpc::{AddError, Newcomer, add_member};
 
 use crate::service::address::client_address;
@@ -27,7 +27,7 @@ pub enum AdminError {
         /// The address.
         address: String,
         /// Ids of the members.
-        ids: Vec<u64>,
+        ids: Vec<NodeId>,
     },
     /// The node could not be added, or has not joined in time.
     #[error(transparent)]
@@ -39,13 +39,13 @@ pub enum AdminError {
         /// Address of the node.
         address: String,
         /// Its id.
-        found: u64,
+        found: NodeId,
         /// The requested id.
-        expected: u64,
+        expected: NodeId,
     },
     /// A voter cannot become a learner.
     #[error("node {0} is a voter; remove it and add it again without a vote")]
-    IsVoter(u64),
+    IsVoter(NodeId),
     /// The cluster failed to serve the request, or refused it.
     #[error(transparent)]
     Frontend(#[from] FrontendError),
@@ -62,13 +62,13 @@ impl From<RequestError> for AdminError {
 ///
 /// # Errors
 /// [`AdminError::AmbiguousAddress`].
-pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<u64>, AdminError> {
+pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<NodeId>, AdminError> {
     let has_name = |node: &&NodeInfo| {
         node.address == name || client_address(node) == name || node.id.to_string() == name
     };
-    let has_number = |node: &&NodeInfo| node_number(node.id).to_string() == name;
+    let has_number = |node: &&NodeInfo| node.id.number().to_string() == name;
     let nodes = status.membership.nodes.iter();
-    let mut ids: Vec<u64> = nodes.clone().filter(has_name).map(|node| node.id).collect();
+    let mut ids: Vec<NodeId> = nodes.clone().filter(has_name).map(|node| node.id).collect();
     if ids.is_empty() {
         ids.extend(nodes.filter(has_number).map(|node| node.id));
     }
@@ -76,7 +76,7 @@ pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<u64>, Admin
         [] => Ok(None),
         [id] => Ok(Some(*id)),
         // The node is replacing its store.
-        [first, .., last] if node_number(*first) == node_number(*last) => Ok(Some(*first)),
+        [first, .., last] if first.number() == last.number() => Ok(Some(*first)),
         _ => Err(AdminError::AmbiguousAddress {
             address: name.to_owned(),
             ids,
@@ -89,7 +89,7 @@ pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<u64>, Admin
 ///
 /// # Errors
 /// [`AdminError`].
-pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<u64, AdminError> {
+pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<NodeId, AdminError> {
     let status = raft_status(frontend).await?;
     let Some(found) = find_member(&status, &newcomer.address)? else {
         let tls = frontend.settings().tls.as_ref();
@@ -108,7 +108,7 @@ pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<u64, AdminEr
             expected,
         });
     }
-    let is_voter = status.conf_state.get_voters().contains(&found);
+    let is_voter = status.conf_state.get_voters().contains(&found.0);
     if is_voter && !newcomer.as_voter {
         return Err(AdminError::IsVoter(found));
     }
@@ -129,7 +129,7 @@ pub async fn remove(frontend: &Frontend, name: &str) -> Result<(), AdminError> {
     if id == node.id() {
         return Ok(frontend.retry(|| node.leave()).await?);
     }
-    let is_voter = status.conf_state.get_voters().contains(&node.id());
+    let is_voter = status.conf_state.get_voters().contains(&node.id().0);
     if Some(id) == status.leader && is_voter {
         // A leader that removes itself leaves the cluster without one until an election.
         frontend.retry(|| node.transfer_leader(node.id())).await?;
@@ -151,6 +151,6 @@ async fn raft_status(frontend: &Frontend) -> Result<RaftStatus, AdminError> {
     Ok(frontend.node().status().await?.raft)
 }
 
-fn require_member(status: &RaftStatus, name: &str) -> Result<u64, AdminError> {
+fn require_member(status: &RaftStatus, name: &str) -> Result<NodeId, AdminError> {
     find_member(status, name)?.ok_or_else(|| AdminError::UnknownMember(name.to_owned()))
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_driver::{Node, NodeInfo};
+use raft_rocks_driver::{Node, NodeId, NodeInfo};
 use raft_rocks_grpc::{ClusterClient, Tls};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -27,7 +27,7 @@ pub struct ClockComparison {
     node: Node<Machine>,
     tls: Option<Tls>,
     /// By the members' ids.
-    clients: HashMap<u64, ClusterClient>,
+    clients: HashMap<NodeId, ClusterClient>,
 }
 
 impl ClockComparison {
@@ -61,12 +61,12 @@ impl ClockComparison {
 
     /// Transfers this node's leadership to one of these members. Without a voter that has caught up, the node
     /// continues to lead with the cluster's time.
-    async fn hand_over(&self, members: &[u64]) {
+    async fn hand_over(&self, members: &[NodeId]) {
         let Ok(raft) = self.node.status().await.map(|status| status.raft) else {
             return;
         };
         let successor = raft.progress.iter().find(|member| {
-            let is_voter = raft.conf_state.get_voters().contains(&member.id);
+            let is_voter = raft.conf_state.get_voters().contains(&member.id.0);
             is_voter && members.contains(&member.id) && member.matched >= raft.commit
         });
         let Some(to) = successor
@@ -82,7 +82,7 @@ impl ClockComparison {
     }
 
     /// Compares the clocks once, and returns the other members whose clocks are right.
-    pub async fn compare(&mut self) -> Vec<u64> {
+    pub async fn compare(&mut self) -> Vec<NodeId> {
         let Ok(status) = self.node.status().await else {
             return Vec::new();
         };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft_rocks_driver::{NodeInfo, RaftStatus};
+use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus};
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
 use tokio::sync::Mutex;
@@ -24,14 +24,14 @@ pub struct LeaderView {
 /// Progress of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeProgress {
-    pub id: u64,
+    pub id: NodeId,
     pub matched: u64,
     pub active: bool,
     pub pending_snapshot: u64,
 }
 
 impl LeaderView {
-    pub fn node(&self, id: u64) -> Option<&NodeProgress> {
+    pub fn node(&self, id: NodeId) -> Option<&NodeProgress> {
         self.progress.iter().find(|progress| progress.id == id)
     }
 }
@@ -46,7 +46,7 @@ pub struct LeaderClient {
 struct Cache {
     client: Option<(NodeInfo, ClusterClient)>,
     /// Time, leader and response of the last request.
-    view: Option<(Instant, u64, Option<LeaderView>)>,
+    view: Option<(Instant, NodeId, Option<LeaderView>)>,
 }
 
 impl LeaderClient {
@@ -121,7 +121,7 @@ fn local_view(status: &RaftStatus) -> LeaderView {
 
 fn remote_view(response: &StatusResponse) -> LeaderView {
     let progress = response.progress.iter().map(|node| NodeProgress {
-        id: node.id,
+        id: NodeId(node.id),
         matched: node.matched,
         active: node.active,
         pending_snapshot: node.pending_snapshot,

@@ -15,6 +15,7 @@ use std::net::TcpStream;
 
 use common::{PROGRAM, free_address, processes, processes_with};
 use proxy::Proxy;
+use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::Frame;
@@ -276,7 +277,7 @@ fn nodes_renew_certificates_and_refuse_wrong_ones() {
     let dir = tempfile::tempdir().unwrap();
     let file = |id: u64, kind: &str| format!("{}/{id}.{kind}", dir.path().display());
     let install = |authority: &Authority, id: u64, named: u64| {
-        let own = authority.issue(&Party::Node(named)).unwrap();
+        let own = authority.issue(&Party::Node(NodeNumber(named))).unwrap();
         fs::write(file(id, "cert"), own.certificate).unwrap();
         fs::write(file(id, "key"), own.key).unwrap();
         fs::write(file(id, "ca"), &authority.pem().certificate).unwrap();

@@ -21,7 +21,7 @@ use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 
 use crate::apply::digest::Digest;
-use crate::model::NodeId;
+use crate::model::RaftId;
 
 /// Digests kept for members that lag or were down.
 const DIGESTS_MAX: usize = 256;
@@ -54,9 +54,9 @@ pub struct Comparison {
     version: u64,
     own: VecDeque<Interval>,
     /// The member that this node has objected to, and when it did so last.
-    objected: Option<(NodeId, Duration)>,
+    objected: Option<(RaftId, Duration)>,
     /// The members whose digests have differed from those of this node.
-    pub differing: BTreeSet<NodeId>,
+    pub differing: BTreeSet<RaftId>,
 }
 
 /// An interval with this node's digest.
@@ -66,16 +66,16 @@ struct Interval {
     /// The configuration at its end.
     conf_state: ConfState,
     /// The members with other digests; with the checksum if they object.
-    others: BTreeMap<NodeId, Option<u64>>,
+    others: BTreeMap<RaftId, Option<u64>>,
 }
 
 impl Interval {
     /// Returns whether a majority of the voters, of both halves of a joint configuration, object with
     /// this checksum.
     fn is_refuted(&self, checksum: u64) -> bool {
-        let objects = |id: &&NodeId| self.others.get(*id) == Some(&Some(checksum));
+        let objects = |id: &&RaftId| self.others.get(*id) == Some(&Some(checksum));
         let is_majority =
-            |voters: &[NodeId]| voters.iter().filter(objects).count() > voters.len() / 2;
+            |voters: &[RaftId]| voters.iter().filter(objects).count() > voters.len() / 2;
         let voters = self.conf_state.get_voters();
         let outgoing = self.conf_state.get_voters_outgoing();
         // The state of a sole voter can be wrong as well as that of a learner.
@@ -117,7 +117,7 @@ impl Comparison {
     }
 
     /// Compares the digest of the member `from`. `now` never decreases.
-    pub fn receive(&mut self, from: NodeId, report: &DigestReport, now: Duration) -> Compared {
+    pub fn receive(&mut self, from: RaftId, report: &DigestReport, now: Duration) -> Compared {
         let other = report.digest;
         let is_same =
             |own: &&mut Interval| (own.digest.first, own.digest.last) == (other.first, other.last);
@@ -145,8 +145,8 @@ impl Comparison {
         }
     }
 
-    fn may_object(&mut self, to: NodeId, now: Duration) -> bool {
-        let is_free = |(last, at): (NodeId, Duration)| last == to || now >= at + DAY;
+    fn may_object(&mut self, to: RaftId, now: Duration) -> bool {
+        let is_free = |(last, at): (RaftId, Duration)| last == to || now >= at + DAY;
         let may_object = self.objected.is_none_or(is_free);
         if may_object {
             self.objected = Some((to, now));

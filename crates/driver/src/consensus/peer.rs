@@ -37,7 +37,7 @@ use self::state::{Compaction, Flow, Follower, Priorities};
 use super::logger::logger;
 use super::reads::Reads;
 use crate::model::{
-    CommandContext, Error, Load, LogStore, Membership, NodeId, RequestError, Result,
+    CommandContext, Error, Load, LogStore, Membership, RaftId, RequestError, Result,
 };
 
 /// One node of one group. An error of its output stops the node.
@@ -51,7 +51,7 @@ pub struct Peer<S: LogStore> {
     /// The commit in the last write.
     submitted_commit: u64,
     /// The highest commit that a message has carried, by receiver.
-    shared_commits: HashMap<NodeId, u64>,
+    shared_commits: HashMap<RaftId, u64>,
     compaction: Compaction,
     /// A random number per start. It separates reads from those of earlier starts, and seeds the election
     /// timeouts.
@@ -64,10 +64,10 @@ pub struct Peer<S: LogStore> {
     /// Since the start.
     pub(crate) ticks: u64,
     /// On a leader, the tick of the last message, by sender.
-    heard: HashMap<NodeId, u64>,
+    heard: HashMap<RaftId, u64>,
     /// On a leader, the nodes that have responded.
-    followers: HashMap<NodeId, Follower>,
-    flows: HashMap<NodeId, Flow>,
+    followers: HashMap<RaftId, Follower>,
+    flows: HashMap<RaftId, Flow>,
     /// The number of the last roll call.
     roll_call: u64,
     /// The applied index at the last two heartbeat intervals, the earlier one first.
@@ -132,7 +132,7 @@ impl Unpersisted {
 impl<S: LogStore> Peer<S> {
     /// Starts a node whose machine is at `applied`, with the membership of that index.
     pub(crate) fn new(
-        (id, incarnation): (NodeId, u64),
+        (id, incarnation): (RaftId, u64),
         options: PeerOptions,
         store: S,
         (applied, membership): (u64, Membership),
@@ -175,7 +175,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns the node's id.
-    pub fn id(&self) -> NodeId {
+    pub fn id(&self) -> RaftId {
         self.raw.raft.id
     }
 
@@ -190,7 +190,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns the leader, if it is known.
-    pub fn leader(&self) -> Option<NodeId> {
+    pub fn leader(&self) -> Option<RaftId> {
         let raft = &self.raw.raft;
         // A learner never campaigns, so raft would keep a leader that is gone.
         let is_gone = raft.state == StateRole::Follower && raft.pass_election_timeout();
@@ -419,7 +419,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Transfers leadership to the voter `to`, if it catches up within an election timeout.
-    pub(crate) fn transfer_leader(&mut self, to: NodeId) {
+    pub(crate) fn transfer_leader(&mut self, to: RaftId) {
         if self.is_leader() {
             // The election ignores leases.
             self.reads.end_lease(self.raw.raft.term);
@@ -428,7 +428,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Reports that messages to a node were lost.
-    pub(crate) fn report_unreachable(&mut self, id: NodeId) {
+    pub(crate) fn report_unreachable(&mut self, id: RaftId) {
         self.raw.report_unreachable(id);
     }
 

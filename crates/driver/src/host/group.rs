@@ -22,7 +22,7 @@ use super::state::Registration;
 use super::worker::{Threads, catch};
 use crate::apply::{Applier, Progress};
 use crate::consensus::peer::{Committed, SnapshotOutcome};
-use crate::model::{Error, LogStore, NodeId, Result, StateMachine, identity};
+use crate::model::{Error, LogStore, NodeId, RaftId, Result, StateMachine, identity};
 use crate::protocol::{Incoming, SnapshotFrame};
 use crate::replica::{Action, Input, Refusal, Replica};
 
@@ -57,7 +57,7 @@ pub(super) struct Group<S: LogStore, M: StateMachine> {
     pub incoming: Mutex<Incoming<S>>,
     pub queues: [Jobs<Self>; 4],
     /// The outgoing streams by receiver, with their ids.
-    pub outgoing: Mutex<HashMap<NodeId, (u64, mpsc::Sender<SnapshotFrame>)>>,
+    pub outgoing: Mutex<HashMap<RaftId, (u64, mpsc::Sender<SnapshotFrame>)>>,
     /// The last contribution to the metrics of the host.
     #[cfg(feature = "metrics")]
     pub sample: Mutex<crate::metrics::Sample>,
@@ -77,7 +77,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                     if (!full.contains(&envelope.packet.to) || envelope.packet.remove_appends())
                         && let Some(Refusal::Entries { to, .. }) = host.send_for(mailbox, envelope)
                     {
-                        full.push(to);
+                        full.push(NodeId(to));
                     }
                 }
                 Action::Apply(committed) => {

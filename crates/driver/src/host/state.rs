@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::mailbox::Mailbox;
 use super::worker::{Threads, catch};
-use crate::model::{Budget, GroupId, Result};
+use crate::model::{Budget, GroupId, NodeNumber, Result};
 use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::{Envelope, Packet, SendError, Transport};
 use crate::replica::{Input, MemoryLimits, Refusal};
@@ -25,9 +26,11 @@ pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 /// Runs the nodes of any number of groups on one store, with one transport and a fixed number of threads.
 /// A clone is another handle. The host lasts as long as a handle or a node.
 ///
-/// [`builder`](Host::builder) starts a node at any time, and [`Node::shutdown`](crate::Node::shutdown) and
-/// [`destroy_replica`](crate::destroy_replica) end one. A replica moves to another host by a
-/// [join](crate::Builder::join) there and, once that node is a voter, a [leave](crate::Node::leave) here.
+/// Groups can come and go at any time: [`builder`](Host::builder) prepares a node,
+/// [`Node::shutdown`](crate::Node::shutdown) stops it, and
+/// [`destroy_replica`](crate::destroy_replica) deletes its data. To move a replica,
+/// [join](crate::Origin::Join) the group on the new host, wait until that node is a voter, and let
+/// the old node [leave](crate::Node::leave).
 ///
 /// Invariants:
 /// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates nothing.
@@ -38,6 +41,14 @@ pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 /// 4. All groups tick at the same instants, so that their heartbeats leave together.
 #[derive(Clone)]
 pub struct Host(pub(crate) Arc<HostState>);
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host")
+            .field("address", &self.0.options.address)
+            .finish_non_exhaustive()
+    }
+}
 
 pub(crate) struct HostState {
     pub options: HostOptions,
@@ -70,7 +81,7 @@ pub(crate) struct HostState {
 pub struct HostStatus {
     /// The groups that are starting, running or stopping, ascending.
     pub groups: Vec<GroupId>,
-    /// Packets for other groups, and for recovery if the host has none.
+    /// The number of packets dropped because their group or a supervisor does not run here.
     pub packets_dropped: u64,
     /// Bytes of commands in progress.
     pub request_bytes: usize,
@@ -120,7 +131,7 @@ impl Host {
     }
 
     /// Returns the number that all nodes of this host must have, if any.
-    pub(crate) fn certified_number(&self) -> Option<u64> {
+    pub(crate) fn certified_number(&self) -> Option<NodeNumber> {
         self.0.transport.certified_number()
     }
 

@@ -27,7 +27,7 @@ const FRAMES_MAX: usize = 32;
 impl<S: LogStore, M: StateMachine> Group<S, M> {
     /// Passes a frame to its side of a stream.
     pub(super) fn on_frame(self: &Arc<Self>, stream: u64, frame: SnapshotFrame, reply: Envelope) {
-        let (from, jobs) = (reply.packet.to, self.queue(Queue::Frames).0);
+        let (from, jobs) = (reply.packet.to.0, self.queue(Queue::Frames).0);
         if !matches!(frame, SnapshotFrame::Begin(_) | SnapshotFrame::Chunk(_)) {
             let outgoing = self.outgoing.lock();
             if let Some((_, sender)) = outgoing.get(&from).filter(|(id, _)| *id == stream) {

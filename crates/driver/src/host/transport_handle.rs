@@ -4,11 +4,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use super::state::{Host, HostState};
+use crate::model::NodeNumber;
 use crate::protocol::{Body, Packet, PacketError, ReceiveError};
 use crate::replica::Input;
 
 /// Passes received packets to a host. A clone is another handle; it does not keep the host running.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct TransportHandle(Weak<HostState>);
 
 impl Host {
@@ -23,7 +24,7 @@ impl TransportHandle {
     /// decoded, because their packet is refused.
     ///
     /// # Errors
-    /// As [`Packet::decode`].
+    /// The bytes are invalid, of another version, or exceed [`Packet::BYTES_MAX`].
     pub fn decode(&self, bytes: &[u8]) -> Result<Packet, PacketError> {
         Packet::decode_for(bytes, |group, cluster_id| {
             self.0.upgrade().is_some_and(|host| {
@@ -40,8 +41,10 @@ impl TransportHandle {
     /// [counts](crate::NodeStatus::packets_refused) and logs its refusals.
     ///
     /// # Errors
-    /// [`ReceiveError::UnknownGroup`]: the packet is [dropped](crate::HostStatus::packets_dropped), but
-    /// others of its connection may be valid. [`ReceiveError::Stopped`]: none is.
+    /// - [`ReceiveError::UnknownGroup`]: the packet is
+    ///   [dropped](crate::HostStatus::packets_dropped). Keep the connection, because other groups
+    ///   share it.
+    /// - [`ReceiveError::Stopped`]: the host accepts no more packets.
     pub fn receive(&self, packet: Packet) -> Result<(), ReceiveError> {
         let host = self.0.upgrade().ok_or(ReceiveError::Stopped)?;
         let is_recovery = matches!(packet.body, Body::Recovery(_));
@@ -64,9 +67,11 @@ impl TransportHandle {
         Ok(())
     }
 
-    /// Reports that packets to the host at this address were lost, or may have been. With `number`, the
-    /// connection was only for nodes with this [number](crate::node_number), and the address may have changed hands.
-    pub fn unreachable(&self, address: &str, number: Option<u64>) {
+    /// Reports that packets to the host at this address were lost, or may have been.
+    ///
+    /// Pass `number` if the connection was authenticated for one node number. The report then does
+    /// not affect another node that has taken over the address.
+    pub fn unreachable(&self, address: &str, number: Option<NodeNumber>) {
         let Some(host) = self.0.upgrade() else { return };
         for mailbox in host.groups.read().values() {
             mailbox.input(Input::Unreachable(address.to_owned(), number));

@@ -23,8 +23,8 @@ const MARKER_KEY: &[u8] = b"machine";
 /// through. The call also completes a [`destroy_group`](raft_rocks::RaftStore::destroy_group).
 ///
 /// # Errors
-/// [`Error::Store`], [`Error::StateMachine`]: repeat the call with a new handle. Until then, new
-/// replicas do not use the remaining data.
+/// The store or `delete_data` failed. Repeat the call with a new handle. Until then, new replicas
+/// do not use the remaining data.
 pub fn destroy_replica<S: LogStore>(
     store: S,
     delete_data: impl FnOnce(&S) -> io::Result<()>,

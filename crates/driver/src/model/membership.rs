@@ -20,30 +20,50 @@ use raft_rocks::RaftMessage;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::model::error::{Error, ErrorKind, Result, decode};
-use crate::model::ids::{GENERATION, NodeId, node_number};
+use crate::model::ids::{GENERATION, NodeId, RaftId};
+use crate::model::protobuf::message;
 
 /// A node, as the others know it.
-#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct NodeInfo {
     /// The node's raft id, never 0.
-    #[prost(uint64, tag = "1")]
     pub id: NodeId,
     /// The address for other nodes. Only the transport interprets it.
-    #[prost(string, tag = "2")]
     pub address: String,
-    /// The [id of its storage](crate::LogStore::store_id), 16 random bytes.
-    #[prost(bytes = "vec", tag = "3")]
+    /// The id of the node's storage: 16 random bytes that change when it is destroyed or restored
+    /// from a backup.
     pub store_id: Vec<u8>,
     /// Data of the application about this node, such as the address for clients.
-    #[prost(bytes = "vec", tag = "4")]
     pub context: Vec<u8>,
     /// Whether the leader promotes this learner to a voter once it has caught up.
-    #[prost(bool, tag = "5")]
     pub promote: bool,
     /// The id under which this node was a member before it lost its store or left. The leader removes
     /// a member with that id once this one has caught up.
-    #[prost(uint64, optional, tag = "6")]
     pub replaces: Option<NodeId>,
+}
+
+message!(NodeInfo {
+    id: 1,
+    address: 2,
+    store_id: 3,
+    context: 4,
+    promote: 5,
+    replaces: 6
+});
+
+impl NodeInfo {
+    /// Describes a node by its id and address alone.
+    ///
+    /// Prefer [`Builder::node_info`](crate::Builder::node_info), which adds the id of the node's
+    /// store. Without that id, the cluster may not notice that the node has lost its store.
+    pub fn new(id: impl Into<NodeId>, address: impl Into<String>) -> Self {
+        NodeInfo {
+            id: id.into(),
+            address: address.into(),
+            ..NodeInfo::default()
+        }
+    }
 }
 
 /// Leaves room for more ids than a cluster ever assigns.
@@ -63,22 +83,27 @@ pub(crate) fn bounded<'a, D: Deserializer<'a>, T: Deserialize<'a>>(
 }
 
 /// The members of a cluster.
-#[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Membership {
     /// The cluster's id, 16 random bytes. Packets of other clusters are refused.
-    #[prost(bytes = "vec", tag = "1")]
     pub cluster_id: Vec<u8>,
     /// The nodes of the configuration, by ascending id.
-    #[prost(message, repeated, tag = "2")]
     #[serde(deserialize_with = "bounded")]
     pub nodes: Vec<NodeInfo>,
     /// The ids of removed nodes, ascending.
-    #[prost(uint64, repeated, tag = "3")]
     pub retired: Vec<NodeId>,
-    /// The [level](crate::NodeOptions::level) in force. Tag 4 had the driver's former protocol levels.
-    #[prost(uint32, tag = "5")]
+    /// The [level](crate::NodeOptions::level) in force.
     pub level: u32,
 }
+
+// Tag 4 is reserved.
+message!(Membership {
+    cluster_id: 1,
+    nodes: 2,
+    retired: 3,
+    level: 5
+});
 
 /// The reason why a membership change is invalid.
 ///
@@ -182,6 +207,7 @@ impl MembershipError {
 /// A part of a membership change. A member keeps its stored address and context, unless a
 /// [conditional change](crate::Node::change_membership_from) repeats its role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum MemberChange {
     /// Adds a node that replicates the log without a vote, or demotes a voter, which then stays a
     /// learner until it is promoted on request.
@@ -195,7 +221,7 @@ pub enum MemberChange {
 }
 
 /// The voters, learners, outgoing voters and future learners of a configuration, which has them in any order.
-pub type Roles = [BTreeSet<NodeId>; 4];
+pub type Roles = [BTreeSet<RaftId>; 4];
 
 /// The context of a configuration change.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -222,54 +248,60 @@ impl Membership {
     }
 
     /// Returns the node with this id.
-    pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
+    pub fn node(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
+        let id = id.into();
         let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
         self.nodes.get(at)
     }
 
     /// Returns whether a node with this id was removed.
-    pub fn is_retired(&self, id: NodeId) -> bool {
-        self.retired.binary_search(&id).is_ok()
+    pub fn is_retired(&self, id: impl Into<NodeId>) -> bool {
+        self.retired.binary_search(&id.into()).is_ok()
     }
 
-    /// Returns the latest member with the [number](node_number) of this id.
-    pub(crate) fn node_with_number(&self, id: NodeId) -> Option<&NodeInfo> {
+    /// Returns the latest member with the [number](crate::NodeNumber) of this id.
+    pub(crate) fn node_with_number(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
+        let id = id.into();
         self.nodes
             .iter()
-            .rfind(|node| node_number(node.id) == node_number(id))
+            .rfind(|node| node.id.number() == id.number())
     }
 
-    /// Returns whether a node with the [number](node_number) of this id was removed, and no member has that number.
-    pub fn has_left(&self, id: NodeId) -> bool {
-        let is_same = |other: &NodeId| node_number(*other) == node_number(id);
+    /// Returns whether a node with the [number](crate::NodeNumber) of this id was removed, and no member has that number.
+    pub fn has_left(&self, id: impl Into<NodeId>) -> bool {
+        let id = id.into();
+        let is_same = |other: &NodeId| other.number() == id.number();
         self.retired.iter().any(is_same) && self.node_with_number(id).is_none()
     }
 
     /// Returns the member that has taken the place of node `id`, with a later store.
-    pub(crate) fn successor(&self, id: NodeId) -> Option<&NodeInfo> {
-        let is_later = |node: &&NodeInfo| node.id > id && node_number(node.id) == node_number(id);
+    pub(crate) fn successor(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
+        let id = id.into();
+        let is_later = |node: &&NodeInfo| node.id > id && node.id.number() == id.number();
         self.nodes.iter().rfind(is_later)
     }
 
     /// Returns an id that no node has had.
+    #[doc(hidden)]
     pub fn next_id(&self) -> NodeId {
         let ids = self.nodes.iter().map(|node| node.id);
-        let numbers = ids.chain(self.retired.iter().copied()).map(node_number);
-        self.unused(numbers.max().unwrap_or(0) + 1, 1)
+        let numbers = ids.chain(self.retired.iter().copied()).map(NodeId::number);
+        self.unused(numbers.max().unwrap_or_default().0 + 1, 1)
     }
 
-    /// Returns an id that no node has had, with the [number](node_number) of `lost`.
+    /// Returns an id that no node has had, with the [number](crate::NodeNumber) of `lost`.
+    #[doc(hidden)]
     pub fn next_id_of(&self, lost: NodeId) -> NodeId {
-        self.unused(lost.saturating_add(GENERATION), GENERATION)
+        self.unused(lost.0.saturating_add(GENERATION), GENERATION)
     }
 
-    fn unused(&self, from: NodeId, step: u64) -> NodeId {
-        let is_used = |id: NodeId| self.node(id).is_some() || self.is_retired(id);
+    fn unused(&self, from: RaftId, step: u64) -> NodeId {
+        let is_used = |id: RaftId| self.node(id).is_some() || self.is_retired(id);
         let mut id = from;
         while is_used(id) {
             id = id.saturating_add(step);
         }
-        id
+        NodeId(id)
     }
 
     /// Returns the members that `node` replaces: its last id, and earlier ones if it has lost its
@@ -285,6 +317,7 @@ impl Membership {
     ///
     /// # Errors
     /// The reason why not.
+    #[doc(hidden)]
     pub fn check(&self, change: &ConfChangeV2, added: &[NodeInfo]) -> Result<(), MembershipError> {
         let additions = [ConfChangeType::AddNode, ConfChangeType::AddLearnerNode];
         let is_added = |id| additions.iter().any(|kind| changes(change, id, *kind));
@@ -308,8 +341,8 @@ impl Membership {
             }
         }
         for single in change.get_changes() {
-            let id = single.node_id;
-            if !(1..=ID_MAX).contains(&id) {
+            let id = NodeId(single.node_id);
+            if !(1..=ID_MAX).contains(&id.0) {
                 // raft-rs silently ignores changes of id 0.
                 return Err(MembershipError::InvalidId(id));
             }
@@ -375,7 +408,7 @@ impl Membership {
     }
 }
 
-fn parts(conf_state: &ConfState) -> [&[NodeId]; 4] {
+fn parts(conf_state: &ConfState) -> [&[RaftId]; 4] {
     [
         conf_state.get_voters(),
         conf_state.get_learners(),
@@ -390,14 +423,15 @@ pub(crate) fn roles(conf_state: &ConfState) -> Roles {
 }
 
 /// Returns whether a node is in any part of a configuration.
-pub(crate) fn contains(conf_state: &ConfState, id: NodeId) -> bool {
-    parts(conf_state).iter().any(|part| part.contains(&id))
+pub(crate) fn contains(conf_state: &ConfState, id: impl Into<NodeId>) -> bool {
+    let id = id.into();
+    parts(conf_state).iter().any(|part| part.contains(&id.0))
 }
 
 /// Returns whether a change has a part of this kind for a node.
 pub(crate) fn changes(change: &ConfChangeV2, id: NodeId, kind: ConfChangeType) -> bool {
     let mut parts = change.get_changes().iter();
-    parts.any(|part| part.node_id == id && part.get_change_type() == kind)
+    parts.any(|part| part.node_id == id.0 && part.get_change_type() == kind)
 }
 
 /// Returns raft's form of a change, and the nodes that it adds. Several parts become one joint change.
@@ -412,7 +446,7 @@ pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<N
         };
         let mut single = ConfChangeSingle::default();
         single.set_change_type(kind);
-        single.node_id = id;
+        single.node_id = id.0;
         joint.mut_changes().push(single);
         nodes.extend(node);
     }
@@ -446,9 +480,9 @@ mod tests {
         change
     }
 
-    fn node(id: NodeId, store: u8) -> NodeInfo {
+    fn node(id: u64, store: u8) -> NodeInfo {
         NodeInfo {
-            id,
+            id: NodeId(id),
             address: format!("node-{id}"),
             store_id: vec![store; 16],
             ..NodeInfo::default()
@@ -481,7 +515,7 @@ mod tests {
         assert!(membership.is_retired(2));
         assert_eq!(membership.next_id(), 3);
         let refused = membership.check(&conf_change(&[(LEARNER, 2)]), &[node(2, 2)]);
-        assert_eq!(refused, Err(MembershipError::RetiredId(2)));
+        assert_eq!(refused, Err(MembershipError::RetiredId(NodeId(2))));
     }
 
     #[test]
@@ -489,13 +523,13 @@ mod tests {
         let mut membership = Membership::new([7; 16], [node(1, 1)]);
         for id in [0, ID_MAX + 1, u64::MAX] {
             let refused = membership.check(&conf_change(&[(LEARNER, id)]), &[node(id, 2)]);
-            assert_eq!(refused, Err(MembershipError::InvalidId(id)));
+            assert_eq!(refused, Err(MembershipError::InvalidId(NodeId(id))));
         }
         let highest = conf_change(&[(LEARNER, ID_MAX)]);
         membership.check(&highest, &[node(ID_MAX, 2)]).unwrap();
         let conf_state = ConfState::from((vec![1], vec![ID_MAX]));
         membership.follow(&conf_state, adding([node(ID_MAX, 2)]));
-        assert_eq!(membership.next_id(), node_number(ID_MAX) + 1);
+        assert_eq!(membership.next_id(), NodeId(ID_MAX).number().0 + 1);
     }
 
     #[test]
@@ -503,7 +537,7 @@ mod tests {
         let mut membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
         let same = conf_change(&[(VOTER, 2)]);
         let refused = membership.check(&same, &[node(2, 9)]);
-        assert_eq!(refused, Err(MembershipError::StoreMismatch(2)));
+        assert_eq!(refused, Err(MembershipError::StoreMismatch(NodeId(2))));
         let mut moved = node(2, 2);
         moved.address = "elsewhere".to_owned();
         membership.check(&same, &[moved.clone()]).unwrap();
@@ -527,9 +561,9 @@ mod tests {
             (&membership, vec![large]),
             (&membership, vec![far]),
             (&membership, many.collect()),
-            (&full, vec![node(full.next_id(), 2)]),
+            (&full, vec![node(full.next_id().0, 2)]),
         ] {
-            let parts: Vec<_> = added.iter().map(|node| (LEARNER, node.id)).collect();
+            let parts: Vec<_> = added.iter().map(|node| (LEARNER, node.id.0)).collect();
             let refused = membership.check(&conf_change(&parts), &added);
             assert_eq!(refused, Err(MembershipError::TooLarge));
         }
@@ -547,10 +581,10 @@ mod tests {
             (vec![], vec![node(1, 9)], 1),
         ] {
             let found = membership.check(&conf_change(&parts), &added);
-            assert_eq!(found, Err(MembershipError::UnexpectedNode(refused)));
+            assert_eq!(found, Err(MembershipError::UnexpectedNode(NodeId(refused))));
         }
         let unknown = membership.check(&conf_change(&[(LEARNER, 3)]), &[]);
-        assert_eq!(unknown, Err(MembershipError::UnknownNode(3)));
+        assert_eq!(unknown, Err(MembershipError::UnknownNode(NodeId(3))));
         let replaced = conf_change(&[(REMOVED, 2), (LEARNER, 3)]);
         membership.check(&replaced, &[node(3, 3)]).unwrap();
     }

@@ -21,12 +21,12 @@ pub struct Session {
     /// The client, unique in the cluster and new for each session: a random number, for instance.
     #[prost(uint64, tag = "1")]
     pub client: u64,
-    /// Ascending per client; a repetition carries the same number.
+    /// The number of the command. Raise it for each new command, and keep it for a retry.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
-    /// A recent index that was committed before the command was first sent; a repetition carries
-    /// the same one. It tells a new session from a forgotten one. With 0, new sessions count as
-    /// expired once there are 10,000.
+    /// A recent index that was committed before the command was first sent. Keep it for a retry.
+    /// The cluster uses it to distinguish a new session from a forgotten one. If it is 0, a new
+    /// session counts as expired once the cluster has 10,000 sessions.
     #[prost(uint64, tag = "3")]
     pub since: u64,
 }
@@ -86,6 +86,7 @@ pub enum Request {
 
 /// The result of a request that the state machine has applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Applied {
     /// The index of its entry in the log. For a read, an index that the machine has applied.
     pub index: u64,
@@ -93,6 +94,13 @@ pub struct Applied {
     /// first output is not kept, and a forwarded command with more than 7 MiB of output.
     #[serde(with = "serde_bytes")]
     pub output: Option<Vec<u8>>,
+}
+
+impl Applied {
+    /// Creates a result, for instance in a client that has received it over a network.
+    pub fn new(index: u64, output: Option<Vec<u8>>) -> Self {
+        Applied { index, output }
+    }
 }
 
 /// The response to a request that was carried out.

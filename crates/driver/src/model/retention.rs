@@ -18,18 +18,21 @@ pub(crate) fn bytes_of_entries(entries: &[Entry]) -> usize {
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct LogLimits {
-    /// Applied entries between two snapshots. Default: 10,000. With
-    /// [`Durability::Shared`](crate::Durability::Shared): between two compactions of the log.
+    /// The number of applied entries after which the node makes a snapshot. With
+    /// [`Durability::Shared`](crate::Durability::Shared) it only compacts the log. Default: 10,000.
     pub snapshot_entries: u64,
-    /// The same in bytes of applied entries, if reached earlier. Default: 256 MiB.
+    /// The size of applied entries that has the same effect as `snapshot_entries`. The limit that
+    /// is reached first applies. Default: 256 MiB.
     pub snapshot_bytes: u64,
     /// Entries that remain in the log for slow followers. Default: 10,000.
     pub keep_entries: u64,
     /// Maximum number of entries kept for live followers. Default: 1,000,000.
     pub keep_entries_max: u64,
-    /// Bytes of applied entries after which earlier ones are removed. A live follower that needs them
-    /// gets a snapshot, and then as many entries as it needs to catch up. The log can exceed this by
-    /// [`snapshot_bytes`](Self::snapshot_bytes), plus a sixteenth. Default: 1 GiB.
+    /// The maximum size of the applied entries that the log keeps for followers. Default: 1 GiB.
+    ///
+    /// A follower that needs older entries gets a snapshot, and then as many entries as it needs to
+    /// catch up. The log can exceed the limit by a sixteenth plus
+    /// [`snapshot_bytes`](Self::snapshot_bytes).
     pub keep_bytes_max: u64,
 }
 

@@ -8,11 +8,13 @@ use crate::model::request::RequestError;
 
 /// Where the state of a machine survives a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+// A simulator must handle every variant.
+#[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub enum Durability {
-    /// In snapshots alone: after a restart the machine is restored from the stored snapshot, and
-    /// later entries are applied again.
+    /// The state survives only in snapshots. After a restart the driver restores the stored
+    /// snapshot, and applies the later entries again.
     Memory,
-    /// In storage of the machine's own, up to [`StateMachine::applied_index`].
+    /// The machine stores its state itself, and reports [`StateMachine::applied_index`].
     Own,
     /// In column families of the store that holds the log. Commands write through the [`Writes`]
     /// of [`StateMachine::apply_batch`], in one batch with the applied index. A restore writes
@@ -23,11 +25,19 @@ pub enum Durability {
 
 /// A command to be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Command<'a> {
     /// Its index in the log.
     pub index: u64,
     /// The proposed bytes.
     pub data: &'a [u8],
+}
+
+impl<'a> Command<'a> {
+    /// Creates a command, for instance to test a state machine without a node.
+    pub fn new(index: u64, data: &'a [u8]) -> Self {
+        Command { index, data }
+    }
 }
 
 /// Writes the data of a snapshot on another thread, while the machine continues.
@@ -81,10 +91,12 @@ pub trait StateMachine: Send + 'static {
         }
     }
 
-    /// Returns a checksum of what the commands since the last call have read from the state, and starts a new
-    /// one. With [`NodeOptions::digest_entries`](crate::NodeOptions::digest_entries) the nodes compare it, to
-    /// find a value that has changed on one of them. It must be the same on every node, however the commands
-    /// were batched. Default: 0; then the nodes compare only the outputs.
+    /// Returns a checksum of the values that commands have read since the last call, and resets it.
+    ///
+    /// With [`NodeOptions::digest_entries`](crate::NodeOptions::digest_entries) the nodes compare
+    /// these checksums, to find a value that is corrupt on one of them. The checksum must not
+    /// depend on how the commands were batched. The default is 0, so the nodes compare only the
+    /// outputs.
     fn take_read_checksum(&mut self) -> u32 {
         0
     }

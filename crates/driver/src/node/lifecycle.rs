@@ -11,10 +11,12 @@
 mod force;
 mod join;
 
+use std::fmt;
 use std::sync::Arc;
 
 use raft::eraftpb::ConfState;
 
+use super::origin::Origin;
 use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
@@ -22,7 +24,6 @@ use crate::model::error::ErrorKind;
 use crate::model::{
     Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, MembershipError,
     NodeId, NodeInfo, RequestError, StateMachine, destruction, encode_changes, identity,
-    node_number,
 };
 use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::Transport;
@@ -52,7 +53,7 @@ pub enum StartError {
     GroupInUse(GroupId),
     /// The store belongs to a node.
     #[doc(hidden)]
-    #[error("store belongs to node {0}; open it, or use an empty directory")]
+    #[error("store belongs to node {0}; start it with Origin::Existing, or use an empty directory")]
     HasIdentity(NodeId),
     /// The store belongs to no node.
     #[doc(hidden)]
@@ -173,7 +174,7 @@ fn invalid(name: &'static str, rule: &'static str) -> StartError {
 /// Refuses an id under which the host could send no packet.
 fn check_number(host: &Host, id: NodeId) -> Result<(), StartError> {
     match host.certified_number() {
-        Some(number) if number != node_number(id) => Err(invalid(
+        Some(number) if number != id.number() => Err(invalid(
             "id",
             "must have the number in the certificate of this host",
         )),
@@ -181,42 +182,11 @@ fn check_number(host: &Host, id: NodeId) -> Result<(), StartError> {
     }
 }
 
-/// The options of a new member.
-#[derive(Clone, Debug)]
-pub struct JoinOptions {
-    /// Its id; `None`: the number in the host's certificate, or else the leader assigns one. If a removed node has had
-    /// the id, the leader assigns a new one with the same [number](node_number).
-    pub id: Option<NodeId>,
-    /// Whether it becomes a voter once it has caught up. Default: yes.
-    pub promote: bool,
-    /// The id under which this node was a member before it lost its store. If that is also `id`, and no
-    /// member has it, the node joins as usual. Otherwise the leader assigns a new id and the former
-    /// role, and removes the former member once this node has caught up. It refuses while that one is
-    /// running.
-    pub replaces: Option<NodeId>,
-    /// Whether a future voter without an id [replaces](Self::replaces) a silent member that has its
-    /// address or, with certificates, its number. Other nodes get [`AddressInUse`](MembershipError::AddressInUse) or
-    /// [`StoreMismatch`](MembershipError::StoreMismatch). Turn it off if an empty store may
-    /// be a disk that is not mounted. Default: yes.
-    pub replaces_by_address: bool,
-}
-
-impl Default for JoinOptions {
-    fn default() -> Self {
-        JoinOptions {
-            id: None,
-            promote: true,
-            replaces: None,
-            replaces_by_address: true,
-        }
-    }
-}
-
 impl Host {
     /// Creates a host. Pass its [`transport_handle`](Host::transport_handle) to the transport next.
     ///
     /// # Errors
-    /// [`StartError::InvalidOption`]; [`StartError::Node`]: a thread could not be started.
+    /// An option is invalid, or a thread could not be started.
     pub fn new(transport: Arc<dyn Transport>, options: HostOptions) -> Result<Self, StartError> {
         options
             .check()
@@ -227,8 +197,10 @@ impl Host {
     /// Prepares the node of the group in `store`. Groups may have different kinds of machines.
     ///
     /// # Errors
-    /// [`StartError::InvalidOption`]; [`StartError::GroupInUse`]; [`StartError::Node`]: the store failed, or
-    /// no random bytes.
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): an option is invalid.
+    /// - [`Refused`](crate::ErrorKind::Refused): this host already has a node or a builder of the
+    ///   group.
+    /// - Other kinds: the store or the system's random generator failed.
     pub fn builder<S: LogStore, M: StateMachine>(
         &self,
         store: S,
@@ -242,7 +214,7 @@ impl Host {
             let rule = "must be at most half of the store's write_queue_bytes";
             return Err(invalid("unpersisted_bytes_max", rule));
         }
-        let (group, incarnation) = (store.group_id(), u64::from_be_bytes(random()?));
+        let (group, incarnation) = (GroupId(store.group_id()), u64::from_be_bytes(random()?));
         let place = self.register(group, incarnation, options);
         let place = place.ok_or(StartError::GroupInUse(group))?;
         destruction::refuse_old_records(&store)?;
@@ -250,12 +222,14 @@ impl Host {
             store,
             machine,
             place,
+            expected_id: None,
         })
     }
 }
 
-/// A node that is not started yet; see [`Host::builder`]. Except for [`join`](Builder::join), its methods
-/// block: they wait for the writes of an earlier node, sync, and may restore the machine.
+/// A node that is ready to [`start`](Builder::start). [`Host::builder`] creates it.
+///
+/// [`identity`](Builder::identity) and [`node_info`](Builder::node_info) may block for a sync.
 ///
 /// After a failed write or sync, every start fails with [`Poisoned`](raft_rocks::ErrorKind::Failed). Stop the nodes
 /// of all groups of the store, drop all its handles, and open it again.
@@ -263,6 +237,15 @@ pub struct Builder<S: LogStore, M: StateMachine> {
     store: S,
     machine: M,
     place: Registration,
+    expected_id: Option<NodeId>,
+}
+
+impl<S: LogStore, M: StateMachine> fmt::Debug for Builder<S, M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("group", &self.place.group)
+            .finish_non_exhaustive()
+    }
 }
 
 fn launch<M: StateMachine>(
@@ -297,12 +280,15 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         &self.store
     }
 
-    /// Returns this node's description for the others, under this id. An empty group is stored first,
-    /// with nothing but its creation id, so that the description stays true over a restart.
+    /// Describes this node for [`Origin::BootstrapWith`] or for a membership change.
+    ///
+    /// The description contains the id of the storage. The first call writes that id, so the
+    /// description stays valid after a restart.
     ///
     /// # Errors
     /// The store's id could not be read.
-    pub fn node_info(&self, id: NodeId) -> Result<NodeInfo, StartError> {
+    pub fn node_info(&self, id: impl Into<NodeId>) -> Result<NodeInfo, StartError> {
+        let id = id.into();
         Ok(NodeInfo {
             id,
             address: self.host().options().address.clone(),
@@ -322,25 +308,69 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         Ok(identity::load(&self.store)?)
     }
 
-    /// Starts a new cluster with this node as its only member, which leads after an election timeout.
+    /// Refuses a restart unless the storage belongs to node `id` or to its
+    /// [replacement](crate::JoinOptions::replaces). This check reveals swapped directories.
+    #[must_use]
+    pub fn expect_id(mut self, id: impl Into<NodeId>) -> Self {
+        self.expected_id = Some(id.into());
+        self
+    }
+
+    /// Starts the node. The [`Origin`] says whether it restarts, creates a cluster or joins one.
+    ///
+    /// The disk is read and the state machine is restored on the host's
+    /// [snapshot threads](HostOptions::snapshot_threads), so the future does not block.
+    ///
+    /// Dropping the future leaves no node running, but the cluster may already have been created
+    /// or joined. The group stays [in use](crate::HostStatus::groups) until the work on those
+    /// threads has ended.
     ///
     /// # Errors
-    /// [`StartError::HasIdentity`]; [`StartError::NotEmpty`]; [`StartError::LeftoverData`];
-    /// [`StartError::InvalidOption`]: the id is not from 1 to 2^63 - 1; or the store failed.
-    pub fn bootstrap(self, id: NodeId) -> Result<Node<M>, StartError> {
+    /// - [`NotFound`](crate::ErrorKind::NotFound): the origin needs a node in the storage, and
+    ///   there is none.
+    /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists): the origin creates a cluster, but the
+    ///   storage has a node.
+    /// - [`Refused`](crate::ErrorKind::Refused): the start would be unsafe. For example, the
+    ///   storage is a restored copy, or the state machine has the data of an earlier replica.
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): the id, the members or the addresses are
+    ///   invalid.
+    /// - [`Damaged`](crate::ErrorKind::Damaged), [`Failed`](crate::ErrorKind::Failed): the store or
+    ///   the state machine cannot be used.
+    ///
+    /// A join can also fail like a [request](RequestError::kind).
+    pub async fn start(self, origin: Origin) -> Result<Node<M>, StartError> {
+        let host = self.host().clone();
+        let pool = &host.0.snapshot_pool;
+        match origin {
+            Origin::Existing => pool.run(move || self.open()).await?,
+            Origin::Bootstrap(id) => pool.run(move || self.bootstrap(id)).await?,
+            Origin::BootstrapWith {
+                id,
+                cluster_id,
+                members,
+            } => {
+                pool.run(move || self.bootstrap_with(id, cluster_id, members))
+                    .await?
+            }
+            Origin::Join(seeds, options) => self.join_cluster(Vec::new(), seeds, options).await,
+            Origin::ForceNewCluster { old_cluster_id } => {
+                let force = move || match self.identity()? {
+                    Some(stored) if stored.cluster_id == old_cluster_id => self.force_new_cluster(),
+                    _ => self.open(),
+                };
+                pool.run(force).await?
+            }
+        }
+    }
+
+    pub(crate) fn bootstrap(self, id: NodeId) -> Result<Node<M>, StartError> {
         self.check_founder()?;
         let members = vec![self.node_info(id)?];
         let cluster_id = random()?;
         self.bootstrap_with(id, cluster_id, members)
     }
 
-    /// Starts one node of a new cluster. Start every other one with the same cluster id, members and
-    /// version. Describe them with [`node_info`](Builder::node_info): their store ids prevent a
-    /// node that lost its disk from returning under its old id.
-    ///
-    /// # Errors
-    /// As [`bootstrap`](Builder::bootstrap); [`StartError::InvalidOption`]: no single change could add the members.
-    pub fn bootstrap_with(
+    pub(crate) fn bootstrap_with(
         self,
         id: NodeId,
         cluster_id: [u8; 16],
@@ -371,12 +401,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 
     /// Starts the node that the store belongs to.
-    ///
-    /// # Errors
-    /// [`StartError::NoIdentity`]; [`StartError::RestoredCopy`]; [`StartError::ForceInterrupted`];
-    /// or the store or the machine failed.
-    pub fn open(self) -> Result<Node<M>, StartError> {
+    pub(crate) fn open(self) -> Result<Node<M>, StartError> {
         let identity = self.identity()?.ok_or(StartError::NoIdentity)?;
+        self.check_expected(identity.node_id)?;
         if identity.store_id != self.store.store_id()? {
             return Err(StartError::RestoredCopy(identity.node_id));
         }
@@ -402,31 +429,26 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         if identity.forcing {
             return Err(StartError::ForceInterrupted);
         }
-        self.start(identity)
+        self.run(identity)
     }
 
-    /// Starts node `id`, which the store must belong to, or its
-    /// [replacement](JoinOptions::replaces).
-    ///
-    /// # Errors
-    /// As [`open`](Builder::open); [`StartError::WrongId`].
-    pub fn open_as(self, id: NodeId) -> Result<Node<M>, StartError> {
-        let stored = self.identity()?.ok_or(StartError::NoIdentity)?.node_id;
-        if stored != id && node_number(stored) != id {
-            let requested = id;
-            return Err(StartError::WrongId { stored, requested });
+    fn check_expected(&self, stored: NodeId) -> Result<(), StartError> {
+        match self.expected_id {
+            Some(requested) if requested != stored && requested != stored.number().first_id() => {
+                Err(StartError::WrongId { stored, requested })
+            }
+            _ => Ok(()),
         }
-        self.open()
     }
 
     /// Writes the identity of a new node, and starts it.
     fn start_as(self, mut identity: Identity) -> Result<Node<M>, StartError> {
         identity.store_id = self.store.store_id()?.to_vec();
         identity::save(&self.store, &identity)?;
-        self.start(identity)
+        self.run(identity)
     }
 
-    fn start(self, identity: Identity) -> Result<Node<M>, StartError> {
+    fn run(self, identity: Identity) -> Result<Node<M>, StartError> {
         let level = self.place.options.level;
         let applier = load(self.store, self.machine, &identity, level)?;
         launch(applier, identity, self.place)
@@ -471,7 +493,7 @@ fn load<S: LogStore, M: StateMachine>(
     // A repair may have deleted a damaged snapshot, so that its absence does not mean a new log.
     if identity.is_initial_member && applier.store().last_index()? == 0 {
         let members = identity.members.iter();
-        let voters: Vec<NodeId> = members.clone().map(|member| member.id).collect();
+        let voters: Vec<_> = members.clone().map(|member| member.id.0).collect();
         let mut membership = Membership::new(identity.cluster_id.clone(), members.cloned());
         membership.level = level;
         applier.begin(&ConfState::from((voters, vec![])), membership)?;

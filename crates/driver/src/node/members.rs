@@ -20,26 +20,29 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Makes a learner a voter, by [`change_membership`](Node::change_membership).
-    pub async fn promote(&self, id: NodeId) -> Result<(), RequestError> {
-        self.change_membership(vec![MemberChange::Promote(id)])
+    pub async fn promote(&self, id: impl Into<NodeId>) -> Result<(), RequestError> {
+        self.change_membership(vec![MemberChange::Promote(id.into())])
             .await
     }
 
     /// Removes a node, by [`change_membership`](Node::change_membership). Its id is never assigned
     /// again. The leader of two voters hands over before its removal.
-    pub async fn remove(&self, id: NodeId) -> Result<(), RequestError> {
-        self.change_membership(vec![MemberChange::Remove(id)]).await
+    pub async fn remove(&self, id: impl Into<NodeId>) -> Result<(), RequestError> {
+        self.change_membership(vec![MemberChange::Remove(id.into())])
+            .await
     }
 
-    /// Changes the membership and returns once the change is applied. Several changes form one
-    /// joint change: until it is complete, decisions need a majority of both the old and the new
-    /// voters. The cluster leaves the joint configuration by itself.
+    /// Changes the membership and returns once the change is applied.
     ///
-    /// A new voter without a log counts for the quorum at once: prefer to add a learner, and
-    /// promote it when it has caught up.
+    /// Several changes form one joint change. Until it is complete, decisions need a majority of
+    /// both the old and the new voters. The cluster leaves the joint configuration by itself.
     ///
-    /// The leader proposes a change of the voters once a majority of the future voters has responded to it. After two
-    /// election timeouts it refuses with [`MembershipError::NoLiveMajority`]. A node that is no member yet cannot respond.
+    /// A new voter counts for the quorum at once, although its log is empty. Prefer to add a
+    /// learner, and promote it when it has caught up.
+    ///
+    /// The leader changes the voters only after a majority of the future voters has responded to
+    /// it. Nodes that are not members yet cannot respond. After two election timeouts the leader
+    /// refuses, and names the [silent voters](MembershipError::silent_voters).
     ///
     /// # Errors
     /// As [`propose`](Node::propose). [`RequestError::ChangeInProgress`] and
@@ -48,12 +51,14 @@ impl<M: StateMachine> Node<M> {
         self.change(None, changes).await
     }
 
-    /// Changes the membership like [`change_membership`](Node::change_membership), but only in the
-    /// configuration `seen`, such as [`RaftStatus::conf_state`](crate::RaftStatus::conf_state). Programs that
-    /// decide by the members they see do not undo each other's changes then.
+    /// Changes the membership only if the configuration still equals `seen`.
+    ///
+    /// Take `seen` from [`RaftStatus::conf_state`](crate::RaftStatus::conf_state). The condition
+    /// prevents two programs that manage the members from undoing each other's changes.
     ///
     /// # Errors
-    /// As there; [`MembershipError::ConfigurationChanged`]: nothing has happened.
+    /// As [`change_membership`](Node::change_membership). If the [configuration has
+    /// changed](MembershipError::is_configuration_changed), the call has no effect.
     pub async fn change_membership_from(
         &self,
         seen: &ConfState,
@@ -90,7 +95,7 @@ impl<M: StateMachine> Node<M> {
             return Ok(());
         }
         let mut voters = self.status().await?.raft.conf_state.voters;
-        voters.retain(|id| *id != removed);
+        voters.retain(|id| *id != removed.0);
         if let [last] = voters[..] {
             // The leader refuses the removal if that voter is silent.
             let _ = self.transfer_leader(last).await;
@@ -105,20 +110,25 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Transfers leadership and returns once `to` is the leader. The leader accepts no proposals
-    /// meanwhile; a transfer to itself calls off the other one.
+    /// meanwhile. A transfer to the current leader cancels a transfer in progress.
     ///
     /// # Errors
     /// [`RequestError::Dropped`]: the transfer took longer than two election timeouts.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), RequestError> {
-        self.request(Request::TransferLeader(to)).await.map(drop)
+    pub async fn transfer_leader(&self, to: impl Into<NodeId>) -> Result<(), RequestError> {
+        self.request(Request::TransferLeader(to.into()))
+            .await
+            .map(drop)
     }
 
-    /// Removes this node from the cluster. Shut it down afterwards. Also succeeds if the node was removed earlier.
-    /// A learner stops by itself, with [`Error::Removed`](crate::Error::Removed).
+    /// Removes this node from the cluster. The call also succeeds if the node was removed earlier.
+    ///
+    /// Shut the node down afterwards. A learner stops by itself, with an error of the kind
+    /// [`Removed`](crate::ErrorKind::Removed).
     ///
     /// # Errors
-    /// As [`change_membership`](Node::change_membership), so repeat it after a retryable one. A
-    /// single voter cannot leave, nor can one without which [no live majority](MembershipError::NoLiveMajority) remains.
+    /// As [`change_membership`](Node::change_membership); repeat the call after a retryable error.
+    /// A voter cannot leave if it is the only one, or if the remaining voters have no running
+    /// majority.
     pub async fn leave(&self) -> Result<(), RequestError> {
         let Err(error) = self.request_own_removal().await else {
             return Ok(());

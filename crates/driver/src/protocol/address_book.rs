@@ -60,13 +60,15 @@ impl AddressBook {
     }
 
     /// Returns the stored description of a member, or of a node that was one when this node joined.
-    pub(crate) fn member(&self, id: NodeId) -> Option<&NodeInfo> {
+    pub(crate) fn member(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
+        let id = id.into();
         let initial = || self.identity.members.iter().find(|node| node.id == id);
         self.membership.node(id).or_else(initial)
     }
 
     /// Returns the node with this id and its latest known address.
-    pub(crate) fn node(&self, id: NodeId) -> Option<&NodeInfo> {
+    pub(crate) fn node(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
+        let id = id.into();
         match (self.membership.node(id), self.learned.get(&id)) {
             (Some(known), Some(learned)) if learned.store_id != known.store_id => Some(known),
             (_, learned) => learned.or_else(|| self.member(id)),
@@ -138,7 +140,7 @@ impl AddressBook {
     pub(crate) fn envelopes(&self, messages: Vec<Message>) -> impl Iterator<Item = Envelope> {
         let mut by_node: BTreeMap<NodeId, Vec<Message>> = BTreeMap::new();
         for message in messages {
-            by_node.entry(message.to).or_default().push(message);
+            by_node.entry(NodeId(message.to)).or_default().push(message);
         }
         let known = by_node
             .into_iter()
@@ -229,11 +231,11 @@ mod tests {
         let mut book = AddressBook::default();
         book.set_membership(Membership::new(
             [7; 16],
-            [2, 3].map(|id| node_at(id, "stored".to_owned())),
+            [2, 3].map(|id| node_at(NodeId(id), "stored".to_owned())),
         ));
-        book.learn_indirectly(node_at(2, "former".to_owned()));
+        book.learn_indirectly(node_at(NodeId(2), "former".to_owned()));
         let mut moved = book.envelope(&NodeInfo::default(), Body::Moved).packet;
-        (moved.from, moved.from_address) = (3, "new".to_owned());
+        (moved.from, moved.from_address) = (NodeId(3), "new".to_owned());
         for expected in [["former", "new"], ["stored", "new"], ["stored", "new"]] {
             book.learn(&moved);
             book.age();
@@ -245,19 +247,19 @@ mod tests {
     #[test]
     fn reported_addresses_are_bounded() {
         let mut book = AddressBook::default();
-        (1..1000).for_each(|id| book.learn_indirectly(node_at(id, "a".to_owned())));
+        (1..1000).for_each(|id| book.learn_indirectly(node_at(NodeId(id), "a".to_owned())));
         assert_eq!(book.learned().count(), LEARNED_MAX);
     }
 
     /// Operators find these texts in the log.
     #[test]
     fn refusals_name_their_reason() {
-        let mut own = node_at(1, "one".to_owned());
+        let mut own = node_at(NodeId(1), "one".to_owned());
         own.store_id = vec![1];
         let mut book = AddressBook::default();
-        (book.identity.node_id, book.identity.store_id) = (1, vec![1]);
+        (book.identity.node_id, book.identity.store_id) = (NodeId(1), vec![1]);
         let mut membership = Membership::new([], [own.clone()]);
-        membership.retired = vec![3];
+        membership.retired = vec![NodeId(3)];
         book.set_membership(membership);
         let valid = book.envelope(&own, Body::Moved).packet;
         assert_eq!(book.check(&valid), Ok(()));
@@ -270,13 +272,16 @@ mod tests {
             reason(|packet| packet.cluster_id = vec![8]),
             "packet from another cluster"
         );
-        assert_eq!(reason(|packet| packet.to = 2), "packet for another node");
+        assert_eq!(
+            reason(|packet| packet.to = NodeId(2)),
+            "packet for another node"
+        );
         assert_eq!(
             reason(|packet| packet.to_store = vec![2]),
             "packet for another store of this node"
         );
         assert_eq!(
-            reason(|packet| packet.from = 3),
+            reason(|packet| packet.from = NodeId(3)),
             "sender was removed from the cluster"
         );
         assert_eq!(

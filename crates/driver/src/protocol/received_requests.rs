@@ -85,12 +85,16 @@ mod tests {
         for counter in (2..6 * REMEMBERED).step_by(3) {
             // The second one has been overtaken.
             for counter in [counter, counter - 1] {
-                assert!(insert(1, 1, counter) && insert(2, 1, counter) && insert(1, 2, counter));
-                assert!(!insert(1, 1, counter));
+                assert!(
+                    insert(NodeId(1), 1, counter)
+                        && insert(NodeId(2), 1, counter)
+                        && insert(NodeId(1), 2, counter)
+                );
+                assert!(!insert(NodeId(1), 1, counter));
             }
         }
-        assert!(insert(1, 1, 5 * REMEMBERED + 2));
-        assert!(!insert(1, 1, 3), "too late to tell");
-        assert!(insert(1, 1, u64::MAX) && !insert(1, 1, u64::MAX));
+        assert!(insert(NodeId(1), 1, 5 * REMEMBERED + 2));
+        assert!(!insert(NodeId(1), 1, 3), "too late to tell");
+        assert!(insert(NodeId(1), 1, u64::MAX) && !insert(NodeId(1), 1, u64::MAX));
     }
 }

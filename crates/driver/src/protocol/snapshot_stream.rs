@@ -21,7 +21,7 @@ use std::ops::Range;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::{RaftMessage, SnapshotReference};
 
-use crate::model::{LogStore, NodeId};
+use crate::model::{LogStore, RaftId};
 use crate::protocol::transport::{Chunk, SnapshotFrame};
 
 /// Bytes of data in one frame.
@@ -140,7 +140,7 @@ impl<S: LogStore> Incoming<S> {
     /// Handles a frame of a sender, and returns the response.
     pub(crate) fn on_frame(
         &mut self,
-        from: NodeId,
+        from: RaftId,
         stream: u64,
         frame: SnapshotFrame,
     ) -> Option<SnapshotFrame> {
@@ -169,7 +169,7 @@ impl<S: LogStore> Incoming<S> {
     }
 
     /// Accepts an offer, and returns the bytes of its snapshot that have arrived.
-    fn begin(&mut self, from: NodeId, stream: u64, message: &[u8]) -> Result<u64, Box<dyn Error>> {
+    fn begin(&mut self, from: RaftId, stream: u64, message: &[u8]) -> Result<u64, Box<dyn Error>> {
         let message = Message::from_bytes(message)?;
         let metadata = message.get_snapshot().get_metadata();
         let (index, term) = (metadata.index, metadata.term);

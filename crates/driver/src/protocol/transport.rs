@@ -12,8 +12,8 @@ use serde_bytes::{ByteBuf, Bytes};
 
 use crate::apply::DigestReport;
 use crate::model::{
-    GroupId, NodeId, NodeInfo, Request, RequestKey, RequestResult, bounded, bytes_of_entries,
-    node_number,
+    GroupId, NodeId, NodeInfo, NodeNumber, Request, RequestKey, RequestResult, bounded,
+    bytes_of_entries,
 };
 
 /// The limit of raft messages in a received packet.
@@ -25,18 +25,22 @@ pub struct Packet {
     /// The group of sender and receiver.
     pub group: GroupId,
     /// The sender's cluster, 16 bytes; empty in a request to join.
+    #[doc(hidden)]
     pub cluster_id: Vec<u8>,
     /// The sender's id, 0 if it has none yet.
     pub from: NodeId,
     /// The id of the sender's store, 16 bytes.
+    #[doc(hidden)]
     pub from_store: Vec<u8>,
     /// The sender's address: a node that was down does not know the members added meanwhile.
     pub from_address: String,
     /// The [level](crate::NodeOptions::level) that the sender supports.
+    #[doc(hidden)]
     pub level: u32,
     /// The receiver's id, 0 if the sender only knows its address.
     pub to: NodeId,
     /// The id of the receiver's store, empty if the sender does not know it.
+    #[doc(hidden)]
     pub to_store: Vec<u8>,
     pub(crate) body: Body,
 }
@@ -109,6 +113,8 @@ pub struct Chunk {
 }
 
 /// A class of packets. Packets of different lanes may overtake each other.
+///
+/// The enum is exhaustive because a transport must give each lane a queue of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
     /// Small and urgent packets.
@@ -123,6 +129,7 @@ impl Packet {
 
     /// Returns the content, to show or to forge it.
     #[cfg(feature = "core")]
+    #[doc(hidden)]
     pub fn body_mut(&mut self) -> &mut Body {
         &mut self.body
     }
@@ -136,6 +143,7 @@ impl Packet {
     }
 
     /// Returns the messages between the raft cores in the packet.
+    #[doc(hidden)]
     pub fn raft_messages(&self) -> &[Message] {
         match &self.body {
             Body::Raft(messages) => messages,
@@ -181,21 +189,23 @@ impl Packet {
             })
     }
 
-    /// Returns whether the packet may come from the node with this [number](crate::node_number), as
-    /// which the transport has authenticated the sender.
-    pub fn may_come_from(&self, number: u64) -> bool {
+    /// Returns whether the node with this number may have sent the packet. A transport that
+    /// authenticates senders must refuse the packet otherwise.
+    pub fn may_come_from(&self, number: NodeNumber) -> bool {
         match &self.body {
             // A joining node has no id yet; it may request the one of its certificate, or replace the
             // member of its certificate.
             Body::Request(_, request) if self.from == 0 || self.cluster_id.is_empty() => {
                 let is_own = match request {
                     // Later ids are assigned by the leader alone.
-                    Request::Join(node) => node.replaces.map_or(node.id, node_number) == number,
+                    Request::Join(node) => node
+                        .replaces
+                        .map_or(node.id == number.first_id(), |lost| lost.number() == number),
                     _ => false,
                 };
-                is_own && (self.from == 0 || node_number(self.from) == number)
+                is_own && (self.from == 0 || self.from.number() == number)
             }
-            _ => node_number(self.from) == number,
+            _ => self.from.number() == number,
         }
     }
 }
@@ -236,8 +246,8 @@ pub trait Transport: Send + Sync + 'static {
     /// The packet was not accepted.
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError>;
 
-    /// Returns the [number](crate::node_number) as which other hosts authenticate this one, if they do.
-    fn certified_number(&self) -> Option<u64> {
+    /// Returns the number in this host's certificate, if the transport authenticates hosts.
+    fn certified_number(&self) -> Option<NodeNumber> {
         None
     }
 }

@@ -62,6 +62,7 @@ impl Packet {
     ///
     /// # Errors
     /// The bytes are invalid, of another version, or exceed [`Packet::BYTES_MAX`].
+    #[doc(hidden)]
     pub fn decode(bytes: &[u8]) -> Result<Self, PacketError> {
         Packet::decode_for(bytes, |_, _| true)
     }
@@ -104,12 +105,12 @@ mod tests {
     fn packet(body: Body) -> Packet {
         Packet {
             cluster_id: vec![7; 16],
-            from: 1,
+            from: NodeId(1),
             from_store: vec![1; 16],
             from_address: "one:1".to_owned(),
-            group: 3,
+            group: GroupId(3),
             level: 1,
-            to: 2,
+            to: NodeId(2),
             to_store: vec![2; 16],
             body,
         }
@@ -118,7 +119,7 @@ mod tests {
     fn bodies() -> Vec<Body> {
         let key = RequestKey::default();
         let node = NodeInfo {
-            id: 4,
+            id: NodeId(4),
             address: "four:1".to_owned(),
             ..NodeInfo::default()
         };
@@ -148,13 +149,13 @@ mod tests {
                 vec![
                     MemberChange::Learner(node.clone()),
                     MemberChange::Voter(node.clone()),
-                    MemberChange::Promote(5),
-                    MemberChange::Remove(6),
+                    MemberChange::Promote(NodeId(5)),
+                    MemberChange::Remove(NodeId(6)),
                 ],
                 Some([1, 2, 3, 4].map(|id| [id].into())),
             ),
             Request::Join(node.clone()),
-            Request::TransferLeader(3),
+            Request::TransferLeader(NodeId(3)),
             Request::Publish(node.clone()),
         ];
         bodies.extend(requests.map(|request| Body::Request(key, request)));
@@ -162,7 +163,10 @@ mod tests {
         let (id, membership) = (4, Membership::new([7; 16], [node.clone()]));
         let responses = [
             Response::Applied(Applied { index, output }),
-            Response::Joined { id, membership },
+            Response::Joined {
+                id: NodeId(id),
+                membership,
+            },
         ];
         let (leader, cause) = (Some(Box::new(node.clone())), "8".into());
         let errors = [
@@ -179,17 +183,19 @@ mod tests {
             RequestError::Stopped { cause },
         ];
         let invalid_changes = [
-            MembershipError::RetiredId(4),
-            MembershipError::StoreMismatch(4),
-            MembershipError::AddressInUse(4),
-            MembershipError::UnknownNode(4),
-            MembershipError::InvalidId(4),
-            MembershipError::UnexpectedNode(4),
+            MembershipError::RetiredId(NodeId(4)),
+            MembershipError::StoreMismatch(NodeId(4)),
+            MembershipError::AddressInUse(NodeId(4)),
+            MembershipError::UnknownNode(NodeId(4)),
+            MembershipError::InvalidId(NodeId(4)),
+            MembershipError::UnexpectedNode(NodeId(4)),
             MembershipError::TooLarge,
             MembershipError::EarlierVersion,
             MembershipError::ConfigurationChanged,
             MembershipError::Raft("8".to_owned()),
-            MembershipError::NoLiveMajority { silent: vec![4] },
+            MembershipError::NoLiveMajority {
+                silent: vec![NodeId(4)],
+            },
         ];
         let errors = errors.into_iter().chain(invalid_changes.map(Into::into));
         let results = responses.map(Ok).into_iter().chain(errors.map(Err));
@@ -257,8 +263,9 @@ mod tests {
         for body in bodies() {
             let is_raft = matches!(body, Body::Raft(_));
             let bytes = packet(body.clone()).encode().unwrap();
-            let foreign =
-                Packet::decode_for(&bytes, |group, cluster| (group, cluster) != (3, &[7; 16]));
+            let foreign = Packet::decode_for(&bytes, |group, cluster| {
+                (group, cluster) != (GroupId(3), &[7; 16])
+            });
             let body = if is_raft {
                 Body::Raft(Vec::new())
             } else {
@@ -300,13 +307,20 @@ mod tests {
     fn packet_with_too_many_nodes_or_changes_is_refused() {
         for (count, is_valid) in [(256, true), (257, false)] {
             let (key, nodes) = (RequestKey::default(), vec![NodeInfo::default(); count]);
-            let changes = Request::ChangeMembership(vec![MemberChange::Remove(1); count], None);
+            let changes =
+                Request::ChangeMembership(vec![MemberChange::Remove(NodeId(1)); count], None);
             let mut membership = Membership::default();
             membership.nodes.clone_from(&nodes);
             for body in [
                 Body::Members(nodes),
                 Body::Request(key, changes),
-                Body::Response(key, Ok(Response::Joined { id: 1, membership })),
+                Body::Response(
+                    key,
+                    Ok(Response::Joined {
+                        id: NodeId(1),
+                        membership,
+                    }),
+                ),
             ] {
                 let decoded = Packet::decode(&packet(body).encode().unwrap());
                 assert_eq!(decoded.is_ok(), is_valid, "{count}");

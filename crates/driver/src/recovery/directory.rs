@@ -10,11 +10,11 @@ use super::error::{RecoveryError, Result};
 /// The subdirectory of the store.
 pub(super) const STORE_DIR: &str = "store";
 
-/// Checks that [`supervise`](super::supervise) can use `dir`, and returns whether it has its store. Changes nothing,
-/// and blocks.
+/// Checks that [`supervise`](super::supervise) can use `dir`, and returns whether `dir` already
+/// contains a supervised store. The call blocks, and changes nothing.
 ///
 /// # Errors
-/// [`RecoveryError::UnsupervisedStore`]. [`RecoveryError::Store`]: the directory holds other data, or cannot be read.
+/// The directory is itself a store, holds other data, or cannot be read.
 pub fn check_directory(dir: &Path) -> Result<bool> {
     let store = dir.join(STORE_DIR);
     if classify(&store)?.has_store(&store)? {

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::host::state::Host;
-use crate::model::ids::{GroupId, NodeId};
+use crate::model::ids::{GroupId, NodeId, RaftId};
 use crate::protocol::transport::{Body, Envelope, Packet};
 
 /// Time for a host to respond.
@@ -42,10 +42,10 @@ pub(super) enum Content {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ReportsRequest {
     #[prost(uint64, repeated, tag = "1")]
-    pub groups: Vec<GroupId>,
+    pub groups: Vec<u64>,
     /// The id of the sender in each group. Earlier versions send none.
     #[prost(btree_map = "uint64, uint64", tag = "2")]
-    pub ids: BTreeMap<GroupId, NodeId>,
+    pub ids: BTreeMap<u64, RaftId>,
 }
 
 /// The requested groups whose nodes have just served a linearizable read.
@@ -61,12 +61,12 @@ pub(super) struct Reports {
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct MemberReport {
     #[prost(uint64, tag = "1")]
-    pub group: GroupId,
+    pub group: u64,
     /// The id of the cluster in hexadecimal digits.
     #[prost(string, tag = "2")]
     pub cluster: String,
     #[prost(uint64, tag = "3")]
-    pub id: NodeId,
+    pub id: RaftId,
     /// raft's `ConfState`.
     #[prost(bytes = "vec", tag = "4")]
     pub conf_state: Vec<u8>,
@@ -75,18 +75,18 @@ pub(super) struct MemberReport {
     pub peers: Vec<String>,
     /// The learners that the leader is about to promote.
     #[prost(uint64, repeated, tag = "6")]
-    pub promoted: Vec<NodeId>,
+    pub promoted: Vec<RaftId>,
     #[prost(btree_map = "uint64, uint64", tag = "7")]
-    pub commit_zones: BTreeMap<NodeId, u64>,
+    pub commit_zones: BTreeMap<RaftId, u64>,
     /// The id in the request, if the group has removed that node and has no replacement of it.
     #[prost(uint64, optional, tag = "8")]
-    pub removed: Option<NodeId>,
+    pub removed: Option<RaftId>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct EntriesRequest {
     #[prost(uint64, tag = "1")]
-    pub group: GroupId,
+    pub group: u64,
     /// Logs of other clusters can have the same indexes and terms.
     #[prost(bytes = "vec", tag = "2")]
     pub cluster_id: Vec<u8>,
@@ -130,13 +130,13 @@ impl Exchange {
         let content = Some(content);
         let body = Body::Recovery(RecoveryMessage { key, content }.encode_to_vec());
         let packet = Packet {
-            group: 0,
+            group: GroupId(0),
             cluster_id: Vec::new(),
             from,
             from_store: Vec::new(),
             from_address: self.host.options().address.clone(),
             level: 0,
-            to: 0,
+            to: NodeId(0),
             to_store: Vec::new(),
             body,
         };

@@ -16,12 +16,13 @@ pub struct RecoveryOptions {
     /// Whether every state machine is [`Durability::Shared`](crate::Durability::Shared). A repair may then delete
     /// any damaged entry that was applied, otherwise only those before the snapshot. Default: no.
     pub machines_in_store: bool,
-    /// Repairs and verifications within 24 hours. More damage suggests a failing disk. Default: 4.
+    /// The maximum number of repairs and verifications within 24 hours. More damage suggests a
+    /// failing disk. Default: 4.
     pub repairs_max: usize,
-    /// Replacements within 24 hours. Default: 2.
+    /// The maximum number of replacements within 24 hours. Default: 2.
     pub replacements_max: usize,
-    /// How long a closed store waits for entries, and again for an intact majority, after its first request for
-    /// them. Default: 60 s.
+    /// The time for which a repair waits for entries from other members. A replacement waits
+    /// equally long for an intact majority. Default: 60 s.
     pub members_timeout: Duration,
 }
 

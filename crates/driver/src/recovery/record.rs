@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::error::{RecoveryError, Result, blocking};
 use crate::model::identity::Identity;
-use crate::model::ids::{GroupId, NodeId, node_number};
+use crate::model::ids::{GroupId, NodeId};
 use crate::model::membership::NodeInfo;
 
 const FILE: &str = "member.toml";
@@ -57,7 +57,7 @@ impl GroupRecord {
     pub fn new(id: NodeId, cluster_id: &[u8], members: &[NodeInfo]) -> Self {
         let others = members
             .iter()
-            .filter(|member| node_number(member.id) != node_number(id));
+            .filter(|member| member.id.number() != id.number());
         GroupRecord {
             id,
             peers: others.map(|member| member.address.clone()).collect(),
@@ -96,13 +96,13 @@ impl GroupRecord {
     /// Returns whether this node has replaced the store with this identity.
     pub fn has_replaced(&self, stored: &Identity) -> bool {
         self.cluster == to_hex(&stored.cluster_id)
-            && node_number(self.id) == node_number(stored.node_id)
+            && self.id.number() == stored.node_id.number()
             && self.id > stored.node_id
     }
 
     /// Returns whether the current store has caught up. Earlier versions kept a higher id of a former cluster.
     pub fn was_voter(&self) -> bool {
-        self.voter_id >= self.id.max(1)
+        self.voter_id >= self.id.max(NodeId(1))
     }
 }
 
@@ -153,7 +153,11 @@ impl Record {
         if checked.is_none() && (layout.first.is_none() || !layout.groups.is_empty()) {
             return Err("no checksum".to_owned());
         }
-        let mut groups: BTreeMap<_, _> = layout.first.map(|first| (0, first)).into_iter().collect();
+        let mut groups: BTreeMap<_, _> = layout
+            .first
+            .map(|first| (GroupId(0), first))
+            .into_iter()
+            .collect();
         for (name, group) in layout.groups {
             groups.insert(
                 name.parse().map_err(|_| format!("invalid group {name}"))?,
@@ -169,7 +173,7 @@ impl Record {
 
     fn into_text(mut self) -> io::Result<String> {
         let layout = Layout {
-            first: self.groups.remove(&0),
+            first: self.groups.remove(&GroupId(0)),
             replaced_at: self.replaced_at,
             repaired_at: self.repaired_at,
             groups: self
@@ -186,7 +190,7 @@ impl Record {
     pub fn learn(&mut self, group: GroupId, stored: GroupRecord) {
         let known = self.groups.entry(group).or_default();
         let is_other = known.cluster != stored.cluster
-            || (known.ending.is_some() && node_number(known.id) != node_number(stored.id));
+            || (known.ending.is_some() && known.id.number() != stored.id.number());
         if stored.id != 0 && (is_other || known.id < stored.id) {
             *known = stored;
         }
@@ -324,7 +328,7 @@ impl RecordFile {
     }
 
     /// Adds the groups of the store, all at once (invariant 1).
-    pub fn complete(&self, stored: Vec<(u64, GroupRecord)>) {
+    pub fn complete(&self, stored: Vec<(GroupId, GroupRecord)>) {
         if stored.is_empty() {
             return;
         }
@@ -392,25 +396,28 @@ mod tests {
     fn member(id: u64, cluster: u8) -> GroupRecord {
         GroupRecord {
             peers: vec!["b:1".to_owned()],
-            ..GroupRecord::new(id, &[cluster], &[])
+            ..GroupRecord::new(NodeId(id), &[cluster], &[])
         }
     }
 
     #[test]
     fn records_of_earlier_versions_describe_group_zero() {
         let first = Record::parse("id = 3\npeers = [\"b:1\"]\n").unwrap();
-        assert!(first.groups[&0].has_peers());
+        assert!(first.groups[&GroupId(0)].has_peers());
         let body = "id = 3\npeers = [\"b:1\"]\ncluster = \"01\"\nvoter_id = 0\nreplaced_at = [5]\nrepaired_at = []\n";
         let text = format!("{CHECKSUM}{}\n{body}", hash(body));
         let record = Record::parse(&text).unwrap();
-        assert_eq!(record.groups, [(0, member(3, 1))].into());
+        assert_eq!(record.groups, [(GroupId(0), member(3, 1))].into());
         assert_eq!(record.into_text().unwrap(), text);
     }
 
     #[test]
     fn damaged_record_is_refused_or_unchanged() {
         for groups in [&[0, 7][..], &[u64::MAX]] {
-            let groups = groups.iter().map(|group| (*group, member(3, 1))).collect();
+            let groups = groups
+                .iter()
+                .map(|group| (GroupId(*group), member(3, 1)))
+                .collect();
             let record = Record {
                 groups,
                 ..Record::default()
@@ -430,17 +437,17 @@ mod tests {
     #[test]
     fn later_id_condemns_only_a_store_of_the_same_cluster() {
         let stored = |cluster| Identity {
-            node_id: 3,
+            node_id: NodeId(3),
             cluster_id: vec![cluster],
             ..Identity::default()
         };
         let mut record = Record::default();
-        record.learn(0, member(1_000_000_003, 1));
-        record.learn(0, member(3, 1));
-        assert!(record.groups[&0].has_replaced(&stored(1)));
-        assert!(!record.groups[&0].has_replaced(&stored(2)));
-        record.learn(0, member(3, 2));
-        assert_eq!(record.groups[&0], member(3, 2));
+        record.learn(GroupId(0), member(1_000_000_003, 1));
+        record.learn(GroupId(0), member(3, 1));
+        assert!(record.groups[&GroupId(0)].has_replaced(&stored(1)));
+        assert!(!record.groups[&GroupId(0)].has_replaced(&stored(2)));
+        record.learn(GroupId(0), member(3, 2));
+        assert_eq!(record.groups[&GroupId(0)], member(3, 2));
     }
 
     #[tokio::test]
@@ -448,12 +455,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), "damaged").unwrap();
         let file = RecordFile::read(dir.path());
-        file.complete(vec![(1, GroupRecord::default())]);
+        file.complete(vec![(GroupId(1), GroupRecord::default())]);
         assert!(matches!(
             file.save().await,
             Err(RecoveryError::InvalidRecord { .. })
         ));
-        file.complete(vec![(2, member(3, 1))]);
+        file.complete(vec![(GroupId(2), member(3, 1))]);
         file.save().await.unwrap();
         assert_eq!(
             RecordFile::read(dir.path()).get(Record::clone),

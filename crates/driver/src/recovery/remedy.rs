@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::eraftpb::ConfState;
 
 use crate::consensus::peer::RaftStatus;
-use crate::model::ids::{GroupId, NodeId, node_number, zone_of};
+use crate::model::ids::{GroupId, NodeId, RaftId, node_number, zone_of};
 use crate::model::membership::contains;
 
 /// How the damage has shown. Later variants are worse.
@@ -47,11 +47,11 @@ pub struct Limits {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
     /// The member's id.
-    pub id: NodeId,
+    pub id: RaftId,
     /// Its configuration.
     pub conf_state: ConfState,
     /// The learners that the leader promotes by itself, perhaps just after this report.
-    pub promoted: Vec<NodeId>,
+    pub promoted: Vec<RaftId>,
     /// The [zones](crate::PeerOptions::commit_zones) that apply while this member leads.
     pub commit_zones: BTreeMap<NodeId, u64>,
     /// Whether its host neither suspects damage in any group nor has a stalled disk.
@@ -65,7 +65,7 @@ impl Report {
         let mut promoted = status.conf_state.get_learners().to_vec();
         promoted.retain(|id| status.membership.node(*id).is_some_and(|node| node.promote));
         Report {
-            id: status.id,
+            id: status.id.0,
             conf_state: status.conf_state.clone(),
             promoted,
             commit_zones: status.commit_zones.clone(),
@@ -80,7 +80,7 @@ pub struct GroupReports {
     /// The group.
     pub group: GroupId,
     /// The id of the damaged node; `None` if the id or the other members are unknown, or there are none.
-    pub id: Option<NodeId>,
+    pub id: Option<RaftId>,
     /// Whether the group has committed the removal of that id, or the application destroys the replica.
     pub has_ended: bool,
     /// The configuration of the damaged node while it runs.
@@ -284,17 +284,17 @@ fn check_replaceable(situation: &Situation<'_>) -> Result<(), Obstacle> {
 fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
     let group = known.group;
     let own_number = node_number(known.id.ok_or(Obstacle::NoPeers { group })?);
-    let is_own = |id: NodeId| node_number(id) == own_number;
+    let is_own = |id: RaftId| node_number(id) == own_number;
     let reports = || known.reports.iter().filter(|report| !is_own(report.id));
     if reports().next().is_none() {
         return Err(Obstacle::NoLeader { group });
     }
     let is_intact = |report: &&Report| report.is_intact && contains(&report.conf_state, report.id);
-    let intact: BTreeSet<NodeId> = reports()
+    let intact: BTreeSet<RaftId> = reports()
         .filter(is_intact)
         .map(|report| report.id)
         .collect();
-    let check_voters = |voters: &[NodeId]| {
+    let check_voters = |voters: &[RaftId]| {
         check_majority(group, voters, &intact)?;
         reports().try_for_each(|report| check_zones(group, voters, &intact, &report.commit_zones))
     };
@@ -333,15 +333,15 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
 
 fn check_majority(
     group: GroupId,
-    voters: &[NodeId],
-    intact: &BTreeSet<NodeId>,
+    voters: &[RaftId],
+    intact: &BTreeSet<RaftId>,
 ) -> Result<(), Obstacle> {
-    let voters: BTreeSet<NodeId> = voters.iter().copied().collect();
-    let intact: Vec<NodeId> = voters.intersection(intact).copied().collect();
+    let voters: BTreeSet<RaftId> = voters.iter().copied().collect();
+    let intact: Vec<NodeId> = voters.intersection(intact).copied().map(NodeId).collect();
     if voters.is_empty() || 2 * intact.len() > voters.len() {
         return Ok(());
     }
-    let voters = voters.into_iter().collect();
+    let voters = voters.into_iter().map(NodeId).collect();
     Err(Obstacle::NoMajority {
         group,
         intact,
@@ -352,15 +352,15 @@ fn check_majority(
 /// Checks that an intact majority can commit under the rule of raft-rs for zones.
 fn check_zones(
     group: GroupId,
-    voters: &[NodeId],
-    intact: &BTreeSet<NodeId>,
+    voters: &[RaftId],
+    intact: &BTreeSet<RaftId>,
     zones: &BTreeMap<NodeId, u64>,
 ) -> Result<(), Obstacle> {
-    let zone = |id: &NodeId| zone_of(zones, *id);
+    let zone = |id: &RaftId| zone_of(zones, *id);
     let all_zones: BTreeSet<_> = voters.iter().map(zone).collect();
     let is_one_zone = all_zones.len() == 1 && !all_zones.contains(&None);
     let is_complete = voters.iter().all(|id| intact.contains(id));
-    let intact: Vec<NodeId> = intact
+    let intact: Vec<RaftId> = intact
         .iter()
         .copied()
         .filter(|id| voters.contains(id))
@@ -369,6 +369,7 @@ fn check_zones(
     if zones.is_empty() || is_one_zone || is_complete || intact_zones.len() >= 2 {
         return Ok(());
     }
+    let intact = intact.into_iter().map(NodeId).collect();
     Err(Obstacle::NoSecondZone { group, intact })
 }
 
@@ -394,7 +395,7 @@ mod tests {
             is_intact: true,
         };
         GroupReports {
-            group: 7,
+            group: GroupId(7),
             id: Some(1),
             has_ended: false,
             conf_state: None,
@@ -472,7 +473,10 @@ mod tests {
 
     fn in_zones(mut known: GroupReports, zones: &[(u64, u64)]) -> [GroupReports; 1] {
         for report in &mut known.reports {
-            report.commit_zones = zones.iter().copied().collect();
+            report.commit_zones = zones
+                .iter()
+                .map(|(id, zone)| (NodeId(*id), *zone))
+                .collect();
         }
         [known]
     }
@@ -519,7 +523,7 @@ mod tests {
             situation.is_serving = true;
             remedy(&situation)
         };
-        let (group, intact) = (7, vec![2, 3]);
+        let (group, intact) = (GroupId(7), vec![NodeId(2), NodeId(3)]);
         let serves = Remedy::KeepRunning(Obstacle::NoSecondZone { group, intact });
         for member in 0..2 {
             assert_eq!(decide(&groups), serves);
@@ -564,15 +568,15 @@ mod tests {
             group(&[2, 3], &[], &[2, 3]),
         ];
         let decide = |groups: &[_]| remedy(&closed(Damage::Unusable, groups));
-        let lags = Obstacle::UnknownToMember { group: 7 };
-        assert_eq!(lags.awaited_group(), Some(7));
+        let lags = Obstacle::UnknownToMember { group: GroupId(7) };
+        assert_eq!(lags.awaited_group(), Some(GroupId(7)));
         assert_eq!(decide(&groups), Remedy::Refuse(lags));
         groups[1].has_ended = true;
         assert_eq!(decide(&groups), Remedy::Replace);
         groups[0].has_ended = true;
         assert_eq!(
             decide(&groups),
-            Remedy::Refuse(Obstacle::NotMember { group: 7 })
+            Remedy::Refuse(Obstacle::NotMember { group: GroupId(7) })
         );
     }
 

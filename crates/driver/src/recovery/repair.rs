@@ -18,7 +18,7 @@ use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::error::Error;
 use crate::model::identity::{IDENTITY_KEY, Identity, parse};
-use crate::model::ids::GroupId;
+use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::{DRIVER_FAMILY, METADATA_PREFIX};
 use crate::options::store_options;
 
@@ -41,7 +41,7 @@ pub(super) enum Failure {
     #[error("more than {} MiB of entries are damaged", ENTRIES_BYTES_MAX >> 20)]
     TooLarge,
     #[error("group {0} belongs to no node")]
-    NoIdentity(u64),
+    NoIdentity(GroupId),
     #[error("cannot write the entries: {0}")]
     Heal(#[from] HealError),
     #[error(transparent)]
@@ -76,13 +76,13 @@ pub(super) async fn edit(site: &Arc<Site>) -> Result<Arc<Editor>> {
         let mut stored = Vec::new();
         for group in editor.groups()? {
             let key = [METADATA_PREFIX, MEMBERSHIP_KEY].concat();
-            match identity_in(&editor, group) {
+            match identity_in(&editor, GroupId(group)) {
                 Ok(Some(identity)) => {
                     let membership = editor.metadata(group, &key).unwrap_or_default();
-                    stored.push((group, stored_member(&identity, membership)));
+                    stored.push((GroupId(group), stored_member(&identity, membership)));
                 }
                 Ok(None) if editor.has_log(group).is_ok_and(|has_log| !has_log) => {}
-                _ => stored.push((group, GroupRecord::default())),
+                _ => stored.push((GroupId(group), GroupRecord::default())),
             }
         }
         site.record.complete(stored);
@@ -98,6 +98,7 @@ impl Identity {
     ///
     /// # Errors
     /// The errors of these functions, or the record cannot be decoded.
+    #[doc(hidden)]
     pub fn read(
         group: GroupId,
         metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
@@ -107,13 +108,13 @@ impl Identity {
             return Ok(Some(identity));
         }
         // A node in the old layout must not pass for a group without a node.
-        let key = [&group.to_be_bytes()[..], IDENTITY_KEY].concat();
+        let key = [&group.0.to_be_bytes()[..], IDENTITY_KEY].concat();
         get(DRIVER_FAMILY, &key)?.map_or(Ok(None), |_| Err(Error::OldLayout))
     }
 }
 
 pub(super) fn identity_in(editor: &Editor, group: GroupId) -> Result<Option<Identity>> {
-    let metadata = |name: &[u8]| editor.metadata(group, name);
+    let metadata = |name: &[u8]| editor.metadata(group.0, name);
     Ok(Identity::read(group, metadata, |family, key| {
         editor.application_value(family, key)
     })?)
@@ -155,7 +156,7 @@ async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, F
         };
         let (mut incomplete, mut failure) = (Vec::new(), None);
         for group in pending {
-            match copier.repair_group(group).await {
+            match copier.repair_group(GroupId(group)).await {
                 Ok(is_repaired) => has_changed |= is_repaired,
                 Err(e @ Failure::NotSupplied { .. }) => {
                     incomplete.push(group);
@@ -206,7 +207,7 @@ impl Copier<'_> {
         // Second choice, because other members may still need old entries.
         let is_in_store = self.site.options.machines_in_store;
         let discarded = with(self.site, self.editor, move |editor| {
-            Ok(editor.discard_unneeded(group, is_in_store)?)
+            Ok(editor.discard_unneeded(group.0, is_in_store)?)
         });
         if !matches!(discarded.await, Ok(true)) {
             return Err(failure);
@@ -220,7 +221,7 @@ impl Copier<'_> {
     /// Replaces all damaged entries of a group by those of other members. Returns whether there were any.
     async fn copy_entries(&mut self, group: GroupId) -> Result<bool, Failure> {
         let damaged = with(self.site, self.editor, move |editor| {
-            Ok(editor.damaged_entries(group)?)
+            Ok(editor.damaged_entries(group.0)?)
         })
         .await?;
         if damaged.is_empty() {
@@ -247,7 +248,7 @@ impl Copier<'_> {
             }
         }
         with(self.site, self.editor, move |editor| {
-            Ok(editor.heal(group, &entries))
+            Ok(editor.heal(group.0, &entries))
         })
         .await??;
         let (names, sources) = (names.join(", "), Vec::from_iter(sources).join(", "));
@@ -275,7 +276,7 @@ impl Copier<'_> {
             end: damaged.indexes.end,
             anchor,
         });
-        let peers = self.site.record.group(damaged.group)?.peers;
+        let peers = self.site.record.group(GroupId(damaged.group))?.peers;
         let mut responses = JoinSet::new();
         for address in peers.into_iter().filter(|peer| !self.silent.contains(peer)) {
             let (site, request) = (Arc::clone(self.site), request.clone());
@@ -373,7 +374,7 @@ pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
         record
             .groups
             .values_mut()
-            .for_each(|group| group.voter_id = 0);
+            .for_each(|group| group.voter_id = NodeId(0));
     });
     site.record.save_or_warn().await;
     let ids: BTreeSet<String> = groups.values().map(|group| group.id.to_string()).collect();

@@ -12,7 +12,7 @@ use super::exchange::{Content, RESPONSE_TIMEOUT, Reports, ReportsRequest};
 use super::record::GroupRecord;
 use super::remedy::{GroupReports, Report};
 use super::site::Site;
-use crate::model::ids::GroupId;
+use crate::model::ids::{GroupId, NodeId};
 
 /// Groups in one request, so that the response fits a packet.
 const GROUPS_MAX: usize = 2048;
@@ -21,7 +21,7 @@ const GROUPS_MAX: usize = 2048;
 pub(super) fn unasked(site: &Site) -> Vec<GroupReports> {
     let describe = |(group, known): (&GroupId, &GroupRecord)| GroupReports {
         group: *group,
-        id: known.has_peers().then_some(known.id),
+        id: known.has_peers().then_some(known.id.0),
         has_ended: known.ending.is_some(),
         conf_state: None,
         reports: Vec::new(),
@@ -51,22 +51,23 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
         };
         let mut peers = Vec::new();
         for member in members {
+            let group = GroupId(member.group);
             let is_of_cluster = known
-                .get(&member.group)
+                .get(&group)
                 .is_some_and(|own| own.cluster == member.cluster);
             if is_of_cluster && let Ok(conf_state) = ConfState::from_bytes(&member.conf_state) {
                 if let Some(own) = member.removed {
-                    site.record.retire(member.group, own);
+                    site.record.retire(group, NodeId(own));
                 }
-                let id = member.id;
-                reports.entry(member.group).or_default().push(Report {
+                let (id, zones) = (member.id, member.commit_zones.into_iter());
+                reports.entry(group).or_default().push(Report {
                     id,
                     conf_state,
                     promoted: member.promoted,
-                    commit_zones: member.commit_zones,
+                    commit_zones: zones.map(|(id, zone)| (NodeId(id), zone)).collect(),
                     is_intact,
                 });
-                peers.push((member.group, member.peers));
+                peers.push((group, member.peers));
             }
         }
         // Members may have joined or moved while this host was down.
@@ -116,10 +117,11 @@ impl Round<'_> {
             }
         }
         for (address, groups) in by_address {
-            for groups in groups.chunks(GROUPS_MAX).map(<[GroupId]>::to_vec) {
+            for groups in groups.chunks(GROUPS_MAX) {
                 let (site, address) = (Arc::clone(self.site), address.clone());
-                let own = |group: &GroupId| Some((*group, site.record.group(*group)?.id));
+                let own = |group: &GroupId| Some((group.0, site.record.group(*group)?.id.0));
                 let ids = groups.iter().filter_map(own).collect();
+                let groups = groups.iter().map(|group| group.0).collect();
                 let request = Content::ReportsRequest(ReportsRequest { groups, ids });
                 self.requests.spawn(async move {
                     site.exchange

@@ -21,7 +21,7 @@ use super::remedy::Report;
 use super::replicas::AnyNode;
 use super::site::Site;
 use crate::model::identity::{self, Identity};
-use crate::model::ids::{GroupId, NodeId};
+use crate::model::ids::{GroupId, RaftId};
 use crate::protocol::transport::{Body, Packet};
 
 /// Time for a node to serve a read. It is shorter than that for the response.
@@ -72,7 +72,7 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
         Content::ReportsRequest(request) => Some(Content::Reports(reports(site, request).await)),
         Content::EntriesRequest(request) => {
             // A certificate is valid for all groups, also after a removal. A closed store may not know the membership.
-            if let Some(node) = site.replicas.get(request.group) {
+            if let Some(node) = site.replicas.get(GroupId(request.group)) {
                 let membership = node.membership();
                 let is_retired = membership.is_retired(packet.from);
                 if is_retired || membership.node_with_number(packet.from).is_none() {
@@ -84,7 +84,7 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
                 }
             } else if site
                 .record
-                .group(request.group)
+                .group(GroupId(request.group))
                 .is_some_and(|known| !known.peers.contains(&packet.from_address))
             {
                 return None;
@@ -99,9 +99,9 @@ async fn respond(site: &Arc<Site>, packet: &Packet, request: Content) -> Option<
 
 async fn reports(site: &Site, request: ReportsRequest) -> Reports {
     let mut reads = JoinSet::new();
-    for group in request.groups {
+    for group in request.groups.into_iter().map(GroupId) {
         if let Some(node) = site.replicas.get(group) {
-            let sender = request.ids.get(&group).copied();
+            let sender = request.ids.get(&group.0).copied();
             reads.spawn(timeout(READ_TIMEOUT, report(group, node, sender)));
         }
     }
@@ -116,7 +116,7 @@ async fn reports(site: &Site, request: ReportsRequest) -> Reports {
 async fn report(
     group: GroupId,
     node: Arc<dyn AnyNode>,
-    sender: Option<NodeId>,
+    sender: Option<RaftId>,
 ) -> Option<(MemberReport, Duration)> {
     if !node.can_read().await {
         return None;
@@ -128,13 +128,17 @@ async fn report(
     } = GroupRecord::new(raft.id, &membership.cluster_id, &membership.nodes);
     let own = Some(Report::new(raft, true)).filter(|own| own.is_intact)?;
     let report = MemberReport {
-        group,
+        group: group.0,
         cluster,
-        id,
+        id: id.0,
         conf_state: raft.conf_state.to_bytes().ok()?,
         peers,
         promoted: own.promoted,
-        commit_zones: own.commit_zones,
+        commit_zones: own
+            .commit_zones
+            .iter()
+            .map(|(id, zone)| (id.0, *zone))
+            .collect(),
         removed: sender.filter(|id| membership.is_retired(*id) && membership.has_left(*id)),
     };
     Some((report, status.disk_stall))
@@ -151,7 +155,7 @@ fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
     let mut is_pending = false;
     let read = || -> Result<Option<SuppliedEntries>> {
         if let Some(editor) = &editor
-            && is_member(super::repair::identity_in(editor, group)?)
+            && is_member(super::repair::identity_in(editor, GroupId(group))?)
         {
             return Ok(Some(editor.supply(
                 group,
@@ -163,7 +167,7 @@ fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
         // Opening an unknown group would keep it in memory.
         let Some(store) = store
             .as_ref()
-            .filter(|_| site.record.group(group).is_some())
+            .filter(|_| site.record.group(GroupId(group)).is_some())
         else {
             return Ok(None);
         };

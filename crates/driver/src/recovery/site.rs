@@ -173,7 +173,7 @@ impl Site {
         let Some(store) = self.open_store() else {
             return true;
         };
-        let is_suspect = |(group, cause): &(u64, Option<Arc<Error>>)| {
+        let is_suspect = |(group, cause): &(GroupId, Option<Arc<Error>>)| {
             cause.as_deref().is_some_and(Error::is_damage) || is_damaged(&store, *group)
         };
         store.health().confirmed_damage.is_some()
@@ -183,7 +183,9 @@ impl Site {
 }
 
 fn is_damaged(store: &RaftStore, group: GroupId) -> bool {
-    store.group(group).is_ok_and(|storage| storage.is_damaged())
+    store
+        .group(group.0)
+        .is_ok_and(|storage| storage.is_damaged())
 }
 
 /// Describes a stored node by its identity, and by its encoded membership if it has applied one.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::error::Error as StdError;
+use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -24,38 +25,19 @@ use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::destruction::{destroy_replica, refuse_old_records};
 use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
-use crate::model::ids::{GroupId, NodeId, node_number};
+use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::{LogStore, METADATA};
 use crate::model::membership::{Membership, MembershipError, NodeInfo};
 use crate::model::request::RequestError;
 use crate::model::state_machine::StateMachine;
 use crate::node::Node;
-use crate::node::lifecycle::{Builder, JoinOptions, StartError};
+use crate::node::lifecycle::{Builder, StartError};
+use crate::node::origin::{JoinOptions, Origin};
 use crate::options::{NodeOptions, store_options};
 use crate::replica::NodeStatus;
 
 /// How often the record is compared with the status of a group, besides after each change of its members.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The way into a group that neither the store nor the record knows.
-#[derive(Clone, Debug)]
-pub enum Origin {
-    /// [`Builder::bootstrap`] with this id.
-    Bootstrap(NodeId),
-    /// [`Builder::bootstrap_with`].
-    BootstrapWith {
-        /// The id of this node.
-        id: NodeId,
-        /// The id of the cluster.
-        cluster_id: [u8; 16],
-        /// The initial members.
-        members: Vec<NodeInfo>,
-    },
-    /// [`Builder::join`] at these addresses. A replacement asks them too, in case its peers have moved.
-    Join(Vec<String>, JoinOptions),
-    /// None: the start fails with [`StartError::NoIdentity`].
-    Existing,
-}
 
 /// A supervised store, valid for one call of the application's function. It opens at its first use.
 ///
@@ -68,6 +50,14 @@ pub enum Origin {
 pub struct Store {
     site: Arc<Site>,
     run: Arc<Run>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store")
+            .field("dir", &self.site.dir)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Default)]
@@ -84,20 +74,24 @@ struct Run {
 }
 
 impl Store {
-    /// Returns the groups in the store or in the record, ascending. Start all of them: a group that is only in the
-    /// record has lost its replica, and its cluster waits for it. The members of such a group are asked first, and
-    /// it is left out if they have removed the replica.
+    /// Returns the groups that the application must start, in ascending order.
+    ///
+    /// These are the groups in the store and in the record, `member.toml`. A group that is only in
+    /// the record has lost its replica, and its cluster waits for a replacement. The call asks the
+    /// members of such a group, and omits it if they have removed the replica.
     ///
     /// # Errors
-    /// As [`RaftStore::open`]; [`RecoveryError::InvalidRecord`]; [`RecoveryError::OnlyReplicaLost`];
-    /// [`RecoveryError::Closed`].
+    /// - [`Refused`](crate::ErrorKind::Refused): the record is invalid, or a group has lost its
+    ///   only replica.
+    /// - [`Stopped`](crate::ErrorKind::Stopped): the supervisor has closed the store.
+    /// - Other kinds: [`RaftStore::open`] failed.
     pub async fn groups(&self) -> Result<Vec<GroupId>> {
         self.operate(None, async |this| {
             let (store, record) = (this.open().await?, &this.site.record);
             let mut lost = record.get(|record| record.groups.clone());
             let lost = blocking(move || {
                 // A group that cannot be read fails at its start.
-                let stored = BTreeSet::from_iter(store.groups()?);
+                let stored = BTreeSet::from_iter(store.groups()?.into_iter().map(GroupId));
                 lost.retain(|group, known| {
                     !stored.contains(group)
                         || (known.ending.is_some() && matches!(describe(&store, *group), Ok(None)))
@@ -119,12 +113,15 @@ impl Store {
         .await
     }
 
-    /// Returns the storage of a group, for a state machine that keeps its data in the store. From now on the
-    /// store is not replaced without this group's other members.
+    /// Returns the storage of a group, for a state machine that keeps its data in the store.
+    ///
+    /// The call adds the group to the record. The supervisor then replaces the store only if other
+    /// members can supply this group's data.
     ///
     /// # Errors
-    /// As [`groups`](Self::groups) and [`RaftStore::group`]; [`RecoveryError::Io`]: the record was not written.
-    pub async fn group(&self, group: GroupId) -> Result<RaftMachineStorage> {
+    /// As [`groups`](Self::groups) and [`RaftStore::group`], or the record could not be written.
+    pub async fn group(&self, group: impl Into<GroupId>) -> Result<RaftMachineStorage> {
+        let group = group.into();
         self.operate(Some(group), async move |this| this.list(group).await)
             .await
     }
@@ -133,14 +130,15 @@ impl Store {
     ///
     /// # Errors
     /// As [`group`](Self::group).
-    pub async fn identity(&self, group: GroupId) -> Result<Option<Identity>> {
+    pub async fn identity(&self, group: impl Into<GroupId>) -> Result<Option<Identity>> {
+        let group = group.into();
         self.operate(Some(group), async move |this| {
             let store = this.open().await?;
             if this.site.record.group(group).is_none() {
                 return Ok(None);
             }
             blocking(move || {
-                let storage = store.group(group)?;
+                let storage = store.group(group.0)?;
                 refuse_old_records(&storage)?;
                 Ok(identity::load(&storage)?)
             })
@@ -149,34 +147,44 @@ impl Store {
         .await
     }
 
-    /// Returns the latest id of this host in a group, if it is a member with a replica or must return as one.
-    /// [`start`](Self::start) ignores its origin then.
+    /// Returns the latest id of this host in a group, even if the replica is lost and awaits its
+    /// replacement. If there is an id, [`start`](Self::start) neither creates nor joins another
+    /// cluster.
     ///
     /// # Errors
     /// As [`group`](Self::group).
-    pub async fn member_id(&self, group: GroupId) -> Result<Option<NodeId>> {
+    pub async fn member_id(&self, group: impl Into<GroupId>) -> Result<Option<NodeId>> {
+        let group = group.into();
         let stored = self.identity(group).await?.map(|stored| stored.node_id);
         let known = self.site.record.group(group).filter(GroupRecord::has_peers);
         Ok(stored.or(known.map(|known| known.id)))
     }
 
-    /// Starts the node of a group: the one in the store; else a replacement of the one in the record; else a new
-    /// one, as `origin` says. A group that has lost its only member fails with [`RecoveryError::OnlyReplicaLost`].
-    /// The node runs until it is shut down or the store closes.
+    /// Starts the node of a group, which runs until it is shut down or the store closes.
     ///
-    /// The drop of the future ends a join, and halts the node. The group may have been created or joined by then: the
-    /// next start opens it.
+    /// A node in the store is restarted. A node that only the record knows has lost its replica,
+    /// and joins again as a replacement; it also tries the addresses in [`Origin::Join`]. Only a
+    /// group that is unknown to both is created or joined as `origin` says. Unlike with
+    /// [`Builder::start`], the application can therefore pass [`Origin::Bootstrap`] again after a
+    /// repair. [`Origin::ForceNewCluster`] works as usual.
+    ///
+    /// Dropping the future ends a join, and halts the node. If the group was already created or
+    /// joined, the next call restarts its node.
     ///
     /// # Errors
-    /// As [`group`](Self::group); [`RecoveryError::Start`]; [`RecoveryError::Replaced`];
-    /// [`RecoveryError::Removed`]; [`RecoveryError::Running`].
+    /// As [`group`](Self::group) and [`Builder::start`], and:
+    /// - [`Refused`](crate::ErrorKind::Refused): the node is running, or the group has lost its
+    ///   only replica.
+    /// - [`Removed`](crate::ErrorKind::Removed): the group has removed this host's replica.
+    /// - [`Damaged`](crate::ErrorKind::Damaged): the store is an older copy that has been replaced.
     pub async fn start<M: StateMachine>(
         &self,
-        group: GroupId,
+        group: impl Into<GroupId>,
         machine: M,
         options: NodeOptions,
         origin: Origin,
     ) -> Result<Node<M>> {
+        let group = group.into();
         let (site, dir) = (Arc::clone(&self.site), self.site.dir.clone());
         let mut seeds = options.seeds.clone();
         self.launch(
@@ -184,6 +192,13 @@ impl Store {
             machine,
             options,
             async move |builder, identity, known: GroupRecord| match (identity, origin) {
+                // The operator overrules the record.
+                (Some(stored), Origin::ForceNewCluster { old_cluster_id })
+                    if stored.cluster_id == old_cluster_id =>
+                {
+                    blocking(move || Ok(builder.force_new_cluster()?)).await
+                }
+                (None, Origin::ForceNewCluster { .. }) => Err(StartError::NoIdentity.into()),
                 (None, _) if known.is_alone() => Err(RecoveryError::OnlyReplicaLost { dir, group }),
                 // The origin would undo the removal, or create a second cluster.
                 (None, _) if known.ending == Some(Ending::Removed) => {
@@ -199,7 +214,7 @@ impl Store {
                     }
                     rejoin(&site, group, builder, known, seeds).await
                 }
-                (None, Origin::Join(seeds, options)) => Ok(builder.join(seeds, options).await?),
+                (None, origin @ Origin::Join(..)) => Ok(builder.start(origin).await?),
                 (None, Origin::Bootstrap(id)) => blocking(move || Ok(builder.bootstrap(id)?)).await,
                 (
                     None,
@@ -222,24 +237,6 @@ impl Store {
         .await
     }
 
-    /// Starts the node of a group with `start`, which may block, for instance by
-    /// [`Builder::force_new_cluster`]. The record does not restrict it.
-    ///
-    /// # Errors
-    /// As [`start`](Self::start).
-    pub async fn start_with<M: StateMachine>(
-        &self,
-        group: GroupId,
-        machine: M,
-        options: NodeOptions,
-        start: impl FnOnce(Builder<RaftMachineStorage, M>) -> Result<Node<M>, StartError>
-        + Send
-        + 'static,
-    ) -> Result<Node<M>> {
-        let start = |builder, _, _| blocking(move || Ok(start(builder)?));
-        self.launch(group, machine, options, start).await
-    }
-
     /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and removes the group
     /// from the record. First let the node [`leave`](Node::leave), unless the whole group ends. The group is then
     /// new to this host: [`Origin::Bootstrap`] would create a second cluster.
@@ -249,9 +246,10 @@ impl Store {
     /// prevents its replacement: return the error to the supervisor, and repeat the call with the next store.
     pub async fn destroy(
         &self,
-        group: GroupId,
+        group: impl Into<GroupId>,
         delete_data: impl FnOnce(&RaftMachineStorage) -> io::Result<()> + Send + 'static,
     ) -> Result<()> {
+        let group = group.into();
         self.operate(Some(group), async move |this| {
             let _busy = Busy::claim(&this.run, group)?;
             let listed = match this.list(group).await {
@@ -292,8 +290,10 @@ impl Store {
         self.site.note_error(error, Damage::AtStart);
     }
 
-    /// Returns a future that describes the damage when the store must close. After this call the supervisor no
-    /// longer drops the application's function then, but waits for its end and ignores its result.
+    /// Returns a future that completes with a description of the damage when the store must close.
+    ///
+    /// By default the supervisor cancels the application's function on damage. After this call it
+    /// waits for the function to return instead, and ignores the result.
     pub fn closing(&self) -> impl Future<Output = String> + Send + use<> {
         self.run.is_notified.store(true, Ordering::Relaxed);
         let mut closing = self.run.closing.subscribe();
@@ -393,7 +393,7 @@ impl Store {
             };
             let is_unknown =
                 |group: &GroupId| site.record.group(*group).is_none_or(|known| known.id == 0);
-            let unknown = store.groups()?.into_iter().filter(is_unknown);
+            let unknown = store.groups()?.into_iter().map(GroupId).filter(is_unknown);
             let (mut stored, mut failure) = (Vec::new(), None);
             for group in unknown {
                 let known = match describe(&store, group) {
@@ -436,7 +436,7 @@ impl Store {
             }
             record.save().await?;
         }
-        blocking(move || Ok(store.group(group)?)).await
+        blocking(move || Ok(store.group(group.0)?)).await
     }
 
     async fn launch<M: StateMachine, F: Future<Output = Result<Node<M>>> + Send + 'static>(
@@ -537,7 +537,7 @@ impl Drop for Busy<'_> {
 
 /// Describes a group of the store, unless it holds nothing.
 fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
-    let storage = store.group(group)?;
+    let storage = store.group(group.0)?;
     refuse_old_records(&storage)?;
     let Some(identity) = identity::load(&storage)? else {
         return Ok((storage.log_range().end > 1).then(GroupRecord::default));
@@ -557,7 +557,7 @@ fn check_age(storage: &RaftMachineStorage, stored: &Identity, known: &GroupRecor
     };
     // A restored backup has its own error.
     let is_same = known.describes(stored) && stored.store_id == LogStore::store_id(storage)?;
-    if is_same && storage.conf_state().get_voters() == [stored.node_id] {
+    if is_same && storage.conf_state().get_voters() == [stored.node_id.0] {
         return Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into());
     }
     Ok(())
@@ -643,13 +643,13 @@ fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
     let (id, membership) = (status.raft.id, &status.raft.membership);
     let mut record = GroupRecord::new(id, &membership.cluster_id, &membership.nodes);
     let is_successor = |member: &NodeInfo| {
-        member.id > id && node_number(member.id) == node_number(id) && member.address == address
+        member.id > id && member.id.number() == id.number() && member.address == address
     };
     if status.removed && !membership.nodes.iter().any(is_successor) {
         record.end(Ending::Removed);
         return Some(record);
     }
-    if status.raft.conf_state.get_voters().contains(&id) {
+    if status.raft.conf_state.get_voters().contains(&id.0) {
         record.voter_id = id;
     }
     let is_shared = status
@@ -657,7 +657,7 @@ fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
         .conf_state
         .get_voters()
         .iter()
-        .any(|voter| *voter != id);
+        .any(|voter| *voter != id.0);
     record.shared_at = is_shared.then_some(status.raft.applied);
     membership
         .nodes

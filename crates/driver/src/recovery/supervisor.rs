@@ -44,8 +44,9 @@ const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 /// that was set aside in `store.damaged`. A host has at most one supervisor.
 ///
 /// # Errors
-/// The error of `run`, unless it follows damage; [`RecoveryError::NotReplaced`]; or the store could not be closed or
-/// set aside. All nodes have stopped.
+/// Returns the error of `run`, unless damage caused it. Also fails if an
+/// [obstacle](RecoveryError::obstacle) prevents the replacement of a damaged store, or if the store
+/// cannot be closed or set aside. All nodes have stopped by then.
 pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
     host: &Host,
     dir: impl AsRef<Path>,

@@ -16,7 +16,8 @@ use super::Replica;
 use super::messages::{Action, Refusal};
 use super::requests::{Caller, Forwarding, Wait, Waiting};
 use crate::model::{
-    LogStore, NodeId, NodeInfo, Request, RequestError, RequestKey, RequestResult, node_number,
+    LogStore, NodeInfo, NodeNumber, RaftId, Request, RequestError, RequestKey, RequestResult,
+    node_number,
 };
 use crate::protocol::{Body, REMEMBERED};
 
@@ -54,7 +55,7 @@ impl<S: LogStore, R> Replica<S, R> {
         mut waiting: Waiting<R>,
     ) {
         let attempts = waiting.forwarding.attempts + 1;
-        if attempts > ATTEMPTS_MAX || self.unreachable.contains(&to.id) {
+        if attempts > ATTEMPTS_MAX || self.unreachable.contains(&to.id.0) {
             // A leader that has just failed, for instance.
             return self.finish(waiting, Err(RequestError::Dropped));
         }
@@ -62,7 +63,7 @@ impl<S: LogStore, R> Replica<S, R> {
         self.send(to, body(self.forwarded, request.clone(), term));
         waiting.request = Some(Box::new(request));
         waiting.forwarding = Forwarding {
-            to: to.id,
+            to: to.id.0,
             term,
             was_repeated: false,
             attempts,
@@ -72,7 +73,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Ends or redirects a request to which `from` has responded, unless only the log can tell its outcome.
-    pub(super) fn on_response(&mut self, from: NodeId, counter: u64, result: RequestResult) {
+    pub(super) fn on_response(&mut self, from: RaftId, counter: u64, result: RequestResult) {
         let wait = Wait::Response(counter);
         let Some((_, mut waiting)) = self.requests.pop(wait..=wait) else {
             return;
@@ -117,20 +118,20 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
-    pub(super) fn on_unreachable(&mut self, address: &str, number: Option<u64>) {
+    pub(super) fn on_unreachable(&mut self, address: &str, number: Option<NodeNumber>) {
         let is_lost = |node: &&NodeInfo| {
             node.address == address && number.is_none_or(|number| number == node_number(node.id))
         };
         let leader = self.peer.leader().and_then(|id| self.book.node(id));
         let lost = self.book.others().chain(leader).filter(is_lost);
         for id in lost.map(|node| node.id).collect::<Vec<_>>() {
-            self.peer.report_unreachable(id);
-            self.lose_contact(id);
+            self.peer.report_unreachable(id.0);
+            self.lose_contact(id.0);
         }
     }
 
     /// Notes that packets to this node were lost, and ends the requests whose outcome is now unknown.
-    fn lose_contact(&mut self, id: NodeId) {
+    fn lose_contact(&mut self, id: RaftId) {
         self.unreachable.insert(id);
         self.end_untraced();
     }
@@ -154,7 +155,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Notes that a packet of this node has arrived, and sends it the traced commands that may be lost.
-    pub(super) fn regain_contact(&mut self, id: NodeId) {
+    pub(super) fn regain_contact(&mut self, id: RaftId) {
         if self.unreachable.is_empty() || !self.unreachable.remove(&id) {
             return;
         }

@@ -9,7 +9,8 @@ use raft::{GetEntriesContext, SnapshotStatus};
 
 use crate::consensus::peer::{Committed, Consistency, RaftStatus, SnapshotOutcome};
 use crate::model::{
-    Budget, GroupId, HostLoad, Identity, Membership, NodeId, Request, RequestResult,
+    Budget, GroupId, HostLoad, Identity, Membership, NodeId, NodeNumber, RaftId, Request,
+    RequestResult,
 };
 use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::{Body, Envelope, Packet, SnapshotFrame, has_entries};
@@ -83,11 +84,11 @@ pub enum Input<R> {
     /// The transport has not accepted a packet.
     Refused(Refusal),
     /// Packets to this address were lost, or may have been: for all nodes there, or for those with this number.
-    Unreachable(String, Option<u64>),
+    Unreachable(String, Option<NodeNumber>),
     /// An [`Action::MakeSnapshot`] has ended.
     SnapshotMade(SnapshotOutcome),
     /// The [`Action::SendSnapshot`] to this node has ended.
-    SnapshotSent(NodeId, SnapshotStatus),
+    SnapshotSent(RaftId, SnapshotStatus),
     /// The application asks for a snapshot.
     MakeSnapshot,
     /// The application asks for an election.
@@ -102,13 +103,13 @@ pub enum Input<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// It had raft's messages for this node.
-    Messages(NodeId),
+    Messages(RaftId),
     /// It had the forwarded request with this number.
     Request(u64),
     /// It had entries and met a full queue, so the earlier packets are still on their way.
     Entries {
         /// The receiver.
-        to: NodeId,
+        to: RaftId,
         /// The term of the sender.
         term: u64,
         /// The index before the first entry.
@@ -131,7 +132,7 @@ impl Refusal {
     /// Returns what to report if the transport cannot reach the receiver of this packet.
     pub fn of(packet: &Packet) -> Option<Self> {
         match packet.body {
-            Body::Raft(_) => Some(Refusal::Messages(packet.to)),
+            Body::Raft(_) => Some(Refusal::Messages(packet.to.0)),
             Body::Request(key, _) => Some(Refusal::Request(key.counter)),
             _ => None,
         }
@@ -167,6 +168,7 @@ pub enum Action<R> {
 
 /// The leader that a node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Leadership {
     /// The term.
     pub term: u64,

@@ -17,7 +17,7 @@ use raft_rocks::internal::EntryId;
 
 use super::Replica;
 use crate::model::{
-    LogStore, MemberChange, MembershipError, NodeId, NodeInfo, Request, RequestError, roles,
+    LogStore, MemberChange, MembershipError, NodeId, NodeInfo, RaftId, Request, RequestError, roles,
 };
 use crate::protocol::{Body, node_at};
 
@@ -69,7 +69,7 @@ impl<S: LogStore, R> Replica<S, R> {
                  too, start the node with one of their new addresses as a seed (NodeOptions::seeds)"
             );
         }
-        let mut own = node_at(id, address.clone());
+        let mut own = node_at(NodeId(id), address.clone());
         own.context.clone_from(context);
         if self.peer.is_leader() {
             // A refused change is repeated.
@@ -106,13 +106,13 @@ impl<S: LogStore, R> Replica<S, R> {
             let known = nodes.map(|node| &node.address);
             let addresses: BTreeSet<String> = known.chain(&self.options.seeds).cloned().collect();
             for address in addresses {
-                self.send(&node_at(0, address), Body::Moved);
+                self.send(&node_at(NodeId(0), address), Body::Moved);
             }
         }
     }
 
     /// Responds to a member that has moved with the latest known addresses of the others.
-    pub(super) fn send_members(&mut self, to: NodeId) {
+    pub(super) fn send_members(&mut self, to: RaftId) {
         if let Some(to) = self.book.node(to).filter(|_| to != self.peer.id()).cloned() {
             let others = self.book.others().filter(|node| node.id != to.id);
             self.send(&to, Body::Members(others.cloned().collect()));
@@ -131,7 +131,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         (stored.address, stored.context) = (node.address, node.context);
         let seen = self.peer.conf_state();
-        let change = if seen.get_voters().contains(&node.id) {
+        let change = if seen.get_voters().contains(&node.id.0) {
             MemberChange::Voter(stored)
         } else {
             MemberChange::Learner(stored)

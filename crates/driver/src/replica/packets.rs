@@ -9,7 +9,7 @@ use super::messages::Action;
 use super::requests::Caller;
 use crate::apply::{Digest, DigestReport};
 use crate::model::{
-    Error, LogStore, MembershipError, NodeId, NodeInfo, Request, RequestError, RequestKey,
+    Error, LogStore, MembershipError, NodeInfo, RaftId, Request, RequestError, RequestKey,
 };
 use crate::protocol::{Body, Packet, Rejection, bytes_of, has_entries, node_at};
 
@@ -33,10 +33,12 @@ impl<S: LogStore, R> Replica<S, R> {
         {
             self.book.learn(&packet);
         }
-        self.regain_contact(from);
+        self.regain_contact(from.0);
         match packet.body {
             Body::Raft(messages) => {
-                let own = messages.into_iter().filter(|message| message.from == from);
+                let own = messages
+                    .into_iter()
+                    .filter(|message| message.from == from.0);
                 own.for_each(|message| self.step(message));
             }
             Body::Request(key, request) => {
@@ -47,7 +49,7 @@ impl<S: LogStore, R> Replica<S, R> {
                 let busy = Body::Response(key, Err(RequestError::Busy));
                 self.send(&node_at(from, packet.from_address), busy);
             }
-            Body::Response(key, result) => self.on_response(from, key.counter, result),
+            Body::Response(key, result) => self.on_response(from.0, key.counter, result),
             Body::Snapshot(stream, frame) => {
                 if let Some(to) = self.book.node(from) {
                     let reply = self.book.envelope(to, Body::Raft(Vec::new()));
@@ -57,11 +59,11 @@ impl<S: LogStore, R> Replica<S, R> {
             }
             Body::Members(_) | Body::Digest(_) | Body::Removed(_)
                 if self.book.member(from).is_none() => {}
-            Body::Moved => self.send_members(from),
+            Body::Moved => self.send_members(from.0),
             Body::Members(nodes) => nodes
                 .into_iter()
                 .for_each(|node| self.book.learn_indirectly(node)),
-            Body::Digest(report) => self.compare_digest(from, &report, now),
+            Body::Digest(report) => self.compare_digest(from.0, &report, now),
             Body::Removed(successor) => {
                 // The log will not report the removal; the node must not disturb elections.
                 self.mark_removed(successor);
@@ -161,7 +163,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     /// Compares the digest of another member, and stops this node if its state has diverged.
-    fn compare_digest(&mut self, from: NodeId, report: &DigestReport, now: Duration) {
+    fn compare_digest(&mut self, from: RaftId, report: &DigestReport, now: Duration) {
         let (compared, index) = (
             self.comparison.receive(from, report, now),
             report.digest.last,

@@ -21,7 +21,7 @@ use crate::apply::{AppliedEntry, Progress};
 use crate::consensus::peer::Consistency;
 use crate::model::{
     Applied, CommandContext, ENTRY_OVERHEAD_BYTES, LogStore, MemberChange, MembershipError, NodeId,
-    NodeInfo, Proposal, Request, RequestError, RequestResult, Response, node_number,
+    NodeInfo, Proposal, RaftId, Request, RequestError, RequestResult, Response,
 };
 use crate::protocol::{Body, encoded_len};
 
@@ -133,7 +133,7 @@ impl<S: LogStore, R> Replica<S, R> {
             Request::ChangeMembership(..) => return self.await_voters(request, waiting),
             Request::Join(node) => self.join(node, &mut waiting.joined),
             Request::Publish(node) => self.store_address(node),
-            Request::TransferLeader(to) => return self.transfer_leader(to, waiting),
+            Request::TransferLeader(to) => return self.transfer_leader(to.0, waiting),
         };
         self.await_entry(proposed, waiting);
     }
@@ -185,7 +185,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let membership = self.peer.membership();
         let is_same = |known: &&NodeInfo| {
             known.store_id == node.store_id
-                && [0, known.id, node_number(known.id)].contains(&node.id)
+                && [NodeId(0), known.id, known.id.number().first_id()].contains(&node.id)
         };
         if let Some(known) = membership.nodes.iter().find(is_same) {
             *joined = Some(known.id);
@@ -213,9 +213,12 @@ impl<S: LogStore, R> Replica<S, R> {
         self.peer.propose_change(change, None, None).map(Some)
     }
 
-    fn transfer_leader(&mut self, to: NodeId, mut waiting: Waiting<R>) {
+    fn transfer_leader(&mut self, to: RaftId, mut waiting: Waiting<R>) {
         if !self.peer.conf_state().get_voters().contains(&to) {
-            return self.finish(waiting, Err(MembershipError::UnknownNode(to).into()));
+            return self.finish(
+                waiting,
+                Err(MembershipError::UnknownNode(NodeId(to)).into()),
+            );
         }
         self.peer.transfer_leader(to);
         waiting.until = self.peer.ticks + 2 * self.election_ticks() + 1;

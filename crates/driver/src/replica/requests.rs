@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::model::{NodeId, NodeInfo, Request, RequestKey, SharedReservation};
+use crate::model::{NodeId, NodeInfo, RaftId, Request, RequestKey, SharedReservation};
 
 /// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +19,7 @@ pub(super) enum Wait {
     /// The leader's response to the forwarded request with this number.
     Response(u64),
     /// The election of this node.
-    Leader(NodeId),
+    Leader(RaftId),
     /// The answers of the future voters to the roll call with this number, until this tick.
     Voters(u64, u64),
 }
@@ -58,7 +58,7 @@ pub(super) struct Waiting<R> {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Forwarding {
     /// The node that must respond.
-    pub to: NodeId,
+    pub to: RaftId,
     /// The only term in which the command is accepted, if it is traced.
     pub term: Option<u64>,
     pub was_repeated: bool,

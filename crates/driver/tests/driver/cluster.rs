@@ -1,6 +1,7 @@
 //! A cluster of nodes with their own directories, on a network within the process.
 
 use std::cell::RefCell;
+use std::fmt::Display;
 use std::future::Future;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
@@ -9,8 +10,9 @@ use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Host, HostOptions, JoinOptions, LogStore, MembershipError, Node, NodeInfo,
-    NodeOptions, NodeStatus, RequestError, StartError, StateMachine, Transport, store_options,
+    Builder, Host, HostOptions, JoinOptions, LogStore, MembershipError, Node, NodeId, NodeInfo,
+    NodeOptions, NodeStatus, Origin, RequestError, StartError, StateMachine, Transport,
+    store_options,
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
@@ -24,8 +26,14 @@ pub const CLUSTER_ID: [u8; 16] = [7; 16];
 pub type TestNode = Node<Journal>;
 pub type TestBuilder = Builder<RaftMachineStorage, Journal>;
 
-pub fn address(id: u64) -> String {
+pub fn address(id: impl Display) -> String {
     format!("node-{id}")
+}
+
+/// Returns the origin that gives up the cluster of the founders.
+pub fn forced_origin() -> Origin {
+    let old_cluster_id = CLUSTER_ID.to_vec();
+    Origin::ForceNewCluster { old_cluster_id }
 }
 
 /// The options of a host and of its one node.
@@ -135,7 +143,13 @@ impl Cluster {
             .map(|(id, builder)| builder.node_info(*id).unwrap());
         let members: Vec<NodeInfo> = infos.collect();
         for (id, builder) in builders {
-            let node = builder.bootstrap_with(id, CLUSTER_ID, members.clone());
+            let node = builder
+                .start(Origin::BootstrapWith {
+                    id: NodeId(id),
+                    cluster_id: CLUSTER_ID,
+                    members: members.clone(),
+                })
+                .await;
             self.nodes.insert(id, node.unwrap());
         }
         self.leader().await;
@@ -170,11 +184,12 @@ impl Cluster {
     }
 
     pub async fn join(&mut self, id: u64, seed: u64) -> TestNode {
-        let join = JoinOptions {
-            id: Some(id),
-            ..JoinOptions::default()
-        };
-        let node = self.builder(id).join(vec![address(seed)], join).await;
+        let mut join = JoinOptions::default();
+        join.id = Some(NodeId(id));
+        let node = self
+            .builder(id)
+            .start(Origin::Join(vec![address(seed)], join))
+            .await;
         self.nodes.insert(id, node.unwrap());
         self.node(id)
     }
@@ -183,8 +198,13 @@ impl Cluster {
         self.nodes[&id].clone()
     }
 
-    pub fn reopen(&mut self, id: u64) -> TestNode {
-        let node = self.builder(id).open_as(id).unwrap();
+    pub async fn reopen(&mut self, id: u64) -> TestNode {
+        let node = self
+            .builder(id)
+            .expect_id(id)
+            .start(Origin::Existing)
+            .await
+            .unwrap();
         self.nodes.insert(id, node);
         self.node(id)
     }

@@ -5,7 +5,7 @@ use std::io;
 use raft::eraftpb::Entry;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{RaftMachineStorage, RaftStore, keys};
-use raft_rocks_driver::{Command, SnapshotSource, StateMachine, Writes};
+use raft_rocks_driver::{Command, NodeId, Origin, SnapshotSource, StateMachine, Writes};
 
 use crate::cluster::{Cluster, address, node_options, prepare, retried, status_when, until};
 use crate::machines::FAMILY;
@@ -36,7 +36,10 @@ async fn restart(
     let store = cluster.store(1);
     change(&store);
     let builder = cluster.builder_on(1, store.clone(), cluster.network.endpoint(address(1)));
-    cluster.nodes.insert(1, builder.open_as(1).unwrap());
+    cluster.nodes.insert(
+        1,
+        builder.expect_id(1).start(Origin::Existing).await.unwrap(),
+    );
     store
 }
 
@@ -74,7 +77,7 @@ async fn damaged_leader_hands_over() {
         cluster.leader().await.transfer_leader(1).await
     })
     .await;
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     cluster.agreed(COMMANDS).await;
     until("another leader", || async {
         (cluster.leader().await.id() != 1).then_some(())
@@ -87,7 +90,7 @@ async fn damaged_leader_without_successor_sends_a_snapshot() {
     let mut cluster = with_lagging_node(1000).await;
     restart_without_old_entry(&mut cluster).await;
     cluster.halt(2).await;
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     cluster.agreed(COMMANDS).await;
     cluster.propose("with nodes 1 and 3").await;
 }
@@ -108,7 +111,7 @@ async fn leader_without_successor_replaces_its_damaged_snapshot() {
     let commands = cluster.agreed(COMMANDS + 2).await.len();
     cluster.halt(2).await;
     damage_snapshots(&cluster, 1);
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     cluster.agreed(commands).await;
 }
 
@@ -116,7 +119,7 @@ async fn leader_without_successor_replaces_its_damaged_snapshot() {
 async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
     let mut cluster = with_lagging_node(1000).await;
     cluster.store_options.entry_cache_bytes = 0;
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     let commit = cluster.node(1).status().await.unwrap().raft.commit;
     status_when(&cluster.node(3), "its entries", |status| {
         status.raft.commit >= commit
@@ -131,7 +134,7 @@ async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
         lose_entry(store, entry.index);
     })
     .await;
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     let node = cluster.node(1);
     until("the stop", || async { node.stop_cause() }).await;
     assert!(node.stopped().await.is_damage());
@@ -191,7 +194,11 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
     let store = storage.store();
     let machine = StoredValue(store.clone(), read);
     let builder = prepare(storage.clone(), machine, transport, node_options(1));
-    let node = builder.unwrap().bootstrap(1).unwrap();
+    let node = builder
+        .unwrap()
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
     retried("a proposal", || node.propose("before the snapshot")).await;
     store_damaged_value(&storage);
     assert!(store.health().is_ok() && store.health().scrub_passes == 0);
@@ -242,6 +249,6 @@ async fn snapshot_that_is_damaged_after_the_open_is_reported_as_damage() {
     cluster.halt(1).await;
     let builder = cluster.builder(1);
     damage_snapshots(&cluster, 1);
-    let error = builder.open().err().unwrap();
+    let error = builder.start(Origin::Existing).await.err().unwrap();
     assert!(error.is_damage(), "{error}");
 }

@@ -1,6 +1,6 @@
 //! Nodes whose state has become wrong without an error.
 
-use raft_rocks_driver::{Consistency, JoinOptions};
+use raft_rocks_driver::{Consistency, JoinOptions, NodeId, Origin};
 
 use crate::cluster::{Cluster, address, status_when, until};
 
@@ -25,7 +25,7 @@ async fn assert_no_difference(mut cluster: Cluster) {
     cluster.agreed(30).await;
     for node in cluster.nodes.values() {
         let status = node.status().await.unwrap();
-        assert_eq!(status.differing_members, []);
+        assert_eq!(status.differing_members, Vec::<NodeId>::new());
     }
     cluster.shutdown().await;
 }
@@ -38,7 +38,7 @@ async fn replace_wrong_node(is_leader: bool) {
     } else {
         cluster.follower().await
     };
-    let id = wrong.id();
+    let id = wrong.id().0;
     spoil(&cluster, id).await;
     until("the end of the wrong node", || async {
         if wrong.stop_cause().is_none() {
@@ -52,7 +52,12 @@ async fn replace_wrong_node(is_leader: bool) {
     assert!(wrong.stopped().await.is_damage());
     cluster.halt(id).await;
     drop(wrong);
-    let refused = cluster.builder(id).open().map(drop).unwrap_err();
+    let refused = cluster
+        .builder(id)
+        .start(Origin::Existing)
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(refused.is_damage(), "{refused}");
     for node in cluster.nodes.values() {
         assert!(node.stop_cause().is_none());
@@ -61,12 +66,14 @@ async fn replace_wrong_node(is_leader: bool) {
     }
     std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     let seeds = cluster.nodes.keys().map(|other| address(*other)).collect();
-    let join = JoinOptions {
-        replaces: Some(id),
-        ..JoinOptions::default()
-    };
-    let replacement = cluster.builder(id).join(seeds, join).await.unwrap();
-    cluster.nodes.insert(replacement.id(), replacement);
+    let mut join = JoinOptions::default();
+    join.replaces = Some(NodeId(id));
+    let replacement = cluster
+        .builder(id)
+        .start(Origin::Join(seeds, join))
+        .await
+        .unwrap();
+    cluster.nodes.insert(replacement.id().0, replacement);
     for node in cluster.nodes.values() {
         status_when(node, "the replacement", |status| {
             status.raft.conf_state.get_voters().len() == 3

@@ -6,8 +6,8 @@ use std::io;
 
 use expect_test::expect_file;
 use raft_rocks_driver::{
-    Error, ErrorKind, MembershipError, NodeInfo, Packet, ReceiveError, RequestError, SendError,
-    StartError,
+    Error, ErrorKind, GroupId, MembershipError, NodeId, NodeInfo, Packet, ReceiveError,
+    RequestError, SendError, StartError,
 };
 
 fn kind(error: &dyn Any) -> Option<ErrorKind> {
@@ -40,18 +40,16 @@ fn error_texts_match_the_golden_file() {
             cause: "sync failed".into(),
         })
     };
-    let leader = NodeInfo {
-        id: 2,
-        address: "two:7000".to_owned(),
-        ..NodeInfo::default()
-    };
+    let leader = NodeInfo::new(2, "two:7000");
     let found = [
         texts([
             Error::ShutDown,
             Error::Removed,
             Error::RuntimeEnded,
             Error::Panicked("the transport"),
-            Error::StoreReplaced { by: 1_000_000_003 },
+            Error::StoreReplaced {
+                by: NodeId(1_000_000_003),
+            },
             Error::Store(poisoned()),
             Error::Raft(raft::Error::ProposalDropped),
             Error::StateMachine {
@@ -88,21 +86,21 @@ fn error_texts_match_the_golden_file() {
                 name: "tick",
                 rule: "must be longer than 0",
             },
-            StartError::GroupInUse(7),
-            StartError::HasIdentity(1),
+            StartError::GroupInUse(GroupId(7)),
+            StartError::HasIdentity(NodeId(1)),
             StartError::NoIdentity,
             StartError::WrongId {
-                stored: 1,
-                requested: 2,
+                stored: NodeId(1),
+                requested: NodeId(2),
             },
-            StartError::RestoredCopy(1),
+            StartError::RestoredCopy(NodeId(1)),
             StartError::NotEmpty,
             StartError::LeftoverData,
             StartError::ForceInterrupted,
             StartError::NoState,
             StartError::Join(RequestError::OutcomeUnknown),
             StartError::Join(RequestError::Rejected("not placed here".to_owned())),
-            StartError::Join(MembershipError::RetiredId(3).into()),
+            StartError::Join(MembershipError::RetiredId(NodeId(3)).into()),
         ]),
         texts([
             RequestError::NotLeader {
@@ -113,7 +111,7 @@ fn error_texts_match_the_golden_file() {
             RequestError::OutcomeUnknown,
             RequestError::Busy,
             RequestError::ChangeInProgress,
-            RequestError::InvalidChange(MembershipError::RetiredId(3)),
+            RequestError::InvalidChange(MembershipError::RetiredId(NodeId(3))),
             RequestError::Rejected("no such key".to_owned()),
             RequestError::StaleSequence,
             RequestError::SessionExpired,
@@ -124,17 +122,19 @@ fn error_texts_match_the_golden_file() {
             },
         ]),
         texts([
-            MembershipError::RetiredId(3),
-            MembershipError::StoreMismatch(3),
-            MembershipError::UnknownNode(3),
-            MembershipError::InvalidId(0),
-            MembershipError::UnexpectedNode(3),
+            MembershipError::RetiredId(NodeId(3)),
+            MembershipError::StoreMismatch(NodeId(3)),
+            MembershipError::UnknownNode(NodeId(3)),
+            MembershipError::InvalidId(NodeId(0)),
+            MembershipError::UnexpectedNode(NodeId(3)),
             MembershipError::TooLarge,
             MembershipError::EarlierVersion,
             MembershipError::ConfigurationChanged,
-            MembershipError::AddressInUse(3),
+            MembershipError::AddressInUse(NodeId(3)),
             MembershipError::Raft("removed all voters".to_owned()),
-            MembershipError::NoLiveMajority { silent: vec![3] },
+            MembershipError::NoLiveMajority {
+                silent: vec![NodeId(3)],
+            },
         ]),
         texts([SendError::Full, SendError::Unreachable]),
         texts([ReceiveError::UnknownGroup, ReceiveError::Stopped]),

@@ -2,10 +2,12 @@
 
 use raft::Storage;
 use raft_rocks::internal::Reason;
-use raft_rocks_driver::{Consistency, Error, JoinOptions, LogStore, StartError, Writes};
+use raft_rocks_driver::{
+    Consistency, Error, JoinOptions, LogStore, NodeId, Origin, StartError, Writes,
+};
 use raft_rocks_testkit::{MemoryLog, fail_wal_writes};
 
-use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, commands, retried};
+use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, commands, forced_origin, retried};
 
 fn is_poisoned(started: &Result<TestNode, StartError>) -> bool {
     matches!(
@@ -23,14 +25,14 @@ async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| options.peer.election_ticks = 100);
     let mut cluster = cluster.start(&[1, 2, 3]).await;
-    let (leader, id) = (cluster.leader().await, cluster.follower().await.id());
-    let other = 6 - leader.id() - id;
+    let (leader, id) = (cluster.leader().await, cluster.follower().await.id().0);
+    let other = 6 - leader.id().0 - id;
     cluster.halt(id).await;
     let store = cluster.store(id);
     let builder = |cluster: &Cluster| {
         cluster.builder_on(id, store.clone(), cluster.network.endpoint(address(id)))
     };
-    let follower = builder(&cluster).open().unwrap();
+    let follower = builder(&cluster).start(Origin::Existing).await.unwrap();
     cluster.nodes.insert(id, follower.clone());
     cluster.propose("first").await;
     cluster.agreed(1).await;
@@ -44,23 +46,41 @@ async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     cluster.halt(id).await;
 
     let founders = leader.membership().nodes;
-    let joining = builder(&cluster).join(vec![address(leader.id())], JoinOptions::default());
+    let joining = builder(&cluster).start(Origin::Join(
+        vec![address(leader.id())],
+        JoinOptions::default(),
+    ));
     assert!(is_poisoned(&joining.await));
-    assert!(is_poisoned(&builder(&cluster).open()));
-    assert!(is_poisoned(&builder(&cluster).open_as(id)));
-    assert!(is_poisoned(&builder(&cluster).force_new_cluster()));
-    assert!(is_poisoned(&builder(&cluster).bootstrap(id)));
-    let founded = builder(&cluster).bootstrap_with(id, CLUSTER_ID, founders);
+    assert!(is_poisoned(
+        &builder(&cluster).start(Origin::Existing).await
+    ));
+    assert!(is_poisoned(
+        &builder(&cluster)
+            .expect_id(id)
+            .start(Origin::Existing)
+            .await
+    ));
+    assert!(is_poisoned(&builder(&cluster).start(forced_origin()).await));
+    assert!(is_poisoned(
+        &builder(&cluster).start(Origin::Bootstrap(NodeId(id))).await
+    ));
+    let founded = builder(&cluster)
+        .start(Origin::BootstrapWith {
+            id: NodeId(id),
+            cluster_id: CLUSTER_ID,
+            members: founders,
+        })
+        .await;
     assert!(is_poisoned(&founded));
 
     drop(store);
-    let follower = cluster.reopen(id);
+    let follower = cluster.reopen(id).await;
     // A busy machine may have let the leader step down meanwhile.
     if second.await.unwrap().is_err() {
         cluster.propose("second").await;
     }
-    cluster.halt(leader.id()).await;
-    cluster.reopen(other);
+    cluster.halt(leader.id().0).await;
+    cluster.reopen(other).await;
     retried("a read", || follower.read(Consistency::Linearizable)).await;
     let mut applied = commands(&follower).await;
     applied.dedup();

@@ -38,7 +38,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         if rng.u8(..) < 8 {
             let id = rng.u64(1..=3);
             cluster.halt(id).await;
-            cluster.reopen(id);
+            cluster.reopen(id).await;
         }
         if rng.u8(..) < 8 && cut.is_none() {
             cut = Some(round + 20);

@@ -14,9 +14,9 @@ use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Error, Host, HostOptions, JoinOptions, Lane, Node, NodeOptions,
-    Packet, RequestError, SendError, SnapshotSource, StartError, StateMachine, Transport, Writes,
-    destroy_replica,
+    Builder, Command, Consistency, Error, GroupId, Host, HostOptions, JoinOptions, Lane, Node,
+    NodeId, NodeOptions, Origin, Packet, RequestError, SendError, SnapshotSource, StartError,
+    StateMachine, Transport, Writes, destroy_replica,
 };
 use raft_rocks_testkit::{LocalNetwork, scratch, until_blocking};
 use tempfile::TempDir;
@@ -140,14 +140,14 @@ impl Transport for Counting {
             .iter()
             .map(|message| message.get_msg_type());
         if types.any(|kind| kind == MessageType::MsgHeartbeat) {
-            *self.1.lock().entry(packet.group).or_default() += 1;
+            *self.1.lock().entry(packet.group.0).or_default() += 1;
         }
         if packet.lane() == Lane::Snapshots {
             let mut streams = self.2.lock();
             streams
                 .entry(address.to_owned())
                 .or_default()
-                .insert(packet.group);
+                .insert(packet.group.0);
         }
         self.0.send(address, packet)
     }
@@ -239,7 +239,7 @@ impl Hosts {
 
     /// Founds a group on these hosts. All groups have the same cluster id and node ids, so that only the group
     /// tells their packets apart.
-    fn found(&mut self, group: u64, hosts: &[u64]) {
+    async fn found(&mut self, group: u64, hosts: &[u64]) {
         let builders = Vec::from_iter(
             hosts
                 .iter()
@@ -255,7 +255,12 @@ impl Hosts {
             .for_each(|member| member.store_id.clear());
         for (id, builder) in builders {
             let node = builder
-                .bootstrap_with(id, CLUSTER_ID, members.clone())
+                .start(Origin::BootstrapWith {
+                    id: NodeId(id),
+                    cluster_id: CLUSTER_ID,
+                    members: members.clone(),
+                })
+                .await
                 .unwrap();
             self.nodes.insert((id, group), node);
         }
@@ -329,7 +334,7 @@ impl Hosts {
         let joining = self
             .builder(host, group)
             .unwrap()
-            .join(vec![address(1)], learner);
+            .start(Origin::Join(vec![address(1)], learner));
         self.nodes.insert((host, group), joining.await.unwrap());
     }
 
@@ -338,10 +343,10 @@ impl Hosts {
         let joining = self
             .builder(to, group)
             .unwrap()
-            .join(vec![address(from)], JoinOptions::default());
+            .start(Origin::Join(vec![address(from)], JoinOptions::default()));
         let new = joining.await.unwrap();
         status_when(&new, "a voter", |status| {
-            status.raft.conf_state.get_voters().contains(&new.id())
+            status.raft.conf_state.get_voters().contains(&new.id().0)
         })
         .await;
         self.nodes.insert((to, group), new);
@@ -358,7 +363,9 @@ async fn groups_share_the_threads_but_not_their_commands() {
     let mut hosts = Hosts::new(3, |options, _| {
         (options.apply_threads, options.tick) = (2, 5 * TICK)
     });
-    (0..GROUPS).for_each(|group| hosts.found(group, &[1, 2, 3]));
+    for group in 0..GROUPS {
+        hosts.found(group, &[1, 2, 3]).await;
+    }
     for group in 0..GROUPS {
         hosts
             .propose(group % 3 + 1, group, &group.to_string())
@@ -371,7 +378,7 @@ async fn groups_share_the_threads_but_not_their_commands() {
     assert_eq!(hosts.hosts[&1].0.status().groups, Vec::from_iter(0..GROUPS));
     assert!(matches!(
         hosts.builder(1, 7),
-        Err(StartError::GroupInUse(7))
+        Err(StartError::GroupInUse(GroupId(7)))
     ));
 }
 
@@ -381,7 +388,9 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
         options.request_bytes_max = 400_000;
     });
     hosts.options.peer.request_ticks = 100_000;
-    (0..5).for_each(|group| hosts.found(group, &[1]));
+    for group in 0..5 {
+        hosts.found(group, &[1]).await;
+    }
     hosts.machine.gate.close();
     let mut waiting = JoinSet::new();
     for group in 0..3 {
@@ -423,8 +432,10 @@ async fn groups_without_a_quorum_leave_memory_for_others() {
         hosts.options.peer.election_ticks,
         hosts.options.peer.request_ticks,
     ) = (100, 100_000);
-    (0..STUCK).for_each(|group| hosts.found(group, &[1, 2]));
-    hosts.found(STUCK, &[1]);
+    for group in 0..STUCK {
+        hosts.found(group, &[1, 2]).await;
+    }
+    hosts.found(STUCK, &[1]).await;
     hosts.propose(1, STUCK, "first").await;
     for group in 0..STUCK {
         let node = hosts.node(1, group);
@@ -448,7 +459,9 @@ async fn groups_without_a_quorum_leave_memory_for_others() {
 #[tokio::test]
 async fn large_snapshots_do_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, _| {});
-    (0..4).for_each(|group| hosts.found(group, &[1]));
+    for group in 0..4 {
+        hosts.found(group, &[1]).await;
+    }
     hosts.machine.gate.close();
     for group in 0..3 {
         hosts.propose(1, group, "large").await;
@@ -474,7 +487,7 @@ async fn snapshot_streams_are_limited_per_receiving_host() {
         .network
         .cut_lane(&address(2), &address(1), Lane::Snapshots);
     for group in 0..=GROUPS {
-        hosts.found(group, &[1]);
+        hosts.found(group, &[1]).await;
     }
     for group in 0..GROUPS {
         hosts.propose(1, group, "first").await;
@@ -516,7 +529,7 @@ async fn snapshot_streams_to_removed_members_end() {
         .network
         .cut_lane(&address(1), &address(2), Lane::Snapshots);
     for group in 0..=STREAMS_MAX {
-        hosts.found(group, &[1]);
+        hosts.found(group, &[1]).await;
         hosts.propose(1, group, "first").await;
     }
     for group in 0..STREAMS_MAX {
@@ -545,7 +558,9 @@ async fn snapshot_streams_to_removed_members_end() {
 #[tokio::test]
 async fn replica_moves_to_another_host_and_back_as_a_new_member() {
     let mut hosts = Hosts::new(4, |_, _| {});
-    (0..2).for_each(|group| hosts.found(group, &[1, 2, 3]));
+    for group in 0..2 {
+        hosts.found(group, &[1, 2, 3]).await;
+    }
     hosts.propose(1, 1, "before").await;
     hosts.move_replica(1, 1, 4).await;
     assert_eq!(hosts.hosts[&1].1.groups().unwrap(), [0]);
@@ -560,7 +575,9 @@ async fn replica_moves_to_another_host_and_back_as_a_new_member() {
 #[tokio::test]
 async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
     let mut hosts = Hosts::new(3, |_, _| {});
-    (0..2).for_each(|group| hosts.found(group, &[1, 2, 3]));
+    for group in 0..2 {
+        hosts.found(group, &[1, 2, 3]).await;
+    }
     hosts.propose(3, 1, "before").await;
     hosts.nodes.remove(&(3, 1)).unwrap().halt().await;
     let (host, store) = &hosts.hosts[&3];
@@ -573,7 +590,7 @@ async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
     .await;
     assert_eq!(
         (host.status().groups, store.groups().unwrap()),
-        (vec![0], vec![0])
+        (vec![GroupId(0)], vec![0])
     );
     hosts.propose(3, 0, "other").await;
 }
@@ -584,7 +601,7 @@ async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
 async fn waiting_entries_are_applied_together() {
     let mut hosts = Hosts::new(1, |_, _| {});
     hosts.options.peer.request_ticks = 100_000;
-    hosts.found(0, &[1]);
+    hosts.found(0, &[1]).await;
     hosts.propose(1, 0, "first").await;
     hosts.machine.gate.close();
     let (node, mut committed) = (hosts.node(1, 0), JoinSet::new());
@@ -608,7 +625,7 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
         options.runtime = (options.address == address(1)).then(tokio::runtime::Handle::current);
     });
     hosts.options.peer.election_ticks = 1000;
-    hosts.found(0, &[1]);
+    hosts.found(0, &[1]).await;
     hosts.node(1, 0).campaign();
     hosts.add_learner(2, 0).await;
     hosts.commands(2, 0).await;
@@ -658,11 +675,9 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
     options.runtime = Some(runtime.handle().clone());
     let host = LocalNetwork::new(0).host(options).unwrap();
     let store = RaftMachineStorage::open(&dir, unsynced()).unwrap();
-    let node = host
-        .builder(store, Journal::default(), NodeOptions::default())
-        .unwrap()
-        .bootstrap(1)
-        .unwrap();
+    let builder = host.builder(store, Journal::default(), NodeOptions::default());
+    let start = builder.unwrap().start(Origin::Bootstrap(NodeId(1)));
+    let node = new().block_on(start).unwrap();
     drop(runtime);
     assert!(matches!(
         *new().block_on(node.stopped()),
@@ -671,6 +686,8 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
     let host = LocalNetwork::new(0).host(HostOptions::new("a")).unwrap();
     let store = RaftMachineStorage::open(&dir, unsynced()).unwrap();
     let builder = host.builder(store, Journal::default(), NodeOptions::default());
-    let node = builder.unwrap().open().unwrap();
+    let node = new()
+        .block_on(builder.unwrap().start(Origin::Existing))
+        .unwrap();
     new().block_on(node.status()).unwrap();
 }

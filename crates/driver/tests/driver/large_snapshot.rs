@@ -4,8 +4,8 @@ use std::io::{self, Read, Write};
 
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{
-    Command, Consistency, JoinOptions, MemoryMachine, SnapshotSource, StateMachine, Writes,
-    store_options,
+    Command, Consistency, JoinOptions, MemoryMachine, NodeId, Origin, SnapshotSource, StateMachine,
+    Writes, store_options,
 };
 use raft_rocks_testkit::LocalNetwork;
 
@@ -104,14 +104,20 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
         network.listen(name, builder.host().transport_handle());
         builder
     };
-    let leader = builder("a").bootstrap(1).unwrap();
-    status_when(&leader, "it leads", |status| status.raft.leader == Some(1)).await;
+    let leader = builder("a")
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
+    status_when(&leader, "it leads", |status| {
+        status.raft.leader == Some(NodeId(1))
+    })
+    .await;
     leader.propose(77_u64.to_be_bytes()).await.unwrap();
     let newcomer = builder("b");
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
     let before = memory("VmRSS:");
     let newcomer = newcomer
-        .join(vec!["a".to_owned()], JoinOptions::default())
+        .start(Origin::Join(vec!["a".to_owned()], JoinOptions::default()))
         .await
         .unwrap();
     loop {
@@ -167,7 +173,7 @@ async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
         let transport = LocalNetwork::new(0).endpoint("a");
         prepare(store, Count::default(), transport, options.clone()).unwrap()
     };
-    let node = builder().bootstrap(1).unwrap();
+    let node = builder().start(Origin::Bootstrap(NodeId(1))).await.unwrap();
     for _ in 0..COMMANDS {
         retried("a proposal", || node.propose(vec![7; 256 << 10])).await;
     }
@@ -176,7 +182,7 @@ async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
     let builder = builder();
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
     let before = memory("VmRSS:");
-    let node = builder.open().unwrap();
+    let node = builder.start(Origin::Existing).await.unwrap();
     until("all commands are applied", || async {
         let count = node.query(Consistency::Stale, |count| count.0).await;
         (count == Ok(COMMANDS)).then_some(())

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{
-    Consistency, Error, JoinOptions, MemoryMachine, NodeInfo, NodeStatus, StartError,
+    Consistency, Error, JoinOptions, MemoryMachine, NodeId, NodeInfo, NodeStatus, Origin,
+    StartError,
 };
 use raft_rocks_testkit::{Faults, until};
 
 use crate::cluster::{
-    CLUSTER_ID, Cluster, TICK, address, commands, node_options, prepare, retried, status_when,
+    CLUSTER_ID, Cluster, TICK, address, commands, forced_origin, node_options, prepare, retried,
+    status_when,
 };
 use crate::machines::{Durable, Journal};
 
@@ -30,7 +32,7 @@ async fn stopped_cluster_restarts_with_all_commands() {
             }
         }
         for id in 1..=3 {
-            cluster.reopen(id);
+            cluster.reopen(id).await;
         }
         assert_eq!(cluster.agreed(10 * round).await.len(), 10 * round);
     }
@@ -40,20 +42,36 @@ async fn stopped_cluster_restarts_with_all_commands() {
 async fn store_belongs_to_one_node() {
     let mut cluster = Cluster::of(&[1]).await;
     cluster.shutdown().await;
-    let refused = cluster.builder(1).open_as(2).map(drop).unwrap_err();
-    let expected = (1, 2);
+    let refused = cluster
+        .builder(1)
+        .expect_id(2)
+        .start(Origin::Existing)
+        .await
+        .map(drop)
+        .unwrap_err();
+    let expected = (NodeId(1), NodeId(2));
     let StartError::WrongId { stored, requested } = refused else {
         panic!("{refused}");
     };
     assert_eq!((stored, requested), expected);
-    let refused = cluster.builder(1).bootstrap(1).map(drop).unwrap_err();
+    let refused = cluster
+        .builder(1)
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(matches!(refused, StartError::HasIdentity(_)), "{refused}");
-    let refused = cluster.builder(2).open().map(drop).unwrap_err();
+    let refused = cluster
+        .builder(2)
+        .start(Origin::Existing)
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(matches!(refused, StartError::NoIdentity), "{refused}");
     // A join opens the existing node.
     let node = cluster
         .builder(1)
-        .join(vec![], JoinOptions::default())
+        .start(Origin::Join(vec![], JoinOptions::default()))
         .await
         .unwrap();
     assert_eq!(node.id(), 1);
@@ -68,7 +86,7 @@ async fn store_is_free_after_drop_of_last_handle() {
         let node = cluster.nodes.remove(&1).unwrap();
         node.propose(format!("{round}")).await.unwrap();
         drop(node);
-        cluster.reopen(1);
+        cluster.reopen(1).await;
         cluster.leader().await;
     }
 }
@@ -131,7 +149,7 @@ async fn join_without_a_member_times_out() {
     cluster.adapt = Box::new(|options| options.join_timeout = options.host.tick * 10);
     let joined = cluster
         .builder(1)
-        .join(vec![address(9)], JoinOptions::default())
+        .start(Origin::Join(vec![address(9)], JoinOptions::default()))
         .await;
     assert!(matches!(joined, Err(StartError::Join(_))));
 }
@@ -151,11 +169,7 @@ async fn node_joins_although_responses_take_longer_than_its_retries() {
 async fn bootstrap_and_join_refuse_invalid_arguments() {
     let cluster = Cluster::empty();
     let own = cluster.builder(1).node_info(1).unwrap();
-    let other = |id: u64, address: String| NodeInfo {
-        id,
-        address,
-        ..NodeInfo::default()
-    };
+    let other = |id: u64, address: String| NodeInfo::new(id, address);
     for others in [
         vec![other(2, own.address.clone())],
         vec![other(1, "two".to_owned())],
@@ -169,14 +183,21 @@ async fn bootstrap_and_join_refuse_invalid_arguments() {
         let members = [vec![own.clone()], others].concat();
         let refused = cluster
             .builder(1)
-            .bootstrap_with(1, CLUSTER_ID, members)
+            .start(Origin::BootstrapWith {
+                id: NodeId(1),
+                cluster_id: CLUSTER_ID,
+                members,
+            })
+            .await
             .map(drop);
         assert!(
             matches!(refused, Err(StartError::InvalidOption { .. })),
             "{refused:?}"
         );
     }
-    let nobody = cluster.builder(1).join(vec![], JoinOptions::default());
+    let nobody = cluster
+        .builder(1)
+        .start(Origin::Join(vec![], JoinOptions::default()));
     let refused = nobody.await.map(drop);
     assert!(
         matches!(refused, Err(StartError::InvalidOption { .. })),
@@ -194,19 +215,19 @@ async fn open_refuses_partially_forced_cluster() {
     cluster.halt(1).await;
     drop(first);
     cluster.machine.jammed.store(true, Ordering::SeqCst);
-    let forced = cluster.builder(1).force_new_cluster().map(drop);
+    let forced = cluster.builder(1).start(forced_origin()).await.map(drop);
     assert!(matches!(forced, Err(StartError::Node(_))), "{forced:?}");
-    let opened = cluster.builder(1).open().map(drop);
+    let opened = cluster.builder(1).start(Origin::Existing).await.map(drop);
     assert!(
         matches!(opened, Err(StartError::ForceInterrupted)),
         "{opened:?}"
     );
     cluster.machine.jammed.store(false, Ordering::SeqCst);
-    let node = cluster.builder(1).force_new_cluster().unwrap();
+    let node = cluster.builder(1).start(forced_origin()).await.unwrap();
     assert_eq!(commands(&node).await, [b"kept"]);
     node.halt().await;
     drop(node);
-    cluster.reopen(1);
+    cluster.reopen(1).await;
     cluster.propose("more").await;
 }
 
@@ -218,15 +239,11 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     }
     cluster.agreed(10).await;
     let leader = cluster.leader().await;
-    let id = leader.id();
+    let id = leader.id().0;
     // It is never committed, because the others do not receive it.
     cluster.network.isolate(&address(id));
     let last = leader.status().await.unwrap().raft.last_index;
-    let learner = NodeInfo {
-        id: 4,
-        address: address(4),
-        ..NodeInfo::default()
-    };
+    let learner = NodeInfo::new(4, address(4));
     let uncommitted = leader.propose("uncommitted");
     let learner = leader.add_learner(learner);
     tokio::select! {
@@ -241,10 +258,13 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     }
     cluster.heal();
     let old = cluster.builder(id).identity().unwrap().unwrap();
-    let node = cluster.builder(id).force_new_cluster().unwrap();
+    let node = cluster.builder(id).start(forced_origin()).await.unwrap();
     cluster.nodes.insert(id, node.clone());
     assert_ne!(node.cluster_id(), old.cluster_id);
-    let status = status_when(&node, "it leads", |status| status.raft.leader == Some(id)).await;
+    let status = status_when(&node, "it leads", |status| {
+        status.raft.leader == Some(NodeId(id))
+    })
+    .await;
     assert_eq!(status.raft.conf_state.get_voters(), [id]);
     assert_eq!(commands(&node).await.len(), 11);
     // The old members are refused, and their ids are retired.
@@ -252,11 +272,11 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     assert!(status.raft.membership.is_retired(4));
     for other in [1, 2, 3].into_iter().filter(|other| *other != id) {
         assert!(status.raft.membership.is_retired(other));
-        cluster.reopen(other);
+        cluster.reopen(other).await;
     }
     let newcomer = cluster.builder(9);
     let newcomer = newcomer
-        .join(vec![address(id)], JoinOptions::default())
+        .start(Origin::Join(vec![address(id)], JoinOptions::default()))
         .await
         .unwrap();
     assert_eq!(newcomer.id(), 5);
@@ -273,7 +293,7 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     // The state survives a restart.
     cluster.halt(id).await;
     drop(node);
-    let node = cluster.reopen(id);
+    let node = cluster.reopen(id).await;
     status_when(&node, "all is applied", |status| status.raft.applied > 12).await;
 }
 
@@ -298,8 +318,11 @@ async fn removed_node_restarts_alone_if_allowed() {
     cluster.nodes.remove(&2);
     removed.shutdown().await;
     drop(removed);
-    let alone = cluster.builder(2).open().unwrap();
-    status_when(&alone, "it leads", |status| status.raft.leader == Some(2)).await;
+    let alone = cluster.builder(2).start(Origin::Existing).await.unwrap();
+    status_when(&alone, "it leads", |status| {
+        status.raft.leader == Some(NodeId(2))
+    })
+    .await;
     alone.propose("alone again").await.unwrap();
     assert_eq!(
         commands(&alone).await,
@@ -343,8 +366,14 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
         cluster.network.listen(address(id), handle);
         builder
     };
-    let first = builder(1).bootstrap(1).unwrap();
-    status_when(&first, "it leads", |status| status.raft.leader == Some(1)).await;
+    let first = builder(1)
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
+    status_when(&first, "it leads", |status| {
+        status.raft.leader == Some(NodeId(1))
+    })
+    .await;
     for _ in 0..60 {
         first.propose("one more").await.unwrap();
     }
@@ -354,12 +383,17 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     first.halt().await;
     let transport = cluster.network.endpoint(address(1));
     let other = prepare(cluster.store(1), InMemory(0), transport, node_options(1));
-    let refused = other.unwrap().open().map(drop).unwrap_err();
+    let refused = other
+        .unwrap()
+        .start(Origin::Existing)
+        .await
+        .map(drop)
+        .unwrap_err();
     let StartError::Node(Error::MissingState { applied: 1, .. }) = refused else {
         panic!("{refused:?}");
     };
-    let first = builder(1).open().unwrap();
-    let joining = builder(2).join(vec![address(1)], JoinOptions::default());
+    let first = builder(1).start(Origin::Existing).await.unwrap();
+    let joining = builder(2).start(Origin::Join(vec![address(1)], JoinOptions::default()));
     let second = joining.await.unwrap();
     let count = second.query(Consistency::Linearizable, |machine| machine.count);
     assert_eq!(count.await.unwrap(), 60);
@@ -396,7 +430,7 @@ async fn dropped_join_frees_its_group_and_can_be_repeated() {
     let join = || {
         builder()
             .unwrap()
-            .join(vec![address(1)], JoinOptions::default())
+            .start(Origin::Join(vec![address(1)], JoinOptions::default()))
     };
     cluster.network.cut(&address(1), &address(2));
     tokio::select! {
@@ -405,7 +439,7 @@ async fn dropped_join_frees_its_group_and_can_be_repeated() {
     }
     cluster.network.heal();
     let node = join().await.unwrap();
-    assert_eq!((node.id(), leader.membership().nodes.len()), (2, 2));
+    assert_eq!((node.id(), leader.membership().nodes.len()), (NodeId(2), 2));
     node.halt().await;
 }
 
@@ -420,7 +454,9 @@ async fn learner_that_was_removed_while_down_learns_of_it() {
         }
         let mut options = JoinOptions::default();
         options.promote = false;
-        let learner = cluster.builder(2).join(vec![address(1)], options);
+        let learner = cluster
+            .builder(2)
+            .start(Origin::Join(vec![address(1)], options));
         let (learner, leader) = (learner.await.unwrap(), cluster.node(1));
         if has_snapshot {
             retried("a read", || learner.read(Consistency::Linearizable)).await;
@@ -429,7 +465,7 @@ async fn learner_that_was_removed_while_down_learns_of_it() {
         retried("the removal", || leader.remove(2)).await;
         // The second start needs no notice.
         for _ in 0..2 {
-            let learner = cluster.reopen(2);
+            let learner = cluster.reopen(2).await;
             retried("its leave", || learner.leave()).await;
             let cause = crate::cluster::until("its stop", async || learner.stop_cause()).await;
             assert!(
@@ -446,7 +482,20 @@ async fn learner_that_was_removed_while_down_learns_of_it() {
         raft_rocks_driver::destroy_replica(cluster.store(2), |_| Ok(())).unwrap();
         let joined = cluster
             .builder(2)
-            .join(vec![address(1)], JoinOptions::default());
+            .start(Origin::Join(vec![address(1)], JoinOptions::default()));
         assert_eq!(joined.await.unwrap().id(), 3);
     }
+}
+
+/// An application may pass the same origin at its next start, when the new cluster has grown.
+#[tokio::test]
+async fn repeated_force_only_restarts_the_node() {
+    let mut cluster = Cluster::of(&[1]).await;
+    cluster.shutdown().await;
+    let forced = cluster.builder(1).start(forced_origin()).await.unwrap();
+    let cluster_id = forced.cluster_id();
+    assert_ne!(cluster_id, CLUSTER_ID);
+    forced.halt().await;
+    let again = cluster.builder(1).start(forced_origin()).await.unwrap();
+    assert_eq!(again.cluster_id(), cluster_id);
 }

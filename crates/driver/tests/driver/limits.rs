@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rocks_driver::{
-    Builder, Command, Durability, Node, RequestError, Session, SnapshotSource, StartError,
-    StateMachine, Writes,
+    Builder, Command, Durability, Node, NodeId, Origin, RequestError, Session, SnapshotSource,
+    StartError, StateMachine, Writes,
 };
 use tokio::task::JoinSet;
 
@@ -35,9 +35,14 @@ async fn restart_often<M: StateMachine>(
     builder: impl Fn() -> Builder<raft_rocks::RaftMachineStorage, M>,
     entries_max: u64,
 ) {
-    builder().bootstrap(1).unwrap().halt().await;
+    builder()
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap()
+        .halt()
+        .await;
     for _ in 0..8 {
-        let node = builder().open().unwrap();
+        let node = builder().start(Origin::Existing).await.unwrap();
         write(&node, 90, 1000).await;
         log_shrinks_to(&node, entries_max).await;
         node.halt().await;
@@ -83,7 +88,7 @@ async fn retry_in_a_forgotten_session_is_refused() {
         others.join_all().await;
     }
     cluster.halt(1).await;
-    let node = cluster.reopen(1);
+    let node = cluster.reopen(1).await;
     cluster.propose("after a restart").await;
     let retry = node.propose_in(first, "once").await;
     assert_eq!(retry, Err(RequestError::SessionExpired));
@@ -164,7 +169,7 @@ async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
     let builder = prepare(cluster.store(1), machine, transport, options).unwrap();
     let handle = builder.host().transport_handle();
     cluster.network.listen(address(1), handle);
-    let leader = builder.bootstrap(1).unwrap();
+    let leader = builder.start(Origin::Bootstrap(NodeId(1))).await.unwrap();
     write(&leader, 50, 1).await;
 
     free.store(0, Ordering::SeqCst);

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use raft_rocks_driver::{
-    Error, JoinOptions, MemberChange, MembershipError, RequestError, StartError,
+    Error, JoinOptions, MemberChange, MembershipError, NodeId, Origin, RequestError, StartError,
 };
 
 use crate::cluster::{Cluster, DEADLINE, address, commands, retried, status_when, until};
@@ -16,7 +16,7 @@ async fn new_member_gets_id_and_becomes_voter() {
     }
     let builder = cluster.builder(9);
     let node = builder
-        .join(vec![address(1)], JoinOptions::default())
+        .start(Origin::Join(vec![address(1)], JoinOptions::default()))
         .await
         .unwrap();
     assert_eq!(node.id(), 2);
@@ -35,7 +35,7 @@ async fn new_member_gets_id_and_becomes_voter() {
 #[tokio::test]
 async fn join_by_follower_finds_leader() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let follower = cluster.follower().await.id();
+    let follower = cluster.follower().await.id().0;
     cluster.propose("before").await;
     let node = cluster.join(4, follower).await;
     status_when(&node, "it is a voter", |status| {
@@ -51,7 +51,7 @@ async fn concurrent_joins_get_different_ids() {
     let join = |id| {
         cluster
             .builder(id)
-            .join(vec![address(1)], JoinOptions::default())
+            .start(Origin::Join(vec![address(1)], JoinOptions::default()))
     };
     let (a, b) = tokio::join!(join(8), join(9));
     let mut ids = [a.unwrap().id(), b.unwrap().id()];
@@ -76,19 +76,22 @@ async fn leadership_is_transferred_on_request() {
     retried("a transfer back", || leader.transfer_leader(leader.id())).await;
     assert_eq!(leader.leader().leader, Some(leader.id()));
     let refused = leader.transfer_leader(99).await;
-    assert_eq!(refused, Err(MembershipError::UnknownNode(99).into()));
+    assert_eq!(
+        refused,
+        Err(MembershipError::UnknownNode(NodeId(99)).into())
+    );
 }
 
 /// A node repeated its role with its new address, and a demotion repeated the old address.
 #[tokio::test]
 async fn concurrent_changes_of_role_and_address_both_take_effect() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let id = cluster.follower().await.id();
+    let id = cluster.follower().await.id().0;
     let stored = cluster.node(id).membership().node(id).unwrap().clone();
     for round in 0..6 {
         cluster.halt(id).await;
         cluster.adapt = Box::new(move |options| options.context = vec![round]);
-        let (node, leader) = (cluster.reopen(id), cluster.leader().await);
+        let (node, leader) = (cluster.reopen(id).await, cluster.leader().await);
         retried("a read", || {
             node.read(raft_rocks_driver::Consistency::Linearizable)
         })
@@ -128,7 +131,7 @@ async fn leader_transfers_leadership_at_shutdown() {
     cluster.agreed(1).await;
     let leader = cluster.leader().await;
     let term = leader.leader().term;
-    cluster.nodes.remove(&leader.id());
+    cluster.nodes.remove(&leader.id().0);
     leader.shutdown().await;
     let next = cluster.leader().await;
     // The election has begun while the old leader ran, and not after a timeout without it.
@@ -159,7 +162,12 @@ async fn node_leaves_even_as_leader() {
         let leader = cluster.leader().await;
         cluster.propose("before").await;
         retried("leaving", || leader.leave()).await;
-        cluster.nodes.remove(&leader.id()).unwrap().shutdown().await;
+        cluster
+            .nodes
+            .remove(&leader.id().0)
+            .unwrap()
+            .shutdown()
+            .await;
         let next = cluster.leader().await;
         let status = status_when(&next, "it has left", |status| {
             status.raft.membership.is_retired(leader.id())
@@ -203,7 +211,7 @@ async fn conditional_change_is_refused_in_another_configuration() {
     // The order of the voters has no meaning.
     let mut seen = leader.status().await.unwrap().raft.conf_state;
     seen.mut_voters().reverse();
-    let removal = || vec![MemberChange::Remove(4)];
+    let removal = || vec![MemberChange::Remove(NodeId(4))];
     retried("a removal", || {
         leader.change_membership_from(&seen, removal())
     })
@@ -214,7 +222,7 @@ async fn conditional_change_is_refused_in_another_configuration() {
 async fn entry_is_committed_only_when_two_zones_have_it() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        options.peer.commit_zones = [(1, 0), (2, 0), (3, 1)].into();
+        options.peer.commit_zones = [(NodeId(1), 0), (NodeId(2), 0), (NodeId(3), 1)].into();
         options.peer.request_ticks = 10_000;
     });
     let cluster = cluster.start(&[1, 2, 3]).await;
@@ -247,12 +255,13 @@ async fn replaced(cluster: &mut Cluster, id: u64, seed: u64, lost: u64) -> Resul
         node.halt().await;
     }
     std::fs::remove_dir_all(cluster.dir(id)).unwrap();
-    let join = JoinOptions {
-        replaces: Some(lost),
-        ..JoinOptions::default()
-    };
-    let node = cluster.builder(id).join(vec![address(seed)], join).await?;
-    let new = node.id();
+    let mut join = JoinOptions::default();
+    join.replaces = Some(NodeId(lost));
+    let node = cluster
+        .builder(id)
+        .start(Origin::Join(vec![address(seed)], join))
+        .await?;
+    let new = node.id().0;
     cluster.nodes.insert(id, node);
     Ok(new)
 }
@@ -262,10 +271,12 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     cluster.propose("before").await;
     let leader = cluster.leader().await;
-    let lost = cluster.follower().await.id();
+    let lost = cluster.follower().await.id().0;
     let mut id = lost;
     for _ in 0..2 {
-        id = replaced(&mut cluster, lost, leader.id(), id).await.unwrap();
+        id = replaced(&mut cluster, lost, leader.id().0, id)
+            .await
+            .unwrap();
         status_when(&leader, "it is the third voter", |status| {
             let conf_state = &status.raft.conf_state;
             let voters = conf_state.get_voters();
@@ -278,14 +289,19 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
     assert_eq!(leader.membership().retired, [lost, lost + 1_000_000_000]);
     assert_eq!(leader.membership().next_id(), 4);
     cluster.nodes.remove(&lost).unwrap().shutdown().await;
-    let reopened = cluster.builder(lost).open_as(lost).unwrap();
+    let reopened = cluster
+        .builder(lost)
+        .expect_id(lost)
+        .start(Origin::Existing)
+        .await
+        .unwrap();
     assert_eq!(reopened.id(), id);
     retried("a removal", || leader.remove(id)).await;
     reopened.halt().await;
-    let refused = replaced(&mut cluster, lost, leader.id(), id)
+    let refused = replaced(&mut cluster, lost, leader.id().0, id)
         .await
         .unwrap_err();
-    let expected = RequestError::from(MembershipError::RetiredId(id));
+    let expected = RequestError::from(MembershipError::RetiredId(NodeId(id)));
     assert!(matches!(refused, StartError::Join(e) if e == expected));
 }
 
@@ -297,20 +313,21 @@ async fn level_comes_into_force_with_the_last_upgrade_and_keeps_earlier_versions
         cluster.propose("before an upgrade").await;
         assert_eq!(cluster.leader().await.membership().level, 0);
         cluster.halt(id).await;
-        cluster.reopen(id);
+        cluster.reopen(id).await;
     }
     let leader = cluster.leader().await;
     status_when(&leader, "the level", |status| {
         status.raft.membership.level == 2
     })
     .await;
-    let leader = leader.id();
+    let leader = leader.id().0;
     cluster.adapt = Box::new(|options| options.level = 1);
-    let join = JoinOptions {
-        id: Some(4),
-        ..JoinOptions::default()
-    };
-    let refused = cluster.builder(4).join(vec![address(leader)], join).await;
+    let mut join = JoinOptions::default();
+    join.id = Some(NodeId(4));
+    let refused = cluster
+        .builder(4)
+        .start(Origin::Join(vec![address(leader)], join))
+        .await;
     let expected = RequestError::from(MembershipError::EarlierVersion);
     assert!(matches!(refused, Err(StartError::Join(e)) if e == expected));
 }
@@ -318,13 +335,13 @@ async fn level_comes_into_force_with_the_last_upgrade_and_keeps_earlier_versions
 #[tokio::test]
 async fn node_that_does_not_know_its_last_id_is_replaced() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, lost) = (cluster.leader().await, cluster.follower().await.id());
+    let (leader, lost) = (cluster.leader().await, cluster.follower().await.id().0);
     let last = lost + 1_000_000_000;
     let mut replacement = cluster.builder(9).node_info(last).unwrap();
-    replacement.replaces = Some(lost);
+    replacement.replaces = Some(NodeId(lost));
     retried("an earlier replacement", || {
         let added = MemberChange::Voter(replacement.clone());
-        leader.change_membership(vec![MemberChange::Remove(lost), added])
+        leader.change_membership(vec![MemberChange::Remove(NodeId(lost)), added])
     })
     .await;
     status_when(&leader, "the joint configuration is left", |status| {
@@ -332,7 +349,7 @@ async fn node_that_does_not_know_its_last_id_is_replaced() {
         conf_state.get_voters().contains(&last) && conf_state.get_voters_outgoing().is_empty()
     })
     .await;
-    let seed = leader.id();
+    let seed = leader.id().0;
     let id = replaced(&mut cluster, lost, seed, lost).await.unwrap();
     assert_eq!(id, lost + 2_000_000_000);
 }
@@ -340,13 +357,16 @@ async fn node_that_does_not_know_its_last_id_is_replaced() {
 #[tokio::test]
 async fn running_member_is_not_replaced() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, running) = (cluster.leader().await.id(), cluster.follower().await.id());
+    let (leader, running) = (
+        cluster.leader().await.id().0,
+        cluster.follower().await.id().0,
+    );
     cluster.adapt = Box::new(|options| options.join_timeout = options.host.tick * 100);
     std::fs::create_dir(cluster.dir(9)).unwrap();
     let refused = replaced(&mut cluster, 9, leader, running)
         .await
         .unwrap_err();
-    let expected = RequestError::from(MembershipError::StoreMismatch(running));
+    let expected = RequestError::from(MembershipError::StoreMismatch(NodeId(running)));
     assert!(matches!(refused, StartError::Join(e) if e == expected));
     assert_eq!(cluster.node(leader).membership().nodes.len(), 3);
 }
@@ -355,19 +375,19 @@ async fn running_member_is_not_replaced() {
 async fn older_copy_of_a_store_is_recognised() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     cluster.propose("before").await;
-    let id = cluster.follower().await.id();
+    let id = cluster.follower().await.id().0;
     cluster.agreed(1).await;
     cluster.halt(id).await;
     let (dir, copy) = (cluster.dir(id), cluster.dir(9));
     let copied = Command::new("cp").arg("-r").args([&dir, &copy]).status();
     assert!(copied.unwrap().success());
-    cluster.reopen(id);
+    cluster.reopen(id).await;
     cluster.propose("after").await;
     cluster.agreed(2).await;
     cluster.halt(id).await;
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(&copy, &dir).unwrap();
-    let node = cluster.reopen(id);
+    let node = cluster.reopen(id).await;
     let cause = tokio::time::timeout(DEADLINE, node.stopped())
         .await
         .unwrap();
@@ -379,7 +399,12 @@ async fn older_copy_of_a_store_is_recognised() {
     // After a restart it would vote, perhaps for a node without the lost entries.
     cluster.halt(id).await;
     drop(node);
-    let refused = cluster.builder(id).open().map(drop).unwrap_err();
+    let refused = cluster
+        .builder(id)
+        .start(Origin::Existing)
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(refused.is_damage(), "{refused}");
 }
 
@@ -387,7 +412,7 @@ async fn older_copy_of_a_store_is_recognised() {
 #[tokio::test]
 async fn follower_refuses_change_with_too_many_parts() {
     let cluster = Cluster::of(&[1, 2]).await;
-    let changes = vec![MemberChange::Remove(9); 257];
+    let changes = vec![MemberChange::Remove(NodeId(9)); 257];
     let refused = cluster.follower().await.change_membership(changes).await;
     assert_eq!(refused, Err(MembershipError::TooLarge.into()));
 }

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_rocks_driver::{Builder, Consistency, Lane, NodeInfo, RequestError, StartError};
+use raft_rocks_driver::{
+    Builder, Consistency, Lane, NodeId, NodeInfo, Origin, RequestError, StartError,
+};
 use raft_rocks_testkit::{Faults, LocalNetwork, MemoryLog};
 
 use crate::cluster::{
@@ -48,8 +50,14 @@ fn on_memory(log: MemoryLog) -> Builder<MemoryLog, Journal> {
 async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
     let log = MemoryLog::with_held_syncs([1; 16]);
     let (is_syncing, thread) = keep_syncing(&log);
-    let node = on_memory(log.clone()).bootstrap(1).unwrap();
-    status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
+    let node = on_memory(log.clone())
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
+    status_when(&node, "it leads", |status| {
+        status.raft.leader == Some(NodeId(1))
+    })
+    .await;
     for number in 0..50_u32 {
         node.propose(number.to_be_bytes()).await.unwrap();
     }
@@ -68,8 +76,11 @@ async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
     for kept in 0..=log.unsynced() {
         let left = log.after_crash(kept);
         let (is_syncing, thread) = keep_syncing(&left);
-        let again = on_memory(left).open().unwrap();
-        status_when(&again, "it leads", |status| status.raft.leader == Some(1)).await;
+        let again = on_memory(left).start(Origin::Existing).await.unwrap();
+        status_when(&again, "it leads", |status| {
+            status.raft.leader == Some(NodeId(1))
+        })
+        .await;
         let seen = again
             .query(Consistency::Linearizable, |journal| journal.commands.len())
             .await;
@@ -94,10 +105,13 @@ async fn pitfall_2_entries_are_applied_once_over_restarts() {
         let transport = network.endpoint(address(1));
         let builder = prepare(store, machine, transport, node_options(1)).unwrap();
         let node = match round {
-            0 => builder.bootstrap(1).unwrap(),
-            _ => builder.open().unwrap(),
+            0 => builder.start(Origin::Bootstrap(NodeId(1))).await.unwrap(),
+            _ => builder.start(Origin::Existing).await.unwrap(),
         };
-        status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
+        status_when(&node, "it leads", |status| {
+            status.raft.leader == Some(NodeId(1))
+        })
+        .await;
         let seen = node.query(Consistency::Linearizable, |machine| machine.count);
         assert_eq!(seen.await.unwrap(), expected);
         for _ in 0..25 {
@@ -112,7 +126,7 @@ async fn pitfall_2_entries_are_applied_once_over_restarts() {
         cluster.propose(&number.to_string()).await;
     }
     cluster.halt(1).await;
-    cluster.reopen(1);
+    cluster.reopen(1).await;
     assert_eq!(cluster.agreed(30).await.len(), 30);
 }
 
@@ -141,7 +155,7 @@ async fn pitfall_3_restart_restores_machine_from_snapshot() {
     }
     compacted(&cluster.node(1)).await;
     cluster.halt(1).await;
-    cluster.reopen(1);
+    cluster.reopen(1).await;
     let expected: Vec<_> = (0..50)
         .map(|number| number.to_string().into_bytes())
         .collect();
@@ -258,7 +272,7 @@ async fn pitfall_6_broken_snapshot_stream_blocks_no_peer() {
     for (from, to) in &ways {
         cluster.network.cut_lane(from, to, Lane::Snapshots);
     }
-    let newcomer = cluster.join(4, leader.id()).await;
+    let newcomer = cluster.join(4, leader.id().0).await;
     status_when(&leader, "a snapshot stream starts", |status| {
         let of_4 = status
             .raft
@@ -319,7 +333,7 @@ async fn pitfall_7_slow_snapshot_does_not_time_out() {
         ..Faults::default()
     });
     let begun = std::time::Instant::now();
-    let newcomer = cluster.join(2, node.id()).await;
+    let newcomer = cluster.join(2, node.id().0).await;
     status_when(&newcomer, "it has the snapshot", |status| {
         status.raft.first_index > 40
     })
@@ -335,7 +349,7 @@ async fn pitfall_7_slow_snapshot_does_not_time_out() {
 async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     cluster.propose("before").await;
-    let wiped = cluster.follower().await.id();
+    let wiped = cluster.follower().await.id().0;
     let members = cluster
         .leader()
         .await
@@ -351,7 +365,14 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     // With its former description it would not start.
     let mut members = members;
     members[wiped as usize - 1] = impostor.node_info(wiped).unwrap();
-    let impostor = impostor.bootstrap_with(wiped, CLUSTER_ID, members).unwrap();
+    let impostor = impostor
+        .start(Origin::BootstrapWith {
+            id: NodeId(wiped),
+            cluster_id: CLUSTER_ID,
+            members,
+        })
+        .await
+        .unwrap();
     let leader = cluster.leader().await;
     impostor.campaign();
     status_when(&leader, "it is refused", |status| {
@@ -361,7 +382,7 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     // It has no vote: without another node there is no majority.
     let third = [1, 2, 3]
         .into_iter()
-        .find(|id| ![wiped, leader.id()].contains(id))
+        .find(|id| ![wiped, leader.id().0].contains(id))
         .unwrap();
     let before = leader.status().await.unwrap().packets_refused;
     cluster.halt(third).await;
@@ -374,7 +395,7 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     })
     .await;
     assert_eq!(leader.leader().leader, None);
-    cluster.reopen(third);
+    cluster.reopen(third).await;
     impostor.halt().await;
     drop(impostor);
     let leader = cluster.leader().await;
@@ -382,7 +403,7 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     std::fs::remove_dir_all(cluster.dir(wiped)).unwrap();
     let back = cluster
         .builder(wiped)
-        .join(vec![address(leader.id())], Default::default())
+        .start(Origin::Join(vec![address(leader.id())], Default::default()))
         .await;
     assert_eq!(back.unwrap().id(), 4);
 }
@@ -410,7 +431,7 @@ async fn pitfall_9_wildcard_is_refused_and_removed_node_is_quiet() {
     // It never receives the entry that removes it, and requests votes.
     status_when(&removed, "it knows", |status| status.removed).await;
     assert_eq!(removed.propose("no").await, Err(RequestError::Removed));
-    cluster.nodes.remove(&removed.id());
+    cluster.nodes.remove(&removed.id().0);
     cluster.propose("undisturbed").await;
     assert_eq!(cluster.leader().await.leader().term, term);
 }
@@ -420,12 +441,8 @@ async fn pitfall_9_wildcard_is_refused_and_removed_node_is_quiet() {
 async fn pitfall_10_unreachable_new_member_stops_no_node() {
     let cluster = Cluster::of(&[1, 2, 3]).await;
     let leader = cluster.leader().await;
-    let nowhere = NodeInfo {
-        id: 9,
-        address: "nowhere".to_owned(),
-        store_id: vec![9; 16],
-        ..NodeInfo::default()
-    };
+    let mut nowhere = NodeInfo::new(9, "nowhere");
+    nowhere.store_id = vec![9; 16];
     retried("a learner", || leader.add_learner(nowhere.clone())).await;
     for number in 0..50 {
         cluster.propose(&number.to_string()).await;

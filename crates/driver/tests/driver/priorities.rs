@@ -38,6 +38,6 @@ async fn leader_hands_over_to_the_running_node_with_the_highest_priority() {
     cluster.nodes.remove(&3).unwrap().shutdown().await;
     leads(&cluster, 2).await;
     cluster.propose("without node 3").await;
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     leads(&cluster, 3).await;
 }

@@ -5,11 +5,13 @@ use std::process::Command;
 
 use raft::eraftpb::Entry;
 use raft_rocks_driver::{
-    Consistency, Error, JoinOptions, Lane, MemberChange, MembershipError, NodeOptions,
-    RequestError, Session, StartError, destroy_replica,
+    Consistency, Error, GroupId, JoinOptions, Lane, MemberChange, MembershipError, NodeId,
+    NodeOptions, Origin, RequestError, Session, StartError, destroy_replica,
 };
 
-use crate::cluster::{Cluster, DEADLINE, TestNode, address, commands, retried, status_when, until};
+use crate::cluster::{
+    Cluster, DEADLINE, TestNode, address, commands, forced_origin, retried, status_when, until,
+};
 use crate::machines::Journal;
 
 /// Returns three nodes that have applied one command.
@@ -22,13 +24,11 @@ async fn three() -> Cluster {
 
 /// Joins with this id from the directory and the address of node 3.
 async fn join(cluster: &Cluster, id: Option<u64>) -> Result<TestNode, StartError> {
-    let options = JoinOptions {
-        id,
-        ..JoinOptions::default()
-    };
+    let mut options = JoinOptions::default();
+    options.id = id.map(NodeId);
     cluster
         .builder(3)
-        .join(vec![address(1), address(2)], options)
+        .start(Origin::Join(vec![address(1), address(2)], options))
         .await
 }
 
@@ -41,7 +41,9 @@ async fn join_with_an_empty_directory(cluster: &Cluster, id: Option<u64>) {
 async fn becomes_third_voter(node: TestNode) {
     status_when(&node, "three members, all voters", |status| {
         let voters = status.raft.conf_state.get_voters();
-        voters.contains(&node.id()) && voters.len() == 3 && status.raft.membership.nodes.len() == 3
+        voters.contains(&node.id().0)
+            && voters.len() == 3
+            && status.raft.membership.nodes.len() == 3
     })
     .await;
     retried("a read", || node.read(Consistency::Linearizable)).await;
@@ -67,24 +69,40 @@ async fn stopped_node_opens_again_on_its_host_and_store() {
     let store = cluster.store(1);
     let builder = || host.builder(store.clone(), Journal::default(), NodeOptions::default());
     assert!(matches!(
-        builder().unwrap().open(),
+        builder().unwrap().start(Origin::Existing).await,
         Err(StartError::NoIdentity)
     ));
-    let node = builder().unwrap().bootstrap(1).unwrap();
+    let node = builder()
+        .unwrap()
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
     retried("a proposal", || node.propose("kept")).await;
-    assert!(matches!(builder(), Err(StartError::GroupInUse(0))));
+    assert!(matches!(builder(), Err(StartError::GroupInUse(GroupId(0)))));
     node.shutdown().await;
     let stopped = node.propose("refused").await.unwrap_err();
     assert!(matches!(stopped, RequestError::Stopped { .. }));
     assert!(matches!(
-        builder().unwrap().bootstrap(1),
-        Err(StartError::HasIdentity(1))
+        builder().unwrap().start(Origin::Bootstrap(NodeId(1))).await,
+        Err(StartError::HasIdentity(NodeId(1)))
     ));
     assert!(matches!(
-        builder().unwrap().open_as(2),
-        Err(StartError::WrongId { stored: 1, .. })
+        builder()
+            .unwrap()
+            .expect_id(2)
+            .start(Origin::Existing)
+            .await,
+        Err(StartError::WrongId {
+            stored: NodeId(1),
+            ..
+        })
     ));
-    let node = builder().unwrap().open_as(1).unwrap();
+    let node = builder()
+        .unwrap()
+        .expect_id(1)
+        .start(Origin::Existing)
+        .await
+        .unwrap();
     retried("a read", || node.read(Consistency::Linearizable)).await;
     assert_eq!(commands(&node).await, [b"kept"]);
 }
@@ -95,10 +113,14 @@ async fn log_without_a_node_needs_an_empty_directory() {
     (entry.index, entry.term) = (1, 1);
     cluster.store(1).append(&[entry]).unwrap();
     assert!(matches!(
-        cluster.builder(1).bootstrap(1),
+        cluster.builder(1).start(Origin::Bootstrap(NodeId(1))).await,
         Err(StartError::NotEmpty)
     ));
-    cluster.builder(2).bootstrap(1).unwrap();
+    cluster
+        .builder(2)
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
 }
 
 /// The error also asked for a new id, which the member at the same address prevents.
@@ -109,12 +131,12 @@ async fn restored_copy_joins_with_an_empty_directory_or_forces_a_cluster() {
     cluster.store(3).store().backup(cluster.dir(8)).unwrap();
     raft_rocks::tools::restore(&cluster.dir(8), &cluster.dir(9)).unwrap();
     assert!(matches!(
-        cluster.builder(9).open(),
-        Err(StartError::RestoredCopy(3))
+        cluster.builder(9).start(Origin::Existing).await,
+        Err(StartError::RestoredCopy(NodeId(3)))
     ));
     join_with_an_empty_directory(&cluster, None).await;
     cluster.shutdown().await;
-    let forced = cluster.builder(9).force_new_cluster().unwrap();
+    let forced = cluster.builder(9).start(forced_origin()).await.unwrap();
     retried("a proposal", || forced.propose("more")).await;
     assert_eq!(commands(&forced).await, [b"kept", b"more"]);
 }
@@ -136,7 +158,7 @@ async fn older_copy_joins_with_an_empty_directory() {
         );
     };
     copy_to(&dir, &copy);
-    cluster.reopen(3);
+    cluster.reopen(3).await;
     // The leader must outlast node 3, to remember what it has acknowledged.
     let first = cluster.node(1);
     retried("a transfer", || first.transfer_leader(1)).await;
@@ -145,7 +167,7 @@ async fn older_copy_joins_with_an_empty_directory() {
     cluster.halt(3).await;
     for is_replaced in [false, true] {
         copy_to(&copy, &dir);
-        let node = cluster.builder(3).open().unwrap();
+        let node = cluster.builder(3).start(Origin::Existing).await.unwrap();
         let cause = tokio::time::timeout(DEADLINE, node.stopped())
             .await
             .unwrap();
@@ -174,17 +196,17 @@ async fn new_member_without_state_gets_it_from_the_running_cluster() {
     cluster.join(2, 1).await;
     cluster.halt(2).await;
     assert!(matches!(
-        cluster.builder(2).force_new_cluster(),
+        cluster.builder(2).start(forced_origin()).await,
         Err(StartError::NoState)
     ));
     cluster.heal();
     // The stream to the halted node would last until its timeout.
     cluster.halt(1).await;
-    cluster.reopen(1);
-    cluster.reopen(2);
+    cluster.reopen(1).await;
+    cluster.reopen(2).await;
     cluster.agreed(1).await;
     cluster.shutdown().await;
-    let forced = cluster.builder(2).force_new_cluster().unwrap();
+    let forced = cluster.builder(2).start(forced_origin()).await.unwrap();
     assert_eq!(commands(&forced).await, [b"kept"]);
 }
 
@@ -211,8 +233,8 @@ async fn node_with_a_new_store_joins_after_the_removal_of_its_member() {
     cluster.halt(3).await;
     fs::remove_dir_all(cluster.dir(3)).unwrap();
     for (id, expected) in [
-        (3, MembershipError::StoreMismatch(3)),
-        (4, MembershipError::AddressInUse(3)),
+        (3, MembershipError::StoreMismatch(NodeId(3))),
+        (4, MembershipError::AddressInUse(NodeId(3))),
     ] {
         let refused = join(&cluster, Some(id)).await.err();
         assert!(
@@ -224,25 +246,28 @@ async fn node_with_a_new_store_joins_after_the_removal_of_its_member() {
     retried("the removal", || first.remove(3)).await;
     let retired = cluster.builder(3).node_info(3).unwrap();
     let refused = refusal(|| first.add_learner(retired.clone())).await;
-    assert_eq!(refused, MembershipError::RetiredId(3).into());
+    assert_eq!(refused, MembershipError::RetiredId(NodeId(3)).into());
     join_with_an_empty_directory(&cluster, Some(4)).await;
 }
 
 #[tokio::test]
 async fn refused_changes_succeed_once_they_are_corrected() {
     let mut cluster = Cluster::of(&[1]).await;
-    let (node, unknown) = (cluster.node(1), MembershipError::UnknownNode(2).into());
+    let (node, unknown) = (
+        cluster.node(1),
+        MembershipError::UnknownNode(NodeId(2)).into(),
+    );
     let seen = node.status().await.unwrap().raft.conf_state;
     assert_eq!(refusal(|| node.promote(2)).await, unknown);
     let mut info = cluster.builder(2).node_info(0).unwrap();
     let refused = refusal(|| node.add_learner(info.clone())).await;
-    assert_eq!(refused, MembershipError::InvalidId(0).into());
-    info.id = 2;
+    assert_eq!(refused, MembershipError::InvalidId(NodeId(0)).into());
+    info.id = NodeId(2);
     retried("a learner", || node.add_learner(info.clone())).await;
     cluster.join(2, 1).await;
     assert_eq!(refusal(|| node.transfer_leader(2)).await, unknown);
 
-    let promote = |seen| node.change_membership_from(seen, vec![MemberChange::Promote(2)]);
+    let promote = |seen| node.change_membership_from(seen, vec![MemberChange::Promote(NodeId(2))]);
     assert_eq!(
         refusal(|| promote(&seen)).await,
         MembershipError::ConfigurationChanged.into()
@@ -264,7 +289,7 @@ async fn refused_commands_succeed_once_they_are_corrected() {
             _ => None,
         }
     });
-    let leader = cluster.node(named.await.id);
+    let leader = cluster.node(named.await.id.0);
     let too_large = leader.propose("abcdef").await;
     assert_eq!(too_large, Err(RequestError::TooLarge { bytes: 6, max: 4 }));
     let session = retried("a session", || leader.open_session()).await;
@@ -292,23 +317,23 @@ async fn voter_leaves_once_the_silent_one_is_started_or_removed() {
         cluster.adapt = Box::new(|options| options.peer.request_ticks = 1_000);
         let mut cluster = cluster.start(&[1, 2, 3]).await;
         let node = cluster.leader().await;
-        let dead = node.id() % 3 + 1;
+        let dead = node.id().0 % 3 + 1;
         cluster.halt(dead).await;
         cluster.propose("before").await;
         let refused = refusal(|| node.leave()).await;
         assert!(
-            matches!(&refused, RequestError::InvalidChange(MembershipError::NoLiveMajority { silent }) if silent.contains(&dead)),
+            matches!(&refused, RequestError::InvalidChange(MembershipError::NoLiveMajority { silent }) if silent.contains(&NodeId(dead))),
             "{refused}"
         );
         cluster.propose("refused").await;
         if removes {
             retried("the removal", || node.remove(dead)).await;
         } else {
-            cluster.reopen(dead);
+            cluster.reopen(dead).await;
         }
         until("leaving", async || node.leave().await.ok()).await;
         // It keeps running: the others may need its vote until they know of the commit.
-        cluster.nodes.remove(&node.id());
+        cluster.nodes.remove(&node.id().0);
         cluster.propose("after").await;
     }
 }
@@ -320,7 +345,10 @@ async fn second_voter_is_added_as_a_learner_first() {
     let refused = refusal(|| node.change_membership(vec![MemberChange::Voter(info.clone())])).await;
     assert_eq!(
         refused,
-        MembershipError::NoLiveMajority { silent: vec![2] }.into()
+        MembershipError::NoLiveMajority {
+            silent: vec![NodeId(2)]
+        }
+        .into()
     );
     retried("a learner", || node.add_learner(info.clone())).await;
     cluster.join(2, 1).await;

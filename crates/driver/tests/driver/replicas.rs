@@ -3,8 +3,8 @@
 use raft_rocks::record::{AppliedConfState, decode_meta, encode_meta};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_driver::{
-    Builder, Consistency, Error, JoinOptions, Lane, MembershipError, RequestError, Session,
-    StartError, destroy_replica,
+    Builder, Consistency, Error, JoinOptions, Lane, MembershipError, NodeId, Origin, RequestError,
+    Session, StartError, destroy_replica,
 };
 
 use crate::cluster::{
@@ -29,7 +29,9 @@ fn destroy_group(cluster: &Cluster, id: u64) {
 async fn rejoin(cluster: &Cluster, id: u64) -> Result<TestNode, StartError> {
     let seeds = cluster.nodes.keys().copied().map(address).collect();
     let builder = cluster.builder(id);
-    builder.join(seeds, JoinOptions::default()).await
+    builder
+        .start(Origin::Join(seeds, JoinOptions::default()))
+        .await
 }
 
 /// Waits until the new node is one of three voters, and the old one is no member.
@@ -37,7 +39,7 @@ async fn replaces(new: &TestNode, old: u64) {
     assert_ne!(new.id(), old);
     status_when(new, "three members, all voters", |status| {
         let voters = status.raft.conf_state.get_voters();
-        voters.len() == 3 && voters.contains(&new.id()) && status.raft.membership.is_retired(old)
+        voters.len() == 3 && voters.contains(&new.id().0) && status.raft.membership.is_retired(old)
     })
     .await;
 }
@@ -54,7 +56,7 @@ async fn destroyed_replica_returns_as_a_new_member() {
     cluster.halt(1).await;
     cluster.halt(3).await;
     destroy_group(&cluster, 3);
-    cluster.reopen(2);
+    cluster.reopen(2).await;
 
     cluster.adapt = Box::new(|options| options.join_timeout = 50 * options.host.tick);
     let refused = rejoin(&cluster, 3).await.map(|node| node.id());
@@ -62,10 +64,10 @@ async fn destroyed_replica_returns_as_a_new_member() {
     assert_eq!(cluster.node(2).leader().leader, None);
 
     cluster.adapt = Box::new(|_| {});
-    cluster.reopen(1);
+    cluster.reopen(1).await;
     let new = rejoin(&cluster, 3).await.unwrap();
     replaces(&new, 3).await;
-    cluster.nodes.insert(new.id(), new);
+    cluster.nodes.insert(new.id().0, new);
     cluster.propose("C").await;
     assert_eq!(cluster.agreed(3).await.concat(), b"ABC");
 }
@@ -77,9 +79,16 @@ async fn destroyed_founder_does_not_found_its_cluster_again() {
     let founders = cluster.node(1).membership().nodes;
     cluster.halt(1).await;
     destroy_group(&cluster, 1);
-    let opened = cluster.builder(1).open().err();
+    let opened = cluster.builder(1).start(Origin::Existing).await.err();
     assert!(matches!(opened, Some(StartError::NoIdentity)), "{opened:?}");
-    let founded = cluster.builder(1).bootstrap_with(1, CLUSTER_ID, founders);
+    let founded = cluster
+        .builder(1)
+        .start(Origin::BootstrapWith {
+            id: NodeId(1),
+            cluster_id: CLUSTER_ID,
+            members: founders,
+        })
+        .await;
     assert!(matches!(founded, Err(StartError::InvalidOption { .. })));
 }
 
@@ -89,10 +98,10 @@ async fn replica_leaves_a_store_and_comes_back() {
     cluster.propose("A").await;
     let old = cluster.follower().await;
     retried("the removal", || old.leave()).await;
-    cluster.halt(old.id()).await;
-    destroy_group(&cluster, old.id());
-    let new = rejoin(&cluster, old.id()).await.unwrap();
-    replaces(&new, old.id()).await;
+    cluster.halt(old.id().0).await;
+    destroy_group(&cluster, old.id().0);
+    let new = rejoin(&cluster, old.id().0).await.unwrap();
+    replaces(&new, old.id().0).await;
     retried("a read", || new.read(Consistency::Linearizable)).await;
     assert_eq!(commands(&new).await, [b"A"]);
 }
@@ -108,22 +117,24 @@ async fn node_without_its_disk_replaces_the_member_at_its_address() {
         (None, false, true),
         (None, true, false),
     ] {
-        let fourth = JoinOptions {
-            id,
-            promote,
-            replaces: None,
-            replaces_by_address,
-        };
-        let refused = cluster.builder(3).join(vec![address(1)], fourth).await;
+        let mut fourth = JoinOptions::default();
+        fourth.id = id.map(NodeId);
+        fourth.promote = promote;
+        fourth.replaces = None;
+        fourth.replaces_by_address = replaces_by_address;
+        let refused = cluster
+            .builder(3)
+            .start(Origin::Join(vec![address(1)], fourth))
+            .await;
         let Err(StartError::Join(RequestError::InvalidChange(error))) = refused else {
             panic!("a second member at one address");
         };
-        assert_eq!(error, MembershipError::AddressInUse(3));
+        assert_eq!(error, MembershipError::AddressInUse(NodeId(3)));
     }
 
     let new = rejoin(&cluster, 3).await.unwrap();
     replaces(&new, 3).await;
-    cluster.nodes.insert(new.id(), new);
+    cluster.nodes.insert(new.id().0, new);
     cluster.halt(1).await;
     cluster.propose("with two of three").await;
 }
@@ -155,13 +166,19 @@ async fn count_once(node: &raft_rocks_driver::Node<Durable>) -> u64 {
 async fn new_cluster_inherits_neither_data_nor_sessions() {
     let cluster = Cluster::empty();
     for _ in 0..2 {
-        let node = durable(&cluster, 1).bootstrap(1).unwrap();
+        let node = durable(&cluster, 1)
+            .start(Origin::Bootstrap(NodeId(1)))
+            .await
+            .unwrap();
         assert_eq!(count_once(&node).await, 1);
         node.halt().await;
 
         let interrupted = |_: &_| Err(std::io::ErrorKind::Interrupted.into());
         destroy_replica(cluster.store(1), interrupted).unwrap_err();
-        let refused = durable(&cluster, 1).bootstrap(1).err();
+        let refused = durable(&cluster, 1)
+            .start(Origin::Bootstrap(NodeId(1)))
+            .await
+            .err();
         assert!(matches!(refused, Some(StartError::LeftoverData)));
         let destroyed = destroy_replica(cluster.store(1), |empty| {
             let deleted = empty.batch().delete(FAMILY, "count").write();
@@ -175,15 +192,21 @@ async fn new_cluster_inherits_neither_data_nor_sessions() {
 #[tokio::test]
 async fn new_member_does_not_serve_leftover_data() {
     let mut cluster = Cluster::empty();
-    let old = durable(&cluster, 2).bootstrap(2).unwrap();
+    let old = durable(&cluster, 2)
+        .start(Origin::Bootstrap(NodeId(2)))
+        .await
+        .unwrap();
     count_once(&old).await;
     old.halt().await;
     destroy_group(&cluster, 2);
-    let _leader = durable(&cluster, 1).bootstrap(1).unwrap();
+    let _leader = durable(&cluster, 1)
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
     cluster
         .network
         .cut_lane(&address(1), &address(2), Lane::Snapshots);
-    let new = durable(&cluster, 2).join(vec![address(1)], JoinOptions::default());
+    let new = durable(&cluster, 2).start(Origin::Join(vec![address(1)], JoinOptions::default()));
     let new = new.await.unwrap();
     let count = || new.query(Consistency::Stale, |machine| machine.count);
     assert_eq!(count().await, Err(RequestError::Dropped));
@@ -213,13 +236,20 @@ async fn group_opens_without_creation_id_but_not_with_records_in_the_old_family(
     durable(&cluster, 1).node_info(1).unwrap();
     remove_creation_id(&cluster.store(1));
     let store_id = cluster.store(1).store().store_id().unwrap();
-    let node = durable(&cluster, 1).bootstrap(1).unwrap();
+    let node = durable(&cluster, 1)
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
     assert_eq!(node.membership().nodes[0].store_id, store_id);
     count_once(&node).await;
     node.halt().await;
 
     remove_creation_id(&cluster.store(1));
-    let node = durable(&cluster, 1).open_as(1).unwrap();
+    let node = durable(&cluster, 1)
+        .expect_id(1)
+        .start(Origin::Existing)
+        .await
+        .unwrap();
     assert_eq!(count_once(&node).await, 1);
     node.halt().await;
 
@@ -258,19 +288,36 @@ async fn older_copy_of_a_replaced_store_never_starts_alone() {
     new.halt().await;
 
     // At another address it is a removed node.
-    let elsewhere = cluster.builder(9).open().unwrap();
+    let elsewhere = cluster.builder(9).start(Origin::Existing).await.unwrap();
     status_when(&elsewhere, "the notice", |status| status.removed).await;
     elsewhere.halt().await;
-    assert_eq!(cluster.builder(9).open().unwrap().cluster_id(), CLUSTER_ID);
+    assert_eq!(
+        cluster
+            .builder(9)
+            .start(Origin::Existing)
+            .await
+            .unwrap()
+            .cluster_id(),
+        CLUSTER_ID
+    );
 
     // At the address of its successor it has to be replaced again.
     let builder = || cluster.builder_on(3, cluster.store(8), cluster.network.endpoint(address(3)));
-    let cause = builder().open().unwrap().stopped().await;
+    let cause = builder()
+        .start(Origin::Existing)
+        .await
+        .unwrap()
+        .stopped()
+        .await;
     assert!(
         matches!(*cause, Error::StoreReplaced { by } if by == new.id()),
         "{cause}"
     );
-    let refused = builder().open().map(drop).unwrap_err();
+    let refused = builder()
+        .start(Origin::Existing)
+        .await
+        .map(drop)
+        .unwrap_err();
     assert!(
         matches!(refused, StartError::Node(Error::StoreReplaced { .. })),
         "{refused}"

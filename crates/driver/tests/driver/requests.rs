@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks_driver::{
-    Consistency, Error, JoinOptions, Packet, RequestError, SendError, Session, Transport,
+    Consistency, Error, JoinOptions, NodeId, Origin, Packet, RequestError, SendError, Session,
+    Transport,
 };
 use raft_rocks_testkit::{LocalNetwork, MemoryLog};
 
@@ -179,8 +180,15 @@ async fn node_with_failed_log_stops_with_cause() {
     let log = MemoryLog::new([1; 16]);
     let transport = network.endpoint(address(1));
     let builder = prepare(log.clone(), Journal::default(), transport, node_options(1));
-    let node = builder.unwrap().bootstrap(1).unwrap();
-    status_when(&node, "it leads", |status| status.raft.leader == Some(1)).await;
+    let node = builder
+        .unwrap()
+        .start(Origin::Bootstrap(NodeId(1)))
+        .await
+        .unwrap();
+    status_when(&node, "it leads", |status| {
+        status.raft.leader == Some(NodeId(1))
+    })
+    .await;
     node.propose("before").await.unwrap();
     log.fail();
     // The write of a commit index may have noticed the failure.
@@ -200,7 +208,7 @@ async fn panic_in_machine_stops_node_and_ends_requests() {
     let cluster = Cluster::of(&[1]).await;
     let node = cluster.node(1);
     until("it leads", || async {
-        (node.leader().leader == Some(1)).then_some(())
+        (node.leader().leader == Some(NodeId(1))).then_some(())
     })
     .await;
     let lost = node.propose(PANIC).await;
@@ -237,7 +245,10 @@ async fn client_reads_what_its_node_has_forwarded() {
     let transport = ReturnsLate(cluster.network.endpoint(address(2)));
     let builder = cluster.builder_on(2, cluster.store(2), Arc::new(transport));
     let join = JoinOptions::default();
-    let node = builder.join(vec![address(1)], join).await.unwrap();
+    let node = builder
+        .start(Origin::Join(vec![address(1)], join))
+        .await
+        .unwrap();
     status_when(&node, "it is a voter", |status| {
         status.raft.conf_state.get_voters().contains(&2)
     })
@@ -274,7 +285,10 @@ async fn panic_in_transport_stops_node() {
         let transport = PanicsAt(kind, cluster.network.endpoint(address(2)));
         let builder = cluster.builder_on(2, cluster.store(2), Arc::new(transport));
         let join = JoinOptions::default();
-        let node = builder.join(vec![address(1)], join).await.unwrap();
+        let node = builder
+            .start(Origin::Join(vec![address(1)], join))
+            .await
+            .unwrap();
         let cause = until("it has stopped", || async { node.stop_cause() });
         assert_eq!(
             cause.await.to_string(),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use raft::eraftpb::{ConfState, Entry, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, Ready, Storage, StorageError};
 use raft_rocks::{RaftMachineStorage, Result};
-use raft_rocks_driver::{LogStore, OnFetched, Writes};
+use raft_rocks_driver::internal::OnFetched;
+use raft_rocks_driver::{LogStore, Writes};
 
 use crate::machines::pause;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks_driver::{Packet, SendError, Transport};
+use raft_rocks_driver::{NodeId, Origin, Packet, SendError, Transport};
 
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
 use crate::slow_store::SlowStore;
@@ -64,19 +64,30 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
             .map(|(id, builder)| builder.node_info(*id).unwrap()),
     );
     let leader = first
-        .bootstrap_with(1, CLUSTER_ID, members.clone())
+        .start(Origin::BootstrapWith {
+            id: NodeId(1),
+            cluster_id: CLUSTER_ID,
+            members: members.clone(),
+        })
+        .await
         .unwrap();
     for (id, other) in others {
-        let node = other.bootstrap_with(id, CLUSTER_ID, members.clone());
+        let node = other
+            .start(Origin::BootstrapWith {
+                id: NodeId(id),
+                cluster_id: CLUSTER_ID,
+                members: members.clone(),
+            })
+            .await;
         cluster.nodes.insert(id, node.unwrap());
     }
     until("node 1 leads", || async {
         if leader.leader().leader.is_none() {
             leader.campaign();
-        } else if leader.leader().leader != Some(1) {
+        } else if leader.leader().leader != Some(NodeId(1)) {
             let _ = leader.transfer_leader(1).await;
         }
-        (leader.leader().leader == Some(1)).then_some(())
+        (leader.leader().leader == Some(NodeId(1))).then_some(())
     })
     .await;
     leader.propose("warm").await.unwrap();
@@ -103,7 +114,7 @@ impl Watched {
             .await;
         }
         assert!(proposals.try_join_next().is_none());
-        assert_eq!(self.leader.leader().leader, Some(1));
+        assert_eq!(self.leader.leader().leader, Some(NodeId(1)));
     }
 }
 
@@ -143,7 +154,7 @@ async fn shutdown_hands_over_despite_priorities() {
     let (term, other) = (watched.leader.leader().term, watched.cluster.node(2));
     watched.leader.shutdown().await;
     let next = until("another node leads", || async {
-        Some(other.leader()).filter(|known| known.leader > Some(1))
+        Some(other.leader()).filter(|known| known.leader > Some(NodeId(1)))
     });
     assert_eq!(next.await.term, term + 1);
 }
@@ -158,7 +169,7 @@ async fn leader_with_a_hanging_disk_hands_over() {
     let stuck = tokio::spawn(async move { leader.propose("stuck").await });
     until("another node leads", || async {
         let known = other.leader().leader;
-        (known == Some(2) || known == Some(3)).then_some(())
+        (known == Some(NodeId(2)) || known == Some(NodeId(3))).then_some(())
     })
     .await;
     assert_eq!(other.leader().term, term + 1, "the transfer has failed");
@@ -189,14 +200,14 @@ async fn machine_that_is_ahead_of_its_log_applies_nothing_twice() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     cluster.propose("durable").await;
     cluster.agreed(1).await;
-    let ahead = cluster.follower().await.id();
+    let ahead = cluster.follower().await.id().0;
     cluster.halt(ahead).await;
     let early = || async { cluster.leader().await.propose("early").await };
     let index = retried("a proposal", early).await.index;
     assert!(cluster.store(ahead).log_range().end <= index);
     cluster.machine.commands = cluster.agreed(2).await;
     cluster.machine.stored = Some(index);
-    cluster.reopen(ahead);
+    cluster.reopen(ahead).await;
     cluster.propose("later").await;
     assert_eq!(
         cluster.agreed(3).await,
@@ -219,7 +230,7 @@ async fn entries_of_a_lagging_follower_are_read_beside_the_ticks() {
     watched.cluster.halt(3).await;
     propose_some(&watched.leader, 100).await;
     let last = watched.leader.status().await.unwrap().raft.commit;
-    let follower = watched.cluster.reopen(3);
+    let follower = watched.cluster.reopen(3).await;
     status_when(&follower, "it has all entries", |status| {
         status.raft.commit >= last
     })

@@ -7,7 +7,7 @@ use goldenscript::{Command, Context, Runner};
 use raft_rocks_driver::core::{
     Body, Envelope, Input, Proposal, Request, RequestKey, Response, load_identity, save_identity,
 };
-use raft_rocks_driver::{Consistency, Identity, MemberChange, NodeInfo, RequestError};
+use raft_rocks_driver::{Consistency, Identity, MemberChange, NodeId, NodeInfo, RequestError};
 use raft_rocks_testkit::MemoryLog;
 
 use crate::cluster::{Cluster, Part};
@@ -120,12 +120,9 @@ pub struct Script {
 }
 
 fn node_info(n: u64, id: u64, address: &str) -> NodeInfo {
-    NodeInfo {
-        id,
-        address: address.to_owned(),
-        store_id: vec![n as u8; 16],
-        ..NodeInfo::default()
-    }
+    let mut info = NodeInfo::new(id, address);
+    info.store_id = vec![n as u8; 16];
+    info
 }
 
 impl Cluster {
@@ -147,7 +144,10 @@ impl Cluster {
             "unpersisted_bytes_max" => host.unpersisted_bytes_max = value.parse()?,
             // One digit for each node, from node 1 on.
             "zones" => {
-                options.peer.commit_zones = (1..).zip(value.bytes().map(u64::from)).collect()
+                options.peer.commit_zones = (1..)
+                    .map(NodeId)
+                    .zip(value.bytes().map(u64::from))
+                    .collect()
             }
             _ => return Err(format!("unknown option {name}").into()),
         }
@@ -157,21 +157,19 @@ impl Cluster {
     pub fn bootstrap(&mut self, voters: u64, leader: Option<u64>) {
         let members = Vec::from_iter((1..=voters).map(|n| node_info(n, n, &format!("n{n}"))));
         for member in &members {
-            let node = Node::new(member.id, member.address.clone());
-            let identity = Identity {
-                node_id: member.id,
-                cluster_id: vec![0xc1; 16],
-                store_id: member.store_id.clone(),
-                members: members.clone(),
-                is_initial_member: true,
-                ..Identity::default()
-            };
+            let node = Node::new(member.id.0, member.address.clone());
+            let mut identity = Identity::default();
+            identity.node_id = member.id;
+            identity.cluster_id = vec![0xc1; 16];
+            identity.store_id = member.store_id.clone();
+            identity.members = members.clone();
+            identity.is_initial_member = true;
             save_identity(&node.store, &identity).unwrap();
-            self.nodes.insert(member.id, node);
-            self.start(member.id);
+            self.nodes.insert(member.id.0, node);
+            self.start(member.id.0);
             // A node does not vote in its first election timeout.
             for _ in 0..self.options.peer.election_ticks {
-                self.tick_alone(member.id);
+                self.tick_alone(member.id.0);
             }
         }
         if let Some(leader) = leader {
@@ -204,11 +202,11 @@ impl Cluster {
         nodes.to_vec()
     }
 
-    /// Does what `Builder::join` does, with one request.
+    /// Does what `Origin::Join` does, with one request.
     fn join(&mut self, n: u64, via: u64, node: NodeInfo) {
         self.nodes.insert(n, Node::new(n, node.address.clone()));
         let mut packet = self.last_packet.clone().expect("an earlier packet");
-        (packet.from, packet.to, packet.level) = (0, 0, self.options.level);
+        (packet.from, packet.to, packet.level) = (NodeId(0), NodeId(0), self.options.level);
         (packet.cluster_id, packet.to_store) = Default::default();
         (packet.from_store, packet.from_address) = (node.store_id.clone(), node.address.clone());
         let store_id = node.store_id.clone();
@@ -218,13 +216,11 @@ impl Cluster {
         self.send(n, Envelope { address, packet });
         self.settle();
         if let Some(Ok(Response::Joined { id, membership })) = self.join_results.pop() {
-            let identity = Identity {
-                node_id: id,
-                cluster_id: membership.cluster_id,
-                store_id,
-                members: membership.nodes,
-                ..Identity::default()
-            };
+            let mut identity = Identity::default();
+            identity.node_id = id;
+            identity.cluster_id = membership.cluster_id;
+            identity.store_id = store_id;
+            identity.members = membership.nodes;
             save_identity(&self.node(n).store, &identity).unwrap();
             self.start(n);
         }
@@ -232,13 +228,14 @@ impl Cluster {
 
     fn change(&mut self, n: u64, parts: &[(String, u64)]) -> Result<(), Box<dyn Error>> {
         let change = |(kind, id): &(String, u64)| match kind.as_str() {
-            "promote" => Ok(MemberChange::Promote(*id)),
+            "promote" => Ok(MemberChange::Promote(NodeId(*id))),
             // Like the stored description of a node that has joined, this one asks for a promotion.
-            "demote" => Ok(MemberChange::Learner(NodeInfo {
-                promote: true,
-                ..node_info(*id, *id, &format!("n{id}"))
+            "demote" => Ok(MemberChange::Learner({
+                let mut info = node_info(*id, *id, &format!("n{id}"));
+                info.promote = true;
+                info
             })),
-            "remove" => Ok(MemberChange::Remove(*id)),
+            "remove" => Ok(MemberChange::Remove(NodeId(*id))),
             _ => Err(format!("unknown change {kind}")),
         };
         let changes = parts.iter().map(change).collect::<Result<_, _>>()?;
@@ -304,7 +301,10 @@ impl Runner for Script {
             }
             Step::Change(n, ref parts) => cluster.change(n, parts)?,
             Step::Transfer(n, to) => {
-                let (name, request) = (format!("transfer to {to}"), Request::TransferLeader(to));
+                let (name, request) = (
+                    format!("transfer to {to}"),
+                    Request::TransferLeader(NodeId(to)),
+                );
                 cluster.request(n, &name, |name| Input::Request(request, name));
             }
             Step::Join {
@@ -320,7 +320,7 @@ impl Runner for Script {
                     id.unwrap_or(0),
                     address.as_ref().unwrap_or(&format!("n{n}")),
                 );
-                (node.replaces, node.promote) = (replaces, promote);
+                (node.replaces, node.promote) = (replaces.map(NodeId), promote);
                 cluster.join(n, via, node);
             }
             Step::Campaign(n) => cluster.turn(n, [Input::Campaign]),
@@ -354,7 +354,7 @@ impl Runner for Script {
                     incarnation: incarnation.unwrap_or(cluster.process(node).incarnation),
                     counter: request,
                 };
-                (packet.from, packet.to) = (from, node);
+                (packet.from, packet.to) = (NodeId(from), NodeId(node));
                 *packet.body_mut() = Body::Response(key, Err(RequestError::Busy));
                 cluster
                     .node(node)

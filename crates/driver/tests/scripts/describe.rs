@@ -67,7 +67,7 @@ fn request(request: &Request) -> String {
 
 pub fn result(result: &RequestResult) -> String {
     match result {
-        Ok(Response::Applied(Applied { index, output })) => match output {
+        Ok(Response::Applied(Applied { index, output, .. })) => match output {
             Some(output) => format!("applied at {index} with output {}", text(output)),
             None => format!("applied at {index}"),
         },
@@ -100,11 +100,12 @@ pub fn members(conf_state: &ConfState, membership: &Membership) -> String {
         Some(known) if known.address != format!("n{id}") => node(known),
         _ => id.to_string(),
     };
+    let retired = Vec::from_iter(membership.retired.iter().map(|id| id.0));
     let roles = [
         ("voters", conf_state.get_voters()),
         ("outgoing", conf_state.get_voters_outgoing()),
         ("learners", conf_state.get_learners()),
-        ("retired", &membership.retired),
+        ("retired", &retired),
     ];
     let mut parts = Vec::new();
     for (role, ids) in roles.into_iter().filter(|(_, ids)| !ids.is_empty()) {

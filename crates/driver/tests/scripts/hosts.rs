@@ -1,7 +1,7 @@
 //! Many groups on three hosts, with default options. Node `n` of each group runs on host `n`.
 
-use raft_rocks_driver::MemberChange;
 use raft_rocks_driver::core::{Input, MemoryLimits, Proposal, Request};
+use raft_rocks_driver::{MemberChange, NodeId};
 
 use crate::cluster::{Cluster, Part};
 
@@ -82,7 +82,7 @@ fn quiet_follower_on_a_hanging_disk_is_neither_successor_nor_live_voter() {
     stall_disk(&mut groups, 3);
     propose(&mut groups[0], 1, "a", 0);
     tick(&mut groups, 15);
-    let removal = Request::ChangeMembership(vec![MemberChange::Remove(2)], None);
+    let removal = Request::ChangeMembership(vec![MemberChange::Remove(NodeId(2))], None);
     groups[1].request(1, "removal", |name| Input::Request(removal, name));
     tick(&mut groups, 20);
     assert_eq!(

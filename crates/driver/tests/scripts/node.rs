@@ -10,7 +10,7 @@ use raft_rocks_driver::core::{
     Action, Applier, Envelope, MemoryLimits, Replica, ReplicaConfig, load_identity,
 };
 use raft_rocks_driver::{
-    Error, Leadership, LogStore, Membership, MemoryMachine, NodeOptions, Packet,
+    Error, GroupId, Leadership, LogStore, Membership, MemoryMachine, NodeOptions, Packet,
 };
 use raft_rocks_testkit::MemoryLog;
 
@@ -86,7 +86,7 @@ impl Node {
         let identity = load_identity(&self.store)?.expect("an identity");
         let mut applier = Applier::open(self.store.clone(), Commands::default())?;
         if identity.is_initial_member && self.store.last_index()? == 0 {
-            let voters: Vec<u64> = identity.members.iter().map(|node| node.id).collect();
+            let voters: Vec<u64> = identity.members.iter().map(|node| node.id.0).collect();
             let mut membership =
                 Membership::new(identity.cluster_id.clone(), identity.members.clone());
             membership.level = options.level;
@@ -94,7 +94,7 @@ impl Node {
         }
         let (sender, persisted) = mpsc::channel();
         let config = ReplicaConfig {
-            group: self.store.group_id(),
+            group: GroupId(self.store.group_id()),
             identity,
             incarnation,
             address: self.address.clone(),

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage};
 use raft_rocks_driver::{
-    Builder, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions, store_options,
+    Builder, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeNumber, NodeOptions,
+    Origin, store_options,
 };
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
@@ -90,7 +91,7 @@ impl Cluster {
     }
 
     fn tls(&self, id: u64) -> Option<Tls> {
-        self.tls_of(&Party::Node(id))
+        self.tls_of(&Party::Node(NodeNumber(id)))
     }
 
     pub fn tls_of(&self, party: &Party) -> Option<Tls> {
@@ -165,18 +166,23 @@ impl Cluster {
     pub async fn bootstrap(&mut self) {
         let starting = self.builder(1).await;
         let (builder, place) = self.serve(1, starting);
-        self.started(1, &place, builder.bootstrap(1).unwrap());
+        self.started(
+            1,
+            &place,
+            builder.start(Origin::Bootstrap(NodeId(1))).await.unwrap(),
+        );
         self.leader().await;
     }
 
     pub async fn join(&mut self, id: u64) {
         let starting = self.builder(id).await;
         let (builder, place) = self.serve(id, starting);
-        let options = JoinOptions {
-            id: Some(id),
-            ..JoinOptions::default()
-        };
-        let node = builder.join(vec![self.address(1)], options).await.unwrap();
+        let mut options = JoinOptions::default();
+        options.id = Some(NodeId(id));
+        let node = builder
+            .start(Origin::Join(vec![self.address(1)], options))
+            .await
+            .unwrap();
         self.started(id, &place, node);
         until("a promotion", || async {
             let status = self.nodes[&id].status().await.unwrap();
@@ -198,12 +204,13 @@ impl Cluster {
         let (builder, place) = self.serve_invited(id, starting, Some(&invitations));
         let joining = tokio::spawn(async move {
             let invitation = invitations.next().await;
-            let options = JoinOptions {
-                id: invitation.id,
-                promote: invitation.promote,
-                ..JoinOptions::default()
-            };
-            match builder.join(invitation.members.clone(), options).await {
+            let mut options = JoinOptions::default();
+            options.id = invitation.id;
+            options.promote = invitation.promote;
+            match builder
+                .start(Origin::Join(invitation.members.clone(), options))
+                .await
+            {
                 Ok(node) => {
                     place.set(node.clone()).ok().unwrap();
                     invitation.joined(node.id());
@@ -237,7 +244,7 @@ impl Cluster {
             return None;
         };
         // The inviter may have chosen another id.
-        let given = node.id();
+        let given = node.id().0;
         let serving = self.servers.remove(&id).unwrap();
         self.servers.insert(given, serving);
         let address = self.addresses.remove(&id).unwrap();
@@ -264,7 +271,11 @@ impl Cluster {
     pub async fn reopen(&mut self, id: u64) {
         let starting = self.builder(id).await;
         let (builder, place) = self.serve(id, starting);
-        self.started(id, &place, builder.open_as(id).unwrap());
+        self.started(
+            id,
+            &place,
+            builder.expect_id(id).start(Origin::Existing).await.unwrap(),
+        );
     }
 
     pub async fn leader(&self) -> u64 {

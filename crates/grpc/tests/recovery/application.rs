@@ -2,8 +2,8 @@
 
 use std::{error::Error, io, time::Duration};
 
-use raft_rocks_driver::recovery::{Origin, RecoveryOptions, supervise};
-use raft_rocks_driver::{HostOptions, JoinOptions, MemoryMachine, NodeOptions};
+use raft_rocks_driver::recovery::{RecoveryOptions, supervise};
+use raft_rocks_driver::{HostOptions, JoinOptions, MemoryMachine, NodeId, NodeOptions, Origin};
 
 struct Counter(u64);
 
@@ -31,7 +31,7 @@ pub async fn run(dir: &str, address: &str, seed: Option<&str>) -> Result<(), Box
     supervise(&host, dir, RecoveryOptions::default(), async |store| {
         let (options, origin) = (
             NodeOptions::default(),
-            seed.map_or(Origin::Bootstrap(1), join),
+            seed.map_or(Origin::Bootstrap(NodeId(1)), join),
         );
         let node = store.start(0, Counter(0), options, origin).await?;
         loop {

@@ -6,6 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
+use raft_rocks_driver::{GroupId, NodeId};
 use raft_rocks_testkit::{DEADLINE, until};
 
 use crate::hosts::{COMMANDS, LOGGED, TestHost, damage_database, damage_entry, start_hosts};
@@ -167,16 +168,16 @@ async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
     let [mut first, mut second, mut third] = start_hosts(&[(1, THREE)]).await;
     for host in [&mut first, &mut second] {
         host.stop().await;
-        host.commit_zones = [(1, 7), (2, 7), (3, 8)].into();
+        host.commit_zones = [(NodeId(1), 7), (NodeId(2), 7), (NodeId(3), 8)].into();
         host.start();
     }
     first.assert_complete(1).await;
     third.stop().await;
     damage_database(third.dir.path());
-    let (group, intact) = (1, vec![1, 2]);
+    let (group, intact) = (GroupId(1), vec![NodeId(1), NodeId(2)]);
     let expected = Obstacle::NoSecondZone { group, intact };
     let nodes = [first.voter(1).await, second.voter(1).await];
-    let set_zones = |zones: &BTreeMap<u64, u64>| {
+    let set_zones = |zones: &BTreeMap<NodeId, u64>| {
         for node in &nodes {
             node.set_commit_zones(zones.clone());
         }
@@ -208,7 +209,7 @@ async fn lost_record_is_completed_with_groups_that_are_not_started() {
     third.assert_complete(3).await;
     third.stop().await;
     damage_database(third.dir.path());
-    while obstacle(&mut third).await.awaited_group() != Some(2) {}
+    while obstacle(&mut third).await.awaited_group() != Some(GroupId(2)) {}
 }
 
 /// The background scrub is off, so only the stream can find the damage.
@@ -219,7 +220,7 @@ async fn damage_in_a_snapshot_for_a_follower_starts_the_remedies() {
     let node = first.voter(1).await;
     until("the leadership", async || {
         let _ = node.transfer_leader(1).await;
-        (node.leader().leader == Some(1)).then_some(())
+        (node.leader().leader == Some(NodeId(1))).then_some(())
     })
     .await;
     // The machine ignores the repeated command, but the stopped host falls behind.
@@ -247,7 +248,10 @@ async fn removed_node_gets_no_entries() {
         .await;
     }
     damage_entry(third.dir.path(), 1, 3);
-    assert_eq!(obstacle(&mut third).await, Obstacle::NotMember { group: 1 });
+    assert_eq!(
+        obstacle(&mut third).await,
+        Obstacle::NotMember { group: GroupId(1) }
+    );
 }
 
 /// An application that turned recovery on got an empty store, and created its cluster again.
@@ -277,7 +281,13 @@ async fn assert_only_replica_lost(host: &mut TestHost) {
         host.start();
         let failure = host.failure().await;
         assert!(
-            matches!(failure, RecoveryError::OnlyReplicaLost { group: 1, .. }),
+            matches!(
+                failure,
+                RecoveryError::OnlyReplicaLost {
+                    group: GroupId(1),
+                    ..
+                }
+            ),
             "{failure}"
         );
     }
@@ -310,7 +320,13 @@ async fn group_without_other_members_can_be_given_up_after_the_loss_of_its_store
     with_store(&host.host, host.dir.path(), async |store| {
         let refused = start(store, 1, origin.clone()).await.map(drop).unwrap_err();
         assert!(
-            matches!(refused, RecoveryError::OnlyReplicaLost { group: 1, .. }),
+            matches!(
+                refused,
+                RecoveryError::OnlyReplicaLost {
+                    group: GroupId(1),
+                    ..
+                }
+            ),
             "{refused}"
         );
         store.destroy(1, |_| Ok(())).await.unwrap();

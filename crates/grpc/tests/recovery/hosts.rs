@@ -10,9 +10,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{FsyncPolicy, keys};
-use raft_rocks_driver::recovery::{Origin, RecoveryError, RecoveryOptions, Store, supervise};
+use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
 use raft_rocks_driver::{
-    Consistency, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeOptions,
+    Consistency, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions, Origin,
 };
 use raft_rocks_testkit::{DEADLINE, free_address, until};
 use tempfile::TempDir;
@@ -62,7 +62,7 @@ pub struct TestHost {
     pub id: u64,
     pub dir: TempDir,
     pub options: RecoveryOptions,
-    pub commit_zones: BTreeMap<u64, u64>,
+    pub commit_zones: BTreeMap<NodeId, u64>,
     /// The groups that the application starts.
     pub groups: BTreeMap<u64, Origin>,
     pub host: Host,
@@ -161,7 +161,7 @@ impl TestHost {
             let node = self.run.lock().nodes.get(&group).cloned()?;
             let status = node.status().await.ok()?.raft;
             let voters = status.conf_state.get_voters();
-            (voters.contains(&status.id) && voters.len() == status.membership.nodes.len())
+            (voters.contains(&status.id.0) && voters.len() == status.membership.nodes.len())
                 .then_some(node)
         })
         .await
@@ -195,7 +195,7 @@ impl TestHost {
             };
             assert_eq!(
                 until("a read", read).await,
-                (id, (0..COMMANDS).collect()),
+                (NodeId(id), (0..COMMANDS).collect()),
                 "group {group}"
             );
         }
@@ -271,14 +271,12 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
     for id in 1..=N as u64 {
         let mut host = TestHost::new(id).await;
         for (group, members) in groups.iter().filter(|(_, members)| members.contains(&id)) {
-            let options = JoinOptions {
-                id: Some(id),
-                ..JoinOptions::default()
-            };
+            let mut options = JoinOptions::default();
+            options.id = Some(NodeId(id));
             let founder = hosts.iter().find(|founder| founder.id == members[0]);
             let join = |founder: &TestHost| Origin::Join(vec![founder.address.clone()], options);
             host.groups
-                .insert(*group, founder.map_or(Origin::Bootstrap(id), join));
+                .insert(*group, founder.map_or(Origin::Bootstrap(NodeId(id)), join));
         }
         host.start();
         for group in host.groups.keys() {

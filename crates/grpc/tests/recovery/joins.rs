@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_rocks_driver::recovery::{Origin, RecoveryError, Store};
+use raft_rocks_driver::recovery::{RecoveryError, Store};
 use raft_rocks_driver::{
     Consistency, Host, HostOptions, JoinFilter, JoinOptions, MemberChange, MembershipError, Node,
-    NodeInfo, NodeOptions, Packet, RequestError, SendError, StartError, Transport, node_number,
+    NodeId, NodeInfo, NodeNumber, NodeOptions, Origin, Packet, RequestError, SendError, StartError,
+    Transport,
 };
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls, listen};
@@ -32,7 +33,8 @@ async fn with_two_hosts(run: impl AsyncFn(&str, &Store, &Store)) {
         let options = host_options(free_address().unwrap().to_string());
         listen(options, Some(tls.unwrap())).await.unwrap()
     };
-    let ((first, _first_port), (second, _second_port)) = (host(1).await, host(7).await);
+    let ((first, _first_port), (second, _second_port)) =
+        (host(NodeNumber(1)).await, host(NodeNumber(7)).await);
     let dirs = [scratch().unwrap(), scratch().unwrap()];
     with_store(&first, dirs[0].path(), async |founder| {
         let run = async |store: &Store| run(&first.options().address, founder, store).await;
@@ -42,11 +44,9 @@ async fn with_two_hosts(run: impl AsyncFn(&str, &Store, &Store)) {
 }
 
 fn join_as(seed: &str, id: Option<u64>, replaces: Option<u64>) -> Origin {
-    let options = JoinOptions {
-        id,
-        replaces,
-        ..JoinOptions::default()
-    };
+    let mut options = JoinOptions::default();
+    options.id = id.map(NodeId);
+    options.replaces = replaces.map(NodeId);
     Origin::Join(vec![seed.to_owned()], options)
 }
 
@@ -75,7 +75,7 @@ async fn leave(founder: &Node<Journal>, store: &Store, node: Node<Journal>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_with_a_certificate_joins_again_under_a_new_id() {
     with_two_hosts(async |seed, first, store| {
-        let founder = start(first, 1, Origin::Bootstrap(1)).await.unwrap();
+        let founder = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         until("a write", async || founder.propose([5]).await.ok()).await;
         let forms = [
             (Some(7), None),
@@ -88,12 +88,12 @@ async fn host_with_a_certificate_joins_again_under_a_new_id() {
             let node = start(store, 1, join_as(seed, id, replaces)).await.unwrap();
             assert_eq!(
                 (node.id(), commands(&node).await),
-                (generation * REPLACED + 7, vec![5])
+                (NodeId(generation * REPLACED + 7), vec![5])
             );
             leave(&founder, store, node).await;
             // A recovery must not undo the removal.
             let refused = refusal(store, 1, join_as(seed, None, Some(7))).await;
-            let retired = MembershipError::RetiredId(7).into();
+            let retired = MembershipError::RetiredId(NodeId(7)).into();
             assert!(
                 matches!(&refused, StartError::Join(e) if *e == retired),
                 "{refused}"
@@ -106,11 +106,9 @@ async fn host_with_a_certificate_joins_again_under_a_new_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_has_joined_again_replaces_its_lost_replica() {
     with_two_hosts(async |seed, first, store| {
-        let founder = start(first, 1, Origin::Bootstrap(1)).await.unwrap();
-        let options = JoinOptions {
-            promote: false,
-            ..JoinOptions::default()
-        };
+        let founder = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
+        let mut options = JoinOptions::default();
+        options.promote = false;
         let learner = Origin::Join(vec![seed.to_owned()], options);
         leave(
             &founder,
@@ -135,7 +133,7 @@ async fn host_that_has_joined_again_replaces_its_lost_replica() {
 async fn id_without_the_number_of_the_certificate_is_refused() {
     with_two_hosts(async |seed, _, store| {
         for origin in [
-            Origin::Bootstrap(1),
+            Origin::Bootstrap(NodeId(1)),
             join_as(seed, Some(2), None),
             join_as(seed, None, Some(2)),
         ] {
@@ -145,7 +143,7 @@ async fn id_without_the_number_of_the_certificate_is_refused() {
                 "{refused}"
             );
         }
-        start(store, 1, Origin::Bootstrap(7)).await.unwrap();
+        start(store, 1, Origin::Bootstrap(NodeId(7))).await.unwrap();
     })
     .await;
 }
@@ -156,7 +154,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
         let allowed = Arc::new(Mutex::new(vec![7]));
         let (mut options, shared) = (NodeOptions::default(), Arc::clone(&allowed));
         options.join_filter = Some(JoinFilter::new(move |node, _| {
-            let is_allowed = shared.lock().contains(&node_number(node.id));
+            let is_allowed = shared.lock().contains(&node.id.number().0);
             is_allowed
                 .then_some(())
                 .ok_or_else(|| "retired host".to_owned())
@@ -166,7 +164,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
                 group,
                 Journal(Vec::new()),
                 options.clone(),
-                Origin::Bootstrap(1),
+                Origin::Bootstrap(NodeId(1)),
             )
         };
         let founders = [found(1).await.unwrap(), found(2).await.unwrap()];
@@ -179,7 +177,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
         .await;
         allowed.lock().clear();
         for founder in founders.iter().rev() {
-            let refused = refusal(store, founder.group_id(), origin()).await;
+            let refused = refusal(store, founder.group_id().0, origin()).await;
             let expected = RequestError::Rejected("retired host".to_owned());
             assert!(
                 matches!(&refused, StartError::Join(e) if *e == expected),
@@ -210,7 +208,7 @@ async fn stranger_neither_gets_entries_nor_adds_itself() {
     let (sent, dir) = (Arc::new(Sent::default()), scratch().unwrap());
     let host = Host::new(sent.clone(), host_options("one".to_owned())).unwrap();
     with_store(&host, dir.path(), async |store| {
-        let node = start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        let node = start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         let index = until("a write", async || node.propose("secret").await.ok())
             .await
             .index as u8;
@@ -252,11 +250,7 @@ async fn stranger_neither_gets_entries_nor_adds_itself() {
             response.windows(6).any(|part| part == b"secret")
         };
         let supplied = [gets_entries(1).await, gets_entries(7).await];
-        let own = NodeInfo {
-            id: 7,
-            address: "seven".to_owned(),
-            ..NodeInfo::default()
-        };
+        let own = NodeInfo::new(7, "seven");
         let (request, key, change) = (1_u8, (1_u64, 1_u64), 1_u8);
         let body = (
             request,

@@ -2,9 +2,10 @@
 
 use std::io::{self, Read};
 
-use raft_rocks_driver::recovery::{Origin, RecoveryError, Store, supervise};
+use raft_rocks_driver::recovery::{RecoveryError, Store, supervise};
 use raft_rocks_driver::{
-    Command, Consistency, NodeOptions, SnapshotSource, StartError, StateMachine, Writes,
+    Command, Consistency, NodeId, NodeOptions, Origin, SnapshotSource, StartError, StateMachine,
+    Writes,
 };
 use raft_rocks_testkit::until;
 
@@ -43,7 +44,7 @@ async fn machine_with_its_own_storage_returns_once_it_is_empty() {
     let application = async |store: Store| {
         assert_eq!(
             (store.identity(1).await?, store.member_id(1).await?),
-            (None, Some(3))
+            (None, Some(NodeId(3)))
         );
         let start = |machine| store.start(1, machine, NodeOptions::default(), Origin::Existing);
         let refused = start(Stored(Journal(vec![0]), 5)).await;

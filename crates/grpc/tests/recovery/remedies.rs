@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use raft_rocks_driver::Error;
-use raft_rocks_driver::recovery::{Obstacle, Origin, RecoveryError};
+use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
+use raft_rocks_driver::{Error, GroupId, NodeId, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
@@ -32,7 +32,10 @@ async fn store_is_replaced_once_each_obstacle_is_removed() {
     third.options.is_enabled = true;
     assert_eq!(obstacle(&mut third).await, Obstacle::TooManyReplacements);
     third.options.replacements_max = 1;
-    assert_eq!(obstacle(&mut third).await, Obstacle::NoLeader { group: 1 });
+    assert_eq!(
+        obstacle(&mut third).await,
+        Obstacle::NoLeader { group: GroupId(1) }
+    );
     second.start();
     third.start();
     third.assert_complete(REPLACED + 3).await;
@@ -80,7 +83,7 @@ async fn group_starts_after_a_shutdown_and_in_the_store_of_the_next_call() {
     let store = host.store();
     let refused = start(&store, 1, Origin::Existing).await.err();
     assert!(
-        matches!(refused, Some(RecoveryError::Running(1))),
+        matches!(refused, Some(RecoveryError::Running(GroupId(1)))),
         "{refused:?}"
     );
     host.voter(1).await.shutdown().await;
@@ -100,11 +103,17 @@ async fn lost_groups_are_destroyed_although_none_has_other_members() {
     with_store(&host.host, host.dir.path(), async |store| {
         let next = store.destroy(1, |_| Ok(())).await;
         assert!(
-            matches!(next, Err(RecoveryError::OnlyReplicaLost { group: 2, .. })),
+            matches!(
+                next,
+                Err(RecoveryError::OnlyReplicaLost {
+                    group: GroupId(2),
+                    ..
+                })
+            ),
             "{next:?}"
         );
         store.destroy(2, |_| Ok(())).await.unwrap();
-        start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
     })
     .await;
 }
@@ -124,10 +133,16 @@ async fn store_is_replaced_after_members_are_added() {
 #[tokio::test(flavor = "multi_thread")]
 async fn store_is_replaced_after_the_start_of_a_voter_of_another_zone() {
     let [first, _second, _third, mut fourth, fifth] = start_hosts(&[(62, &[1, 2, 3, 4, 5])]).await;
-    first
-        .voter(62)
-        .await
-        .set_commit_zones([(1, 7), (2, 7), (3, 7), (4, 8), (5, 8)].into());
+    first.voter(62).await.set_commit_zones(
+        [
+            (NodeId(1), 7),
+            (NodeId(2), 7),
+            (NodeId(3), 7),
+            (NodeId(4), 8),
+            (NodeId(5), 8),
+        ]
+        .into(),
+    );
     fourth.stop().await;
     fifth.store().report(&Error::StateDiverged { index: 1 });
     logged("of group 62 do not span two commit zones").await;

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use raft_rocks_driver::recovery::{Obstacle, Origin, RecoveryError, Store, supervise};
+use raft_rocks_driver::recovery::{Obstacle, RecoveryError, Store, supervise};
+use raft_rocks_driver::{GroupId, NodeId, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
@@ -31,7 +32,11 @@ async fn damaged_host_recovers_without_the_replica_that_was_removed_meanwhile() 
     assert!(third.was_replaced());
     let store = third.store();
     assert_eq!(store.groups().await.unwrap(), [1, 3, 4, 5]);
-    for origin in [Origin::Bootstrap(3), Origin::Existing, origin.clone()] {
+    for origin in [
+        Origin::Bootstrap(NodeId(3)),
+        Origin::Existing,
+        origin.clone(),
+    ] {
         assert_removed(&store, 2, origin).await;
     }
     store.destroy(2, |_| Ok(())).await.unwrap();
@@ -86,7 +91,10 @@ async fn damaged_host_without_any_membership_joins_with_an_empty_directory() {
     third.records("peers = []").await;
     third.stop().await;
     damage_database(third.dir.path());
-    assert_eq!(obstacle(&mut third).await, Obstacle::NotMember { group: 1 });
+    assert_eq!(
+        obstacle(&mut third).await,
+        Obstacle::NotMember { group: GroupId(1) }
+    );
     third.dir = tempfile::tempdir().unwrap();
     third.start();
     third.assert_complete(REPLACED + 3).await;
@@ -99,7 +107,10 @@ async fn groups_without_members_are_destroyed_in_a_damaged_store() {
     third.stop().await;
     damage_database(third.dir.path());
     second.store().destroy(2, |_| Ok(())).await.unwrap();
-    assert_eq!(obstacle(&mut third).await, Obstacle::NoPeers { group: 1 });
+    assert_eq!(
+        obstacle(&mut third).await,
+        Obstacle::NoPeers { group: GroupId(1) }
+    );
     let application = async |store: Store| {
         let first = store.destroy(1, |_| Ok(())).await;
         store.destroy(2, |_| Ok(())).await.and(first)?;

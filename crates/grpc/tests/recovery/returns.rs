@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use raft_rocks_driver::NodeOptions;
-use raft_rocks_driver::recovery::{Obstacle, Origin, RecoveryError};
+use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
+use raft_rocks_driver::{GroupId, NodeOptions, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
@@ -37,7 +37,10 @@ async fn copy_from_before_the_first_join_does_not_lead() {
     }
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&copy, &store).unwrap();
-    assert_eq!(obstacle(&mut first).await, Obstacle::NoLeader { group: 1 });
+    assert_eq!(
+        obstacle(&mut first).await,
+        Obstacle::NoLeader { group: GroupId(1) }
+    );
     for host in [&mut first, &mut second, &mut third] {
         host.start();
     }
@@ -56,7 +59,10 @@ async fn store_with_an_only_replica_can_be_put_back() {
         assert!(
             matches!(
                 refused,
-                Some(RecoveryError::OnlyReplicaLost { group: 1, .. })
+                Some(RecoveryError::OnlyReplicaLost {
+                    group: GroupId(1),
+                    ..
+                })
             ),
             "{refused:?}"
         );
@@ -94,7 +100,10 @@ async fn host_whose_peers_have_all_moved_returns_through_a_seed() {
         host.stop().await;
     }
     damage_database(third.dir.path());
-    assert_eq!(obstacle(&mut third).await, Obstacle::NoLeader { group: 1 });
+    assert_eq!(
+        obstacle(&mut third).await,
+        Obstacle::NoLeader { group: GroupId(1) }
+    );
     fs::rename(
         third.dir.path().join("store"),
         third.dir.path().join("away"),

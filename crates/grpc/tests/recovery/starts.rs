@@ -1,5 +1,6 @@
 //! Starts in a supervised store: dropped ones, and their writes of the record.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::future::pending;
 use std::os::unix::fs::MetadataExt;
@@ -12,11 +13,11 @@ use std::time::Duration;
 use raft_rocks::RaftStore;
 use raft_rocks::internal::Reason;
 use raft_rocks_driver::recovery::{
-    Origin, RecoveryError, RecoveryOptions, Store, supervise, supervise_until,
+    RecoveryError, RecoveryOptions, Store, supervise, supervise_until,
 };
 use raft_rocks_driver::{
-    Consistency, Error, Host, HostOptions, JoinOptions, Node, NodeOptions, StartError,
-    store_options,
+    Consistency, Error, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions,
+    Origin, StartError, store_options,
 };
 use raft_rocks_testkit::{DEADLINE, LocalNetwork, fail_wal_writes, scratch, small_files, until};
 use tokio::sync::{Notify, oneshot};
@@ -93,7 +94,7 @@ async fn dropped_start_leaves_no_node_running() {
     let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
     with_store(&host, dir.path(), async |store| {
         for (group, waits) in [(1, false), (2, true)] {
-            abandon(start(store, group, Origin::Bootstrap(1)), waits).await;
+            abandon(start(store, group, Origin::Bootstrap(NodeId(1))), waits).await;
             store.group(group).await.unwrap();
             assert!(host.status().groups.is_empty());
             abandon(start(store, group, Origin::Existing), waits).await;
@@ -113,7 +114,7 @@ async fn dropped_start_ends_its_join() {
     let (first, second) = (host(&network, "one"), host(&network, "two"));
     let (first_dir, second_dir) = (scratch().unwrap(), scratch().unwrap());
     with_store(&first, first_dir.path(), async |store| {
-        let leader = start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        let leader = start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         with_store(&second, second_dir.path(), async |store| {
             network.cut("one", "two");
             tokio::select! {
@@ -129,6 +130,27 @@ async fn dropped_start_ends_its_join() {
     .await;
 }
 
+/// Reports its first snapshot, which is part of a bootstrap, and blocks there until it is resumed.
+struct SlowFounder(Cell<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>);
+
+impl MemoryMachine for SlowFounder {
+    fn apply(&mut self, _: u64, _: &[u8]) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        if let Some((begun, resumed)) = self.0.take() {
+            begun.send(()).unwrap();
+            let _ = resumed.recv();
+        }
+        Vec::new()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
 #[tokio::test]
 async fn stop_waits_for_a_dropped_start() {
     let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
@@ -137,12 +159,13 @@ async fn stop_waits_for_a_dropped_start() {
     let run = |store: Store| {
         let (begun, resumed) = channels.take().unwrap();
         async move {
-            let (machine, options) = (Journal(Vec::new()), NodeOptions::default());
-            let started = store.start_with(1, machine, options, move |builder| {
-                begun.send(()).unwrap();
-                let _ = resumed.recv();
-                builder.bootstrap(1)
-            });
+            let machine = SlowFounder(Cell::new(Some((begun, resumed))));
+            let started = store.start(
+                1,
+                machine,
+                NodeOptions::default(),
+                Origin::Bootstrap(NodeId(1)),
+            );
             started.await?;
             pending().await
         }
@@ -164,7 +187,7 @@ async fn stop_waits_for_a_dropped_start() {
 async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
     with_store(&host, dir.path(), async |store| {
-        let node = start(store, 1, Origin::Bootstrap(1)).await.unwrap();
+        let node = start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         until("a write", async || node.propose([1]).await.ok()).await;
         fail_wal_writes(store.group(1).await.unwrap().store()).unwrap();
         node.propose([2]).await.unwrap_err();
@@ -197,7 +220,9 @@ async fn unchanged_groups_start_without_a_write_of_the_record() {
     with_store(&second, second_dir.path(), async |other| {
         with_store(&first, dir.path(), async |store| {
             for group in 1..=GROUPS {
-                let node = start(store, group, Origin::Bootstrap(1)).await.unwrap();
+                let node = start(store, group, Origin::Bootstrap(NodeId(1)))
+                    .await
+                    .unwrap();
                 for _ in 0..200 {
                     until("a write", async || node.propose([1]).await.ok()).await;
                 }
@@ -215,7 +240,7 @@ async fn unchanged_groups_start_without_a_write_of_the_record() {
         let written = File::open(&path).unwrap();
         with_store(&first, dir.path(), async |store| {
             for group in store.groups().await.unwrap() {
-                let node = start(store, group, Origin::Existing).await.unwrap();
+                let node = start(store, group.0, Origin::Existing).await.unwrap();
                 until("a read", async || {
                     node.read(Consistency::Linearizable).await.ok()
                 })

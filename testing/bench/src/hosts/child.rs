@@ -65,8 +65,7 @@ pub fn serve(args: &HostArgs) -> Result<()> {
         let mut progress = Progress::default();
         match serde_json::from_str(&line?)? {
             Order::Start => {
-                let _context = runtime.enter();
-                let start = |group| replicas.start(args, group);
+                let start = |group| runtime.block_on(replicas.start(args, group));
                 nodes = (1..=args.groups).map(start).collect::<Result<_>>()?;
             }
             Order::Elect => runtime.block_on(elect(args, &nodes))?,
@@ -103,7 +102,7 @@ async fn elect(args: &HostArgs, nodes: &[Node<Sum>]) -> Result<()> {
 
 async fn write(nodes: &[Node<Sum>], time: Duration, in_flight: u64) -> Progress {
     let end = Instant::now() + time;
-    let leads = |node: &&Node<Sum>| leader_of(node) == Some(node.id());
+    let leads = |node: &&Node<Sum>| leader_of(node) == Some(node.id().0);
     let led: Vec<_> = nodes.iter().filter(leads).cloned().collect();
     let count = (in_flight as usize * led.len()).div_ceil(nodes.len());
     let mut writers = JoinSet::new();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use raft_rocks::{RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Host, HostOptions, MemoryMachine, Node, NodeInfo, NodeOptions, store_options,
+    Host, HostOptions, MemoryMachine, Node, NodeId, NodeInfo, NodeOptions, Origin, store_options,
 };
 use raft_rocks_grpc::Listening;
 
@@ -68,19 +68,21 @@ impl Replicas {
     }
 
     /// Starts this host's replica of a new group.
-    pub fn start(&self, args: &HostArgs, group: u64) -> Result<Node<Sum>> {
-        let member = |(id, address): (u64, &String)| NodeInfo {
-            id,
-            address: address.clone(),
-            ..NodeInfo::default()
-        };
+    pub async fn start(&self, args: &HostArgs, group: u64) -> Result<Node<Sum>> {
+        let member = |(id, address): (u64, &String)| NodeInfo::new(id, address.clone());
         let members = (1..).zip(&args.addresses).map(member).collect();
         let (storage, options) = (self.store.group(group)?, NodeOptions::default());
         let builder = self.host.builder(storage, Sum::default(), options)?;
-        Ok(builder.bootstrap_with(args.id, u128::from(group).to_be_bytes(), members)?)
+        Ok(builder
+            .start(Origin::BootstrapWith {
+                id: NodeId(args.id),
+                cluster_id: u128::from(group).to_be_bytes(),
+                members,
+            })
+            .await?)
     }
 }
 
 pub fn leader_of(node: &Node<Sum>) -> Option<u64> {
-    node.leader().leader
+    node.leader().leader.map(u64::from)
 }

@@ -9,7 +9,7 @@ use fastrand::Rng;
 use nix::sys::signal::Signal;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{RaftStore, keys};
-use raft_rocks_driver::store_options;
+use raft_rocks_driver::{NodeNumber, store_options};
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_testkit::{Process, command, free_address, small_files};
@@ -100,7 +100,7 @@ impl Hosts {
                 clients: free_address()?,
                 process: None,
             };
-            let own = authority.issue(&Party::Node(at as u64 + 1))?;
+            let own = authority.issue(&Party::Node(NodeNumber(at as u64 + 1)))?;
             let texts = [&authority.pem().certificate, &own.certificate, &own.key];
             for (path, text) in host.tls_files().iter().zip(texts) {
                 fs::write(path, text)?;

@@ -188,7 +188,7 @@ impl<S: SimStore> World<S> {
             }
             (Err(RequestError::NotLeader { leader }), _) => {
                 if let Some(own) = self.group.clients.get_mut(client) {
-                    own.leader = leader.map_or(0, |leader| leader.id);
+                    own.leader = leader.map_or(0, |leader| leader.id.0);
                 }
                 self.again(client)
             }

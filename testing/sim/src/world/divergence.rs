@@ -102,9 +102,9 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         let mut new = running.replica.status().differing_members;
-        new.retain(|other| !running.differing.contains(other));
-        running.differing.extend(&new);
-        let mut unexplained = new.into_iter().filter(|other| !self.was_altered(*other));
+        new.retain(|other| !running.differing.contains(&other.0));
+        running.differing.extend(new.iter().map(|other| other.0));
+        let mut unexplained = new.into_iter().filter(|other| !self.was_altered(other.0));
         match unexplained.next().filter(|_| !self.was_altered(id)) {
             Some(other) => Err((
                 "equal states have equal digests",

@@ -67,7 +67,7 @@ impl<S: SimStore> World<S> {
             return false;
         }
         let members = [conf_state.get_voters(), conf_state.get_learners()].concat();
-        let has_moved = |node: &NodeInfo| node.address != self.address(node.id);
+        let has_moved = |node: &NodeInfo| node.address != self.address(node.id.0);
         if membership.nodes.iter().any(has_moved) {
             return false;
         }

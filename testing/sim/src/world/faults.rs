@@ -5,12 +5,13 @@ use std::ops::Range;
 
 use raft::StateRole;
 use raft_rocks_driver::core::{Proposal, Request};
-use raft_rocks_driver::{MemberChange, Membership, RaftStatus, node_number};
+use raft_rocks_driver::{MemberChange, Membership, NodeId, RaftStatus};
 
 use super::event::{Event, Then};
 use super::{CLUSTER_ID, KEYS, NODES_MAX, SECOND, Step, World};
 use crate::checks::Broken;
 use crate::faults::Fault;
+use crate::ids::host_of;
 use crate::machine;
 use crate::network::{MILLISECOND, Time};
 use crate::node::{CLOCK_PERCENT_MAX, CLOCK_PERCENT_MIN, Caller, TICK};
@@ -94,7 +95,7 @@ impl<S: SimStore> World<S> {
                 self.network.lost_per_mille = self.rng.u32(0..300);
                 self.network.delay_max = self.rng.u64(1..60) * MILLISECOND;
             }
-            Fault::FailedSync => self.on_host(node_number(id), Self::fail_disk)?,
+            Fault::FailedSync => self.on_host(host_of(id), Self::fail_disk)?,
             Fault::SlowMachine | Fault::LongApply => self.hamper(id, fault, until, TICK),
             Fault::SlowDisk
             | Fault::FullDisk
@@ -172,7 +173,7 @@ impl<S: SimStore> World<S> {
 
     fn hamper_host(&mut self, id: u64, fault: Fault, until: Time) -> Step {
         let tick = TICK * self.rng.u64(CLOCK_PERCENT_MIN..=CLOCK_PERCENT_MAX) / 100;
-        self.on_host(node_number(id), |world, id| {
+        self.on_host(host_of(id), |world, id| {
             world.hamper(id, fault, until, tick);
             Ok(())
         })
@@ -194,9 +195,9 @@ impl<S: SimStore> World<S> {
     }
 
     fn cut(&mut self, fault: Fault) -> bool {
-        let ids: BTreeSet<u64> = self.group.nodes.keys().copied().map(node_number).collect();
+        let ids: BTreeSet<u64> = self.group.nodes.keys().copied().map(host_of).collect();
         let side: BTreeSet<u64> = match fault {
-            Fault::Isolate => self.leader().map(node_number).into_iter().collect(),
+            Fault::Isolate => self.leader().map(host_of).into_iter().collect(),
             _ => ids.iter().copied().filter(|_| self.rng.bool()).collect(),
         };
         let one_way = fault == Fault::OneWayCut || (fault == Fault::Isolate && self.rng.bool());
@@ -251,7 +252,7 @@ impl<S: SimStore> World<S> {
         let Some(id) = leader.filter(|id| !self.is_paused(*id)) else {
             return Ok(false);
         };
-        self.enqueue(id, Request::TransferLeader(to), Caller::Fault);
+        self.enqueue(id, Request::TransferLeader(NodeId(to)), Caller::Fault);
         if self.rng.u32(0..4) != 0 {
             // It does not hear of its successor.
             self.then(0..3, Then::Deafen(id));
@@ -294,7 +295,7 @@ impl<S: SimStore> World<S> {
         };
         let conf_state = running.replica.peer().conf_state().clone();
         let membership = running.replica.peer().membership().clone();
-        let numbers = self.group.nodes.keys().copied().map(node_number);
+        let numbers = self.group.nodes.keys().copied().map(host_of);
         let new = numbers.max().unwrap_or(0) + 1;
         let members = conf_state.get_voters().len() + conf_state.get_learners().len();
         let leaving = self.rng.choice(conf_state.get_voters()).copied();
@@ -327,7 +328,7 @@ impl<S: SimStore> World<S> {
         if fault == Fault::Demote {
             changes.extend(stored.map(MemberChange::Learner));
         } else if let Some(leaving) = leaving.filter(|_| removes) {
-            changes.push(MemberChange::Remove(leaving));
+            changes.push(MemberChange::Remove(NodeId(leaving)));
         }
         self.request_change(leader, changes)?;
         if let Some(any) = self.any_running().filter(|_| self.rng.bool()) {

@@ -1,10 +1,10 @@
 //! What the nodes of one host share: its address, its memory and its crashes.
 
 use raft_rocks_driver::core::MemoryLimits;
-use raft_rocks_driver::node_number;
 
 use super::{Step, World};
 use crate::host::Host;
+use crate::ids::host_of;
 use crate::network::address_of;
 use crate::node::Node;
 use crate::store::SimStore;
@@ -12,7 +12,7 @@ use crate::store::SimStore;
 impl<S: SimStore> World<S> {
     /// Returns the host of a node.
     pub(super) fn host(&mut self, id: u64) -> &mut Host {
-        self.hosts.entry(node_number(id)).or_insert_with(|| Host {
+        self.hosts.entry(host_of(id)).or_insert_with(|| Host {
             memory: MemoryLimits::new(&self.host_options),
             moves: 0,
             recovery: None,
@@ -33,12 +33,12 @@ impl<S: SimStore> World<S> {
 
     /// Crashes the host of a node. Its groups restart one by one.
     pub(super) fn crash_host(&mut self, id: u64, soon: bool) -> Step {
-        self.on_host(node_number(id), |world, id| world.crash(id, soon))
+        self.on_host(host_of(id), |world, id| world.crash(id, soon))
     }
 
     /// Returns the present address of a node's host.
     pub(super) fn address(&self, id: u64) -> String {
-        let host = node_number(id);
+        let host = host_of(id);
         address_of(host, self.hosts.get(&host).map_or(0, |host| host.moves))
     }
 
@@ -75,7 +75,9 @@ impl<S: SimStore> World<S> {
             self.status(node.id).is_some_and(|status| {
                 let (stored, known) = (status.membership.node(node.id), &status.membership.nodes);
                 stored.is_some_and(|stored| stored.address != node.address)
-                    && known.iter().all(|one| one.id == node.id || is_gone(one.id))
+                    && known
+                        .iter()
+                        .all(|one| one.id == node.id || is_gone(one.id.0))
             })
         };
         let mut unseeded = nodes.values().filter(|node| node.extra_seed.is_none());

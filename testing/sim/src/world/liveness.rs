@@ -6,6 +6,7 @@ use crate::checks::Broken;
 use crate::network::Time;
 use crate::node::{Caller, TICK};
 use crate::store::SimStore;
+use raft_rocks_driver::NodeId;
 use raft_rocks_driver::core::Request;
 
 /// Election timeouts within which a quorum commits a write.
@@ -76,7 +77,7 @@ impl<S: SimStore> World<S> {
             if let Some(status) = self.leader().and_then(|leader| self.status(leader)) {
                 proposed = Some(proposed.unwrap_or(u64::MAX).min(status.last_index + 1));
                 proposed = proposed.max(Some(self.group.checks.last_committed() + 1));
-                self.burst(status.id, 1..2)?;
+                self.burst(status.id.0, 1..2)?;
             }
             self.run_until(1, |_| false)?;
         }
@@ -150,7 +151,7 @@ impl<S: SimStore> World<S> {
         for _ in 0..TRANSFER_ATTEMPTS {
             self.rest()?;
             let leader = self.leader().unwrap_or(0);
-            self.enqueue(leader, Request::TransferLeader(to), Caller::Fault);
+            self.enqueue(leader, Request::TransferLeader(NodeId(to)), Caller::Fault);
             self.after(leader)?;
             if self.run_until(2, |world| world.leader() == Some(to))? {
                 self.count("transfer completed");

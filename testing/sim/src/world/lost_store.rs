@@ -2,7 +2,7 @@
 
 use raft::eraftpb::{ConfState, EntryType};
 use raft_rocks_driver::core::{Request, RequestResult, Response, load_identity};
-use raft_rocks_driver::{MembershipError, NodeInfo, RequestError};
+use raft_rocks_driver::{MembershipError, NodeId, RequestError};
 
 use super::event::Event;
 use super::{SECOND, Step, World, unexplained};
@@ -136,11 +136,9 @@ impl<S: SimStore> World<S> {
         let Some(store) = self.group.joining.get(&lost) else {
             return Ok(());
         };
-        let node = NodeInfo {
-            id: 0,
-            replaces: Some(lost),
-            ..self.info(lost, store)?
-        };
+        let mut node = self.info(lost, store)?;
+        node.id = NodeId(0);
+        node.replaces = Some(NodeId(lost));
         let again = self.now + self.rng.u64(20 * MILLISECOND..SECOND / 2);
         self.schedule(again, Event::Replace { lost });
         let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) else {
@@ -159,8 +157,8 @@ impl<S: SimStore> World<S> {
                 };
                 self.count("lost node joined again");
                 self.note(|| format!("node {id} replaces {lost}"));
-                self.create(id, store, &membership)?;
-                self.start(id)
+                self.create(id.0, store, &membership)?;
+                self.start(id.0)
             }
             // It was removed on request.
             Err(RequestError::InvalidChange(MembershipError::RetiredId(id))) if id == lost => {

@@ -5,11 +5,12 @@ use std::io::{Read, Write};
 use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks_driver::core::{Envelope, Input, Refusal};
-use raft_rocks_driver::{Error, Packet, node_number};
+use raft_rocks_driver::{Error, Packet};
 
 use super::event::{Event, Stream};
 use super::{SECOND, Step, World, io, unexplained};
 use crate::checks::Broken;
+use crate::ids::host_of;
 use crate::network::{MILLISECOND, Time, host_at};
 use crate::node::Node;
 use crate::store::SimStore;
@@ -28,7 +29,7 @@ impl<S: SimStore> World<S> {
             self.check_vote(message)?;
             self.crash_after_vote(id, message);
         }
-        let link = (node_number(id), host_at(&envelope.address));
+        let link = (host_of(id), host_at(&envelope.address));
         let mut fate = self.network.send(&mut self.rng, self.now, link, messages);
         for what in fate.counted {
             self.count(what);

@@ -9,13 +9,14 @@ use raft_rocks_driver::core::Input;
 use raft_rocks_driver::recovery::{
     Damage, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy,
 };
-use raft_rocks_driver::{Consistency, node_number};
+use raft_rocks_driver::{Consistency, GroupId};
 
 use super::event::{Event, Then};
 use super::{REST, Step, World};
 use crate::checks::Broken;
 use crate::group::Group;
 use crate::host::Recovery;
+use crate::ids::host_of;
 use crate::network::{MILLISECOND, Time};
 use crate::node::{Caller, Node};
 use crate::store::SimStore;
@@ -30,7 +31,7 @@ impl<S: SimStore> World<S> {
 
     /// Returns since when the host of a node knows of damage.
     fn damaged_since(&self, id: u64) -> Option<Time> {
-        Some(self.hosts.get(&node_number(id))?.recovery.as_ref()?.since)
+        Some(self.hosts.get(&host_of(id))?.recovery.as_ref()?.since)
     }
 
     pub(super) fn is_damaged(&self, id: u64) -> bool {
@@ -50,7 +51,7 @@ impl<S: SimStore> World<S> {
             (Some(other), 0) => {
                 self.count("two hosts damaged");
                 self.damage_host(other)?;
-                self.request_reports(node_number(other))?;
+                self.request_reports(host_of(other))?;
             }
             (Some(other), 1) => {
                 self.count("damage with a host down");
@@ -58,7 +59,7 @@ impl<S: SimStore> World<S> {
             }
             _ => {}
         }
-        self.request_reports(node_number(id))?;
+        self.request_reports(host_of(id))?;
         Ok(true)
     }
 
@@ -86,7 +87,7 @@ impl<S: SimStore> World<S> {
             obstacles: 0,
         };
         self.host(id).recovery = Some(recovery);
-        let host = node_number(id);
+        let host = host_of(id);
         self.note(|| format!("host {host} is damaged: {damage:?}"));
         self.mark_stores(host, true)?;
         match damage {
@@ -198,7 +199,7 @@ impl<S: SimStore> World<S> {
             let id = group.node_on(host)?;
             let running = group.nodes.get(&id)?.running.as_ref();
             Some(GroupReports {
-                group: group.id,
+                group: GroupId(group.id),
                 id: Some(id),
                 has_ended: false,
                 conf_state: running.map(|running| running.replica.peer().conf_state().clone()),

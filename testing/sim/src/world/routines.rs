@@ -1,11 +1,12 @@
 //! An operator's routines on a cluster at rest. No other fault interferes, so each has to end with progress.
 
 use raft_rocks_driver::core::Input;
-use raft_rocks_driver::{MemberChange, node_number};
+use raft_rocks_driver::{MemberChange, NodeId};
 
 use super::liveness::WRITE_ELECTIONS;
 use super::{Step, World};
 use crate::faults::Fault;
+use crate::ids::host_of;
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
@@ -27,7 +28,7 @@ impl<S: SimStore> World<S> {
 
     /// Shuts the hosts of this group down and starts them, one after the other, with commands in progress.
     fn restart_hosts_in_turn(&mut self) -> Step {
-        for host in self.voters().into_iter().map(node_number) {
+        for host in self.voters().into_iter().map(host_of) {
             self.note(|| format!("host {host} restarts"));
             self.on_host(host, |world, id| {
                 world.burst(world.leader().unwrap_or(0), 0..3)?;
@@ -86,7 +87,7 @@ impl<S: SimStore> World<S> {
         }
         if let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) {
             self.note(|| format!("node {leaving} is to leave"));
-            self.request_change(leader, vec![MemberChange::Remove(leaving)])?;
+            self.request_change(leader, vec![MemberChange::Remove(NodeId(leaving))])?;
             self.run_until(WRITE_ELECTIONS, |world| !world.has_requested_change())?;
         }
         self.commit_a_write("a change leaves a live majority")?;
@@ -101,7 +102,7 @@ impl<S: SimStore> World<S> {
     fn hang_a_disk_under_load(&mut self) -> Step {
         let (group, mut host) = ((self.group.id + 1) % self.group_count(), 0);
         self.in_group(group, |world| {
-            host = world.leader().map_or(0, node_number);
+            host = world.leader().map_or(0, host_of);
             Ok(())
         })?;
         self.note(|| format!("the disk of host {host} hangs"));

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use raft::StateRole;
 use raft::eraftpb::{ConfState, Message, MessageType};
+use raft_rocks_driver::NodeId;
 
 use super::{Step, World};
 use crate::checks::is_quorum;
+use crate::ids::host_of;
 use crate::store::SimStore;
 use raft_rocks_driver::core::Committed;
-use raft_rocks_driver::node_number;
 
 impl<S: SimStore> World<S> {
     /// Returns whether these nodes are a quorum, with voters of two zones if there are several.
@@ -19,7 +20,7 @@ impl<S: SimStore> World<S> {
                 .node_options
                 .peer
                 .commit_zones
-                .get(&node_number(*id))
+                .get(&NodeId(host_of(*id)))
         };
         let halves = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
         let spans_zones = |voters: &&[u64]| {

@@ -42,7 +42,7 @@ impl<S: SimStore> World<S> {
                 .get(&id)
                 .is_none_or(|node| node.level >= used)
         };
-        match membership.nodes.iter().find(|node| !supports(node.id)) {
+        match membership.nodes.iter().find(|node| !supports(node.id.0)) {
             None => Ok(()),
             Some(early) => Err((
                 "all members support the level in force",

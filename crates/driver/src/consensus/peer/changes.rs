@@ -10,8 +10,8 @@ use raft_rocks::internal::EntryId;
 use super::Peer;
 use super::output::ChangeResult;
 use crate::model::{
-    ChangeContext, LogStore, MemberChange, MembershipError, NodeId, NodeInfo, RequestError, Roles,
-    encode_changes, membership, node_number, roles, zone_of,
+    ChangeContext, LogStore, MemberChange, MembershipError, NodeId, NodeInfo, RaftId, RequestError,
+    Roles, encode_changes, membership, node_number, roles, zone_of,
 };
 
 /// Election timeouts without a message after which a node counts as lost, if another one claims to
@@ -77,7 +77,7 @@ impl<S: LogStore> Peer<S> {
                 }
             };
         }
-        let is_live = |id: &NodeId| self.has_answered(*id, roll_call.unwrap_or(u64::MAX));
+        let is_live = |id: &RaftId| self.has_answered(*id, roll_call.unwrap_or(u64::MAX));
         let (live, silent): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_live);
         let zones = &self.options.commit_zones;
         let all_zones: BTreeSet<_> = voters.iter().map(|id| zone_of(zones, *id)).collect();
@@ -87,6 +87,7 @@ impl<S: LogStore> Peer<S> {
         if voters == before || silent.is_empty() || (live.len() > silent.len() && spans_zones) {
             return Ok(());
         }
+        let silent = silent.into_iter().map(NodeId).collect();
         Err(MembershipError::NoLiveMajority { silent })
     }
 
@@ -96,7 +97,7 @@ impl<S: LogStore> Peer<S> {
         let Some(mut known) = self.membership.node(node.id).cloned() else {
             return node;
         };
-        let is_learner = self.conf_state.get_learners().contains(&node.id);
+        let is_learner = self.conf_state.get_learners().contains(&node.id.0);
         let as_learner = membership::changes(change, node.id, ConfChangeType::AddLearnerNode);
         if may_move && is_learner == as_learner {
             (known.address, known.context) = (node.address, node.context);
@@ -192,18 +193,18 @@ impl<S: LogStore> Peer<S> {
                 false => MembershipError::UnknownNode(lost),
             });
         };
-        if self.may_be_running(member.id) {
+        if self.may_be_running(member.id.0) {
             return Err(MembershipError::StoreMismatch(member.id));
         }
         node.id = membership.next_id_of(member.id);
         node.replaces = Some(member.id);
-        node.promote = member.promote || !self.conf_state.get_learners().contains(&member.id);
+        node.promote = member.promote || !self.conf_state.get_learners().contains(&member.id.0);
         Ok(node)
     }
 
     /// Returns whether a node may be running. raft-rs's `recent_active` does not tell: it is false for a
     /// moment in every election timeout.
-    fn may_be_running(&self, id: NodeId) -> bool {
+    fn may_be_running(&self, id: RaftId) -> bool {
         // A new leader has heard of few others before.
         let heard = self.heard.get(&id).copied().unwrap_or(0);
         let silent_since = heard.max(self.followed_at);
@@ -225,7 +226,7 @@ impl<S: LogStore> Peer<S> {
     pub(crate) fn raise_level(&mut self, level: u32) {
         if level > self.membership.level && self.can_change() {
             // It changes nothing in the configuration.
-            let (change, nodes) = encode_changes(vec![MemberChange::Promote(self.id())]);
+            let (change, nodes) = encode_changes(vec![MemberChange::Promote(NodeId(self.id()))]);
             // A dropped proposal is repeated.
             let _ = self.pass_change(&ChangeContext { nodes, level }, change);
         }
@@ -257,14 +258,14 @@ impl<S: LogStore> Peer<S> {
             })
         };
         let changes = self.membership.nodes.iter().find_map(|node| {
-            let is_learner = self.conf_state.get_learners().contains(&node.id);
+            let is_learner = self.conf_state.get_learners().contains(&node.id.0);
             let promoted = (node.promote && is_learner).then_some(MemberChange::Promote(node.id));
             let replaced = self.membership.replaced_by(node);
             // A member that is running was not lost.
             let is_due = (promoted.is_some() || !replaced.is_empty())
-                && has_caught_up(node.id)
-                && self.has_applied(node.id, lag_max)
-                && !replaced.iter().any(|id| self.may_be_running(*id));
+                && has_caught_up(node.id.0)
+                && self.has_applied(node.id.0, lag_max)
+                && !replaced.iter().any(|id| self.may_be_running(id.0));
             let removed = replaced.into_iter().map(MemberChange::Remove);
             is_due.then(|| promoted.into_iter().chain(removed).collect())
         });

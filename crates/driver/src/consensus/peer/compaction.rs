@@ -13,7 +13,7 @@ use raft::{Progress, ProgressState, SnapshotStatus};
 use super::Peer;
 use super::output::SnapshotOutcome;
 use super::state::Backoff;
-use crate::model::{Checkpoint, LogStore, NodeId, membership};
+use crate::model::{Checkpoint, LogStore, RaftId, membership};
 
 /// Pauses grow from 2 to 64 election timeouts.
 const DOUBLINGS_MAX: u32 = 6;
@@ -66,7 +66,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Reports the end of a snapshot stream.
-    pub(crate) fn report_snapshot(&mut self, id: NodeId, status: SnapshotStatus) {
+    pub(crate) fn report_snapshot(&mut self, id: RaftId, status: SnapshotStatus) {
         let backoff = self.compaction.streams.entry(id).or_default();
         backoff.is_delivered = status == SnapshotStatus::Finish;
         if !backoff.is_delivered {
@@ -92,7 +92,7 @@ impl<S: LogStore> Peer<S> {
             && self.snapshot_failures() == 0
     }
 
-    fn may_stream_to(&self, id: NodeId) -> bool {
+    fn may_stream_to(&self, id: RaftId) -> bool {
         let backoff = self.compaction.streams.get(&id);
         backoff.is_none_or(|backoff| backoff.until <= self.ticks)
     }
@@ -213,7 +213,7 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns the index of the stored snapshot if it can be sent to this follower now.
-    fn snapshot_for(&self, id: NodeId, first: u64) -> Option<u64> {
+    fn snapshot_for(&self, id: RaftId, first: u64) -> Option<u64> {
         let stored = self.store().snapshot_metadata()?;
         let fits = stored.index + 1 >= first && membership::contains(stored.get_conf_state(), id);
         (fits && self.may_stream_to(id)).then_some(stored.index)

@@ -12,7 +12,7 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Peer;
-use crate::model::{LogStore, NodeId};
+use crate::model::{LogStore, RaftId};
 
 impl<S: LogStore> Peer<S> {
     /// Removes the entries from an append that repeats a probe.
@@ -67,14 +67,14 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Discards the appends for a follower that no Ready has taken yet.
-    fn discard_appends(&mut self, to: NodeId) {
+    fn discard_appends(&mut self, to: RaftId) {
         let messages = &mut self.raw.raft.msgs;
         messages
             .retain(|message| message.to != to || message.get_msg_type() != MessageType::MsgAppend);
     }
 
     /// Reports that a full queue has refused the entries after `index`, which this node sent in `term`.
-    pub(crate) fn report_full(&mut self, to: NodeId, term: u64, index: u64) {
+    pub(crate) fn report_full(&mut self, to: RaftId, term: u64, index: u64) {
         let is_current = self.is_leader() && term == self.term();
         let raft = &mut self.raw.raft;
         if is_current

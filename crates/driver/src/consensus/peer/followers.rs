@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use raft::eraftpb::{Message, MessageType};
 
 use super::Peer;
-use crate::model::{LogStore, NodeId};
+use crate::model::{LogStore, RaftId};
 
 /// The report of a node whose host has a hanging disk.
 const STALLED: u64 = u64::MAX;
@@ -73,19 +73,19 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns whether a node has responded since a roll call began, without a hanging disk.
-    pub(super) fn has_answered(&self, id: NodeId, roll_call: u64) -> bool {
+    pub(super) fn has_answered(&self, id: RaftId, roll_call: u64) -> bool {
         let follower = self.followers.get(&id);
         id == self.id() || follower.is_some_and(|follower| follower.roll_call >= roll_call)
     }
 
     /// Returns whether a follower's machine has a state, and lacks at most so many entries.
-    pub(super) fn has_applied(&self, id: NodeId, lag_max: u64) -> bool {
+    pub(super) fn has_applied(&self, id: RaftId, lag_max: u64) -> bool {
         let lag = self.followers.get(&id).and_then(|follower| follower.lag);
         lag.is_some_and(|lag| lag <= lag_max)
     }
 
     /// Returns the live voter that can serve requests soonest in the place of this leader.
-    pub(crate) fn successor(&self) -> Option<NodeId> {
+    pub(crate) fn successor(&self) -> Option<RaftId> {
         let voters = self.conf_state.get_voters().iter().copied();
         let live =
             voters.filter(|id| self.is_leader() && *id != self.id() && self.is_recent_active(*id));
@@ -107,7 +107,7 @@ impl<S: LogStore> Peer<S> {
     /// Ranks equal successors, the lowest first. All leaders of this host may choose at once and by the same reports,
     /// so the random part grows with their number. Chance alone would leave three quarters of the leaders on one of
     /// three hosts during a rolling restart.
-    fn tie_breaker(&self, id: NodeId, host_leaders: u64) -> (u64, u64) {
+    fn tie_breaker(&self, id: RaftId, host_leaders: u64) -> (u64, u64) {
         // Without the fork, similar seeds would have related numbers.
         let mut rng =
             fastrand::Rng::with_seed(self.incarnation ^ id.rotate_left(32) ^ self.term()).fork();

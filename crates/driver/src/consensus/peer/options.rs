@@ -5,47 +5,62 @@ use std::time::Duration;
 
 use raft::Config;
 
-use crate::model::NodeId;
+use crate::model::{NodeId, RaftId};
 
 /// The options of the raft core.
 #[derive(Clone, Debug)]
 // A simulator must name every option.
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct PeerOptions {
-    /// Ticks without a leader until an election; a random part adds up to as many. Default: 10.
+    /// The election timeout in ticks. A node without a leader campaigns after a random time between
+    /// one and two timeouts. Default: 10.
     pub election_ticks: usize,
     /// Ticks between heartbeats. Default: 2.
     pub heartbeat_ticks: usize,
-    /// Bytes of entries in one message, but at least one entry. Default: 1 MiB. Maximum: 4 MiB.
+    /// The maximum size of the entries in one message. A larger entry is sent alone. Default: 1
+    /// MiB. Maximum: 4 MiB.
     pub message_bytes_max: u64,
-    /// Unacknowledged messages with entries per follower. The leader reads as many at once for one
-    /// that lags, and handles nothing else meanwhile. Default: 32.
+    /// The maximum number of unacknowledged append messages per follower. For a lagging follower
+    /// the leader reads this many messages at once, and handles nothing else meanwhile. Default:
+    /// 32.
     pub inflight_max: usize,
-    /// Bytes of uncommitted proposals; more are refused. Default: 64 MiB.
+    /// The maximum total size of uncommitted proposals. The leader refuses further ones. Default:
+    /// 64 MiB.
     pub uncommitted_bytes_max: u64,
     /// Bytes of committed entries that raft reads at once, for instance after a restart. Default: 4 MiB.
     pub committed_bytes_max: u64,
-    /// A leader hands over to a voter with a higher priority once that has kept up for five election
-    /// timeouts, also after a requested transfer. Give nodes that should lead a higher one, for instance
-    /// those of the main data centre. Elections and transfers ignore it. Default: 0.
+    /// The preference for this node as the leader, for instance in the main data centre. Default:
+    /// 0.
+    ///
+    /// A leader hands over to a voter with a higher priority once that voter has kept up for five
+    /// election timeouts. Elections and requested transfers ignore priorities, so such a handover
+    /// may follow them.
     pub priority: i64,
-    /// The zone of each voter by its id, such as its data centre. If the voters are in several zones, the leader
-    /// commits an entry only when voters of two zones have stored it, so that the loss of one zone loses no
-    /// write. While only one zone has running voters, nothing is committed: remove the zones then, on each node
-    /// and again after its restart ([`set_commit_zones`](crate::Node::set_commit_zones)). A voter without a zone
-    /// makes commits wait for all voters if the others have the same zone. The same on all nodes. Default: none.
+    /// The zone of each voter, such as its data centre. Use the same map on all nodes. Default:
+    /// empty.
+    ///
+    /// If the voters are in several zones, the leader commits an entry only when voters of two
+    /// zones have stored it. The loss of one zone then loses no write, but nothing is committed
+    /// while only one zone runs. To continue with one zone, clear the map with
+    /// [`set_commit_zones`](crate::Node::set_commit_zones) on each node, and again after a restart.
+    ///
+    /// If one voter has no zone and all others share one, each commit waits for all voters.
     pub commit_zones: BTreeMap<NodeId, u64>,
-    /// How long the leader serves lease reads alone after a quorum has confirmed it; `None`
-    /// disables leases. Must be shorter than `election_ticks - 1` ticks, by the drift of two clocks
-    /// over that time, and the same on all nodes: with leases a node that knows a leader ignores
-    /// requests to campaign. Default: `None`.
+    /// The time for which the leader serves lease reads alone after a quorum has confirmed it.
+    /// Default: `None`, which disables leases.
+    ///
+    /// The lease plus the drift between two clocks must be shorter than `election_ticks - 1` ticks.
+    /// Use the same value on all nodes. With leases, a node that knows a leader ignores requests to
+    /// campaign.
     pub lease: Option<Duration>,
-    /// Ticks after which a write of any group of the host that is not durable yet makes this leader hand over to a
-    /// node that has the same entries on its disk; 0: never. Default: 10.
+    /// The number of ticks after which the disk counts as stalled. If a write of any group on the
+    /// host waits this long, the leader hands over to a node that has stored the same entries. 0
+    /// disables the handover. Default: 10.
     pub stall_ticks: u64,
-    /// Ticks after which the outcome of a request is unknown. Default: 100.
+    /// The timeout of a request in ticks. After it, the outcome is unknown. Default: 100.
     pub request_ticks: u64,
-    /// Entries that the log and the machine of a learner may lack at its promotion. Default: 100.
+    /// The number of entries by which a learner's log and state machine may lag when the leader
+    /// promotes it. Default: 100.
     pub promote_lag_max: u64,
     /// Committed entries that a leader may apply before they are on its own disk. A slow disk then does not
     /// delay the responses, as long as a majority of the others is fast. Default: 0.
@@ -105,7 +120,7 @@ impl PeerOptions {
         Err(broken)
     }
 
-    pub(super) fn raft_config(&self, id: NodeId, applied: u64) -> Config {
+    pub(super) fn raft_config(&self, id: RaftId, applied: u64) -> Config {
         Config {
             id,
             applied,

@@ -17,13 +17,15 @@ pub(crate) type Acknowledge<'a> = &'a dyn Fn(u64, Vec<Message>) -> OnDurable;
 
 /// How recent the state of a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum Consistency {
     /// The state of this node, which may be old.
     Stale,
     /// The state of this node if it is the leader; another node may have replaced it unnoticed.
     Leader,
-    /// Linearizable as long as the nodes' clocks run at about the same rate: while no other leader
-    /// is possible the leader serves the read alone. Otherwise as [`Consistency::Linearizable`].
+    /// Linearizable as long as the nodes' clocks run at about the same rate. A leader with a valid
+    /// [lease](crate::PeerOptions::lease) serves the read without asking a quorum. In all other
+    /// cases this equals [`Consistency::Linearizable`].
     Lease,
     /// Linearizable: confirmed by a quorum. Works on every node that knows a leader.
     Linearizable,
@@ -82,7 +84,8 @@ pub(crate) struct Output {
 }
 
 /// The state of a node's raft core.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
 pub struct RaftStatus {
     /// The node's id.
     pub id: NodeId,
@@ -111,7 +114,8 @@ pub struct RaftStatus {
     pub reads: usize,
     /// Ticks for which the oldest write that is not durable has been waiting.
     pub stalled_ticks: u64,
-    /// On the leader, whether a change of the configuration waits for the voters, or may be in the log but not in force yet.
+    /// Whether this node leads and has a membership change in progress. The change either waits for
+    /// responses of the voters, or may be in the log without being applied.
     pub has_pending_change: bool,
     /// The configuration in force.
     pub conf_state: ConfState,
@@ -125,6 +129,7 @@ pub struct RaftStatus {
 
 /// The replication progress of a node, as its leader sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerProgress {
     /// The node's id.
     pub id: NodeId,

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::model::{Checkpoint, NodeId};
+use crate::model::{Checkpoint, RaftId};
 
 #[derive(Default)]
 pub(super) struct Compaction {
@@ -18,9 +18,9 @@ pub(super) struct Compaction {
     pub is_making: bool,
     pub making: Backoff,
     /// By receiver.
-    pub streams: HashMap<NodeId, Backoff>,
+    pub streams: HashMap<RaftId, Backoff>,
     /// The last snapshot sent to followers that have not caught up since.
-    pub sent: HashMap<NodeId, u64>,
+    pub sent: HashMap<RaftId, u64>,
 }
 
 /// Failures in a row, and the first tick of the next attempt.
@@ -40,12 +40,12 @@ pub(super) struct Priorities {
     /// Whether this node kept up in the last round.
     pub is_healthy: bool,
     /// The priorities that followers have reported in this round.
-    pub reported: BTreeMap<NodeId, i64>,
+    pub reported: BTreeMap<RaftId, i64>,
     /// The rounds for which each of the preferred followers has been healthy.
-    pub healthy_rounds: BTreeMap<NodeId, u64>,
+    pub healthy_rounds: BTreeMap<RaftId, u64>,
     pub attempts: u32,
     /// The target of the last attempt, and the rounds for which it has led since.
-    pub target: Option<NodeId>,
+    pub target: Option<RaftId>,
     pub led_rounds: u64,
 }
 

@@ -2,12 +2,12 @@
 
 use super::Peer;
 use super::output::{PeerProgress, RaftStatus};
-use crate::model::{LogStore, NodeId};
+use crate::model::{LogStore, NodeId, RaftId};
 
 impl<S: LogStore> Peer<S> {
     /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
     /// tell: it is false for a moment in every election timeout.
-    pub(super) fn is_recent_active(&self, id: NodeId) -> bool {
+    pub(super) fn is_recent_active(&self, id: RaftId) -> bool {
         let responded = self
             .followers
             .get(&id)
@@ -23,7 +23,7 @@ impl<S: LogStore> Peer<S> {
         let mut progress = Vec::new();
         if self.is_leader() {
             progress.extend(raft.prs().iter().map(|(id, progress)| PeerProgress {
-                id: *id,
+                id: NodeId(*id),
                 matched: progress.matched,
                 recent_active: self.is_recent_active(*id),
                 pending_snapshot: progress.pending_snapshot,
@@ -31,10 +31,10 @@ impl<S: LogStore> Peer<S> {
             progress.sort_unstable_by_key(|progress| progress.id);
         }
         RaftStatus {
-            id: self.id(),
+            id: NodeId(self.id()),
             role: raft.state,
             term: raft.term,
-            leader: self.leader(),
+            leader: self.leader().map(NodeId),
             commit: raft.raft_log.committed,
             applied: self.applied,
             first_index: raft.raft_log.first_index(),

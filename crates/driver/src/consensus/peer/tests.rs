@@ -4,6 +4,7 @@ use raft_rocks::RaftMachineStorage;
 
 use super::*;
 use crate::apply::applier::Applier;
+use crate::model::NodeId;
 use crate::model::membership::{MemberChange, NodeInfo};
 use crate::scratch::{Count, Scratch};
 
@@ -149,7 +150,7 @@ fn refused_change_does_not_block_the_next() {
     let mut alone = Alone::lead(&scratch, options);
     let change = |alone: &mut Alone| {
         let node = NodeInfo {
-            id: 2,
+            id: NodeId(2),
             address: "b".to_owned(),
             store_id: vec![2; 16],
             ..NodeInfo::default()
@@ -173,11 +174,11 @@ fn refused_change_does_not_block_the_next() {
 fn new_members_and_replacements_get_their_commit_zones() {
     let scratch = Scratch::new();
     let mut options = PeerOptions::default();
-    options.commit_zones = [(1, 7), (2, 8)].into();
+    options.commit_zones = [(NodeId(1), 7), (NodeId(2), 8)].into();
     let mut alone = Alone::lead(&scratch, options);
     let added = [2, 1_000_000_002, 3].map(|id| {
         MemberChange::Learner(NodeInfo {
-            id,
+            id: NodeId(id),
             address: id.to_string(),
             store_id: vec![id as u8; 16],
             ..NodeInfo::default()

@@ -11,16 +11,10 @@ use crate::model::{
 use crate::node::Node;
 
 impl<S: LogStore, M: StateMachine> Builder<S, M> {
-    /// Starts a new cluster of this node alone with all entries in its log, committed or not: for
-    /// the survivor of a cluster that lost its majority forever. No other node of the old cluster
-    /// may ever run again. Entries that only the lost nodes had are lost, and uncommitted ones may
-    /// take effect.
-    ///
-    /// # Errors
-    /// [`StartError::NoIdentity`] and [`StartError::NoState`]: nothing has happened. After a failure
-    /// of the store or the machine, [`open`](Builder::open) requires a repetition of this call.
-    pub fn force_new_cluster(self) -> Result<Node<M>, StartError> {
+    /// Starts a new cluster of this node alone, with all entries in its log, committed or not.
+    pub(crate) fn force_new_cluster(self) -> Result<Node<M>, StartError> {
         let mut old = self.identity()?.ok_or(StartError::NoIdentity)?;
+        self.check_expected(old.node_id)?;
         let (id, info) = (old.node_id, self.node_info(old.node_id)?);
         if self.is_empty()? && !old.is_initial_member {
             // Its cluster may still run.
@@ -45,7 +39,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             members: membership.nodes.clone(),
             ..Identity::default()
         };
-        let conf_state = ConfState::from((vec![id], vec![]));
+        let conf_state = ConfState::from((vec![id.0], vec![]));
         applier.begin_anew(&conf_state, membership)?;
         identity::save(applier.store(), &identity)?;
         launch(applier, identity, self.place)

@@ -4,35 +4,22 @@ use std::time::Instant;
 
 use tokio::time::sleep_until;
 
-use super::{Builder, JoinOptions, StartError, check_number, invalid};
+use super::{Builder, StartError, check_number, invalid};
 use crate::host::Registration;
 use crate::model::{
-    Error, Identity, LogStore, MembershipError, NodeInfo, Request, RequestError, RequestKey,
-    RequestResult, Response, StateMachine, node_number,
+    Error, Identity, LogStore, MembershipError, NodeId, NodeInfo, NodeNumber, Request,
+    RequestError, RequestKey, RequestResult, Response, StateMachine,
 };
 use crate::node::Node;
+use crate::node::origin::JoinOptions;
 use crate::protocol::{AddressBook, Body, node_at};
 
 /// Ticks after which a request without a response is repeated.
 const RESPONSE_TICKS: u32 = 10;
 
 impl<S: LogStore, M: StateMachine> Builder<S, M> {
-    /// Joins the cluster at these addresses, at first as a learner. If the store belongs to a node, opens
-    /// it instead. After a failure the group belongs to no node, but keeps its creation id, by which
-    /// the leader recognises a repeated request.
-    ///
-    /// The drop of the future ends the requests, and leaves no node running. The cluster may have added the node, so
-    /// repeat the call. The group stays [in use](crate::HostStatus::groups) until a write or restore in progress has ended.
-    ///
-    /// # Errors
-    /// As [`open`](Builder::open); [`StartError::Join`]. [`StartError::LeftoverData`]: only with
-    /// [`Durability::Own`](crate::Durability::Own). The leader's snapshot replaces data in the store, and reads are
-    /// [dropped](RequestError::Dropped) until then.
-    pub async fn join(self, seeds: Vec<String>, join: JoinOptions) -> Result<Node<M>, StartError> {
-        self.join_cluster(Vec::new(), seeds, join).await
-    }
-
-    /// Joins only the cluster with this id, or any if the id is empty.
+    /// Joins only the cluster with this id, or any if the id is empty. After a failure the group
+    /// keeps its creation id, by which the leader recognises a repeated request.
     pub(crate) async fn join_cluster(
         self,
         cluster_id: Vec<u8>,
@@ -80,9 +67,12 @@ impl Registration {
             check_number(&self.host, id)?;
         }
         let first = match (join.id, join.replaces) {
-            (None, Some(lost)) => (0, Some(lost)),
+            (None, Some(lost)) => (NodeId(0), Some(lost)),
             // With a certificate, the leader alone assigns the generation.
-            (id, _) => (self.host.certified_number().or(id).unwrap_or(0), None),
+            (id, _) => {
+                let certified = self.host.certified_number().map(NodeNumber::first_id);
+                (certified.or(id).unwrap_or_default(), None)
+            }
         };
         ((node.id, node.replaces), node.promote) = (first, join.promote);
         let may_replace = match join.id {
@@ -109,8 +99,8 @@ impl Registration {
                     e @ RequestError::InvalidChange(
                         MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
                     ),
-                ) if may_replace && node.id != 0 && node_number(node.id) == node_number(id) => {
-                    (node.id, node.replaces, last) = (0, Some(id), e)
+                ) if may_replace && node.id != 0 && node.id.number() == id.number() => {
+                    (node.id, node.replaces, last) = (NodeId(0), Some(id), e)
                 }
                 Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
                     if !(join.replaces_by_address && join.promote && node.id == 0) {
@@ -165,7 +155,8 @@ impl Registration {
             counter: 0,
         };
         let request = Request::Join(node.clone());
-        let sent = host.send(book.envelope(&node_at(0, address), Body::Request(key, request)));
+        let sent =
+            host.send(book.envelope(&node_at(NodeId(0), address), Body::Request(key, request)));
         let mut error = (!matches!(sent, Ok(Ok(())))).then_some(RequestError::Dropped);
         let (begun, tick) = (Instant::now(), host.options().tick);
         loop {

@@ -9,8 +9,10 @@ async fn restores_leave_threads_for_the_entries_and_snapshots_of_other_groups() 
     let mut hosts = Hosts::new(2, |_, _| {});
     let threads = hosts.hosts[&2].0.options().apply_threads;
     let restored = 1..=2 * threads as u64;
-    hosts.found(0, &[2]);
-    restored.clone().for_each(|group| hosts.found(group, &[1]));
+    hosts.found(0, &[2]).await;
+    for group in restored.clone() {
+        hosts.found(group, &[1]).await;
+    }
     hosts.machine.gate.close();
     for group in restored.clone() {
         hosts.propose(1, group, "slow").await;
@@ -21,7 +23,7 @@ async fn restores_leave_threads_for_the_entries_and_snapshots_of_other_groups() 
     let joining = hosts
         .builder(1, 0)
         .unwrap()
-        .join(vec![address(2)], JoinOptions::default());
+        .start(Origin::Join(vec![address(2)], JoinOptions::default()));
     hosts.nodes.insert((1, 0), joining.await.unwrap());
     assert_eq!(hosts.commands(1, 0).await, ["other"]);
     hosts.machine.gate.open();
@@ -96,7 +98,9 @@ async fn groups_that_catch_up_over_a_slow_link_get_their_entries_once() {
     hosts.network.listen(address(1), handle.clone());
     // A repeated proposal would be one more entry.
     hosts.options.peer.request_ticks = 100_000;
-    (0..=GROUPS).for_each(|group| hosts.found(group, &[1]));
+    for group in 0..=GROUPS {
+        hosts.found(group, &[1]).await;
+    }
     for group in 0..=GROUPS {
         hosts.add_learner(2, group).await;
         hosts.commands(2, group).await;
@@ -113,7 +117,12 @@ async fn groups_that_catch_up_over_a_slow_link_get_their_entries_once() {
     link.accepted.store(0, Ordering::SeqCst);
     handle.unreachable(&address(2), None);
     for group in 1..=GROUPS {
-        let node = hosts.builder(2, group).unwrap().open().unwrap();
+        let node = hosts
+            .builder(2, group)
+            .unwrap()
+            .start(Origin::Existing)
+            .await
+            .unwrap();
         hosts.nodes.insert((2, group), node);
     }
     for group in 1..=GROUPS {

@@ -1,0 +1,87 @@
+//! The ways in which a node can begin.
+
+use crate::model::{NodeId, NodeInfo};
+
+/// Tells [`Builder::start`](crate::Builder::start) which node to start.
+///
+/// | origin | the storage is empty | the storage has a node |
+/// |---|---|---|
+/// | `Existing` | fails | restarts it |
+/// | `Bootstrap`, `BootstrapWith` | creates a cluster | fails |
+/// | `Join` | joins a cluster | restarts it |
+/// | `ForceNewCluster` | fails | separates it from its cluster |
+///
+/// An empty storage may be a disk that was lost or is not mounted. Bootstrap only on an explicit
+/// request, such as a flag for the first start: otherwise such a node creates a second cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Origin {
+    /// Restarts the node that the storage belongs to.
+    Existing,
+    /// Creates a cluster with this node as its only member, which leads after an election timeout.
+    Bootstrap(NodeId),
+    /// Starts one of several initial members of a new cluster.
+    ///
+    /// Start all of them with the same cluster id, members and version of the application.
+    BootstrapWith {
+        /// The id of this node.
+        id: NodeId,
+        /// The id of the cluster, which no other cluster may have.
+        cluster_id: [u8; 16],
+        /// The initial members, at most 64, including this node. Describe them with
+        /// [`node_info`](crate::Builder::node_info): the store ids prevent a node that has lost its
+        /// disk from returning under its old id.
+        members: Vec<NodeInfo>,
+    },
+    /// Joins the cluster that has a member at one of these addresses, at first as a learner.
+    ///
+    /// A node that has already joined is restarted, so this origin suits every start. A failed join
+    /// can be repeated. Reads are [dropped](crate::RequestError::Dropped) until the leader's
+    /// snapshot has arrived, which also replaces any data of the state machine in the store.
+    Join(Vec<String>, JoinOptions),
+    /// Makes the survivor of a cluster that has lost its majority the only member of a new cluster.
+    ///
+    /// No other node of the old cluster may ever run again. The node applies its whole log, so
+    /// uncommitted entries may take effect, and entries that only other nodes had are lost. If the
+    /// store or the state machine fails meanwhile, start with this origin again.
+    ForceNewCluster {
+        /// The [id](crate::Identity::cluster_id) of the cluster to give up. A node of any other
+        /// cluster is only restarted, so a repeated start does not split the new cluster.
+        old_cluster_id: Vec<u8>,
+    },
+}
+
+/// The options of [`Origin::Join`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JoinOptions {
+    /// The id that the node asks for. If a removed node had this id, the leader assigns a new one
+    /// with the same [number](crate::NodeNumber). Default: `None`, which asks for the number in the
+    /// host's certificate, or lets the leader choose if there is no certificate.
+    pub id: Option<NodeId>,
+    /// Whether the node becomes a voter once it has caught up. Default: yes.
+    pub promote: bool,
+    /// The id under which this node was a member before it lost its store. Default: `None`.
+    ///
+    /// The leader gives the node a new id and its former role, and removes the former member once
+    /// the node has caught up. The leader refuses while the former member is running. If this
+    /// equals [`id`](Self::id) and no member has that id, the node joins as a new member.
+    pub replaces: Option<NodeId>,
+    /// Whether the node [replaces](Self::replaces) a silent member that has the same address or,
+    /// with certificates, the same number. Default: yes.
+    ///
+    /// This applies only with `promote` and without `id`; otherwise the leader refuses such a node.
+    /// Turn it off if an empty store may be a disk that is not mounted.
+    pub replaces_by_address: bool,
+}
+
+impl Default for JoinOptions {
+    fn default() -> Self {
+        JoinOptions {
+            id: None,
+            promote: true,
+            replaces: None,
+            replaces_by_address: true,
+        }
+    }
+}
