@@ -172,6 +172,11 @@ fn run_model(options: &str, random: &mut fastrand::Rng) -> BTreeMap<String, Stri
     recorded(&dir.path().join("store"))
 }
 
+fn has_zstd() -> bool {
+    let dir = scratch().unwrap();
+    open_database(dir.path(), "compression=kZSTD").is_ok()
+}
+
 /// An earlier test only appended, and passed with in-place updates, which lose replaced entries.
 #[test]
 fn tested_values_match_the_model() {
@@ -191,6 +196,10 @@ fn tested_values_match_the_model() {
         let values: BTreeSet<&str> = values.collect();
         match class {
             Class::Irrelevant => {}
+            // RocksDB ignores the option without zstd. The prebuilt library has zstd; a compiled one does not.
+            _ if name == "wal_compression" && !has_zstd() => {
+                assert_eq!(values, ["kNoCompression"].into())
+            }
             Class::Tested => assert!(values.len() > 1, "{name} ran only with {values:?}"),
             Class::Doubtful(tested, _) | Class::Unsafe(tested, _) => {
                 assert_eq!(values, tested.iter().copied().collect(), "{name}");
@@ -205,6 +214,19 @@ fn tested_values_match_the_model_with_recycled_logs() {
     let mut random = fastrand::Rng::with_seed(seed());
     for options in some_of(ACCEPTED) {
         run_model(&format!("recycle_log_file_num=2;{options}"), &mut random);
+    }
+}
+
+/// A compressed WAL begins with a record that has no WAL number, for which older versions of RocksDB refused
+/// recycled ones.
+#[test]
+fn tested_values_match_the_model_with_wal_compression() {
+    let mut random = fastrand::Rng::with_seed(seed());
+    for options in some_of(ACCEPTED) {
+        for recycled in [0, 2] {
+            let wal = format!("wal_compression=kZSTD;recycle_log_file_num={recycled}");
+            run_model(&format!("{wal};{options}"), &mut random);
+        }
     }
 }
 

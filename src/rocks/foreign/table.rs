@@ -58,8 +58,7 @@ pub(super) const DATABASE: Rows = &[
     ("async_wal_precreate fast_sst_open optimize_manifest_for_recovery reuse_manifest_on_open
       track_and_verify_wals", Doubtful(FALSE, EXPERIMENTAL)),
     ("allow_ingest_behind", Doubtful(FALSE, KEEPS_TOMBSTONES)),
-    // It needs zstd, which this crate does not compile.
-    ("wal_compression", Doubtful(&["kNoCompression"], UNTESTED)),
+    ("wal_compression", Doubtful(&["kNoCompression", "kZSTD"], UNTESTED)),
     // Write-ahead logs and recovery.
     ("WAL_size_limit_MB WAL_ttl_seconds avoid_flush_during_shutdown
       background_close_inactive_wals manual_wal_flush max_manifest_file_size max_total_wal_size

@@ -88,6 +88,7 @@ pub const ACCEPTED: &[&str] = &[
     "table.use_delta_encoding=false;table.format_version=3",
     "table.cache_index_and_filter_blocks=true;table.prepopulate_block_cache=kFlushOnly",
     "table.no_block_cache=true;table.format_version=4",
+    "wal_compression=kZSTD",
 ];
 
 /// Options that the store refuses unless the first one is accepted by name.
