@@ -5,6 +5,11 @@
 //!
 //! Each codec encodes through its own trait: later revisions of raft-rs implement no other.
 
+#![cfg_attr(
+    feature = "fork-rmqtt",
+    expect(deprecated, reason = "prost 0.11 has no replacement for `from_i32`")
+)]
+
 use std::io;
 
 use bytes::Bytes;
@@ -44,6 +49,10 @@ mod codec {
 
 #[cfg(not(feature = "protobuf-codec"))]
 mod codec {
+    // The messages of this fork implement the trait of a later prost.
+    #[cfg(feature = "fork-rmqtt")]
+    use raft::prost;
+
     pub(super) fn size(message: &impl prost::Message) -> u64 {
         message.encoded_len() as u64
     }

@@ -4,6 +4,8 @@
 //! 0.23 and 0.24 accept no options as text, and their checkpoints always flush.
 //! `foreign/table.rs` lists the options that only one version of RocksDB has. `scripts/rocksdb-version`
 //! runs the tests with a version.
+//!
+//! For the fork `rust-rocksdb`, whose writes borrow their batch, `build.rs` sets `rust_rocksdb`.
 
 pub(super) use self::calls::*;
 

@@ -189,6 +189,8 @@ pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
     if let Some(family) = rocks.cf_handle(family) {
         batch.delete_range_cf(&family, [0], [1]);
     }
+    #[cfg(rust_rocksdb)]
+    let batch = &batch;
     let is_unsupported = |e: &rocksdb::Error| e.kind() == ErrorKind::NotSupported;
     match rocks.write(batch) {
         Ok(()) => Ok(true),

@@ -37,7 +37,8 @@ impl raft::Storage for RaftMachineStorage {
         &self,
         low: u64,
         high: u64,
-        max_size: impl Into<Option<u64>>,
+        #[cfg(not(feature = "fork-jopemachine"))] max_size: impl Into<Option<u64>>,
+        #[cfg(feature = "fork-jopemachine")] max_size: Option<u64>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         let max_size = max_size.into();

@@ -168,6 +168,8 @@ impl Writer<'_> {
         {
             memory.record(wal.families.memtable_bytes());
         }
+        #[cfg(rust_rocksdb)]
+        let batch = &batch;
         let written = wal.families.rocks.write_opt(batch, &wal.write_options);
         if let (Ok(()), Some(states)) = (&written, states) {
             states.update(batches);
