@@ -13,7 +13,10 @@ use raft_rocks_driver::{
     Builder, Command, Consistency, Durability, HostOptions, Node, NodeId, NodeOptions, Origin,
     RequestError, SnapshotSource, StateMachine, Writes, store_options,
 };
-use raft_rocks_testkit::LocalNetwork;
+
+use network::LocalNetwork;
+
+mod network;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -95,7 +98,7 @@ async fn repeated<T>(request: impl AsyncFn() -> Result<T, RequestError>) -> Resu
 }
 
 async fn demonstrate(dir: &Path) -> Result<(), Failure> {
-    let network = LocalNetwork::new(0);
+    let network = LocalNetwork::default();
     let (mut builders, mut members) = (Vec::new(), Vec::new());
     for id in IDS {
         let builder = prepare(dir, &network, id)?;

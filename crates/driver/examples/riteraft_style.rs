@@ -13,7 +13,10 @@ use raft_rocks_driver::{
     Builder, Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions,
     Origin, store_options,
 };
-use raft_rocks_testkit::LocalNetwork;
+
+use network::LocalNetwork;
+
+mod network;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -81,7 +84,7 @@ async fn leader_known(node: &Node<Map>) -> Result<(), Failure> {
 }
 
 async fn demo(dirs: &Path) -> Result<(), Failure> {
-    let network = LocalNetwork::new(0);
+    let network = LocalNetwork::default();
     let first = node(dirs, &network, "first")?
         .start(Origin::Bootstrap(NodeId(1)))
         .await?;
