@@ -250,6 +250,7 @@ fn defaults_and_presets_of_rocksdb_are_accepted() {
         open(&database(&dir.path().join("db"), LOG_FAMILY, set), &[]).unwrap();
     }
     let dir = tempfile::tempdir().unwrap();
+    #[allow(unused_mut, reason = "not needed with `multi-threaded-cf`")]
     let mut db = DB::open_default(dir.path().join("db")).unwrap();
     db.create_cf(LOG_FAMILY, &Options::default()).unwrap();
     open(&Arc::new(db), &[]).unwrap();

@@ -123,6 +123,7 @@ fn open_refuses_a_database_without_the_family_of_the_states() {
     for family in &FAMILIES[1..] {
         let dir = scratch().unwrap();
         make_store(dir.path()).close().unwrap();
+        #[allow(unused_mut, reason = "not needed with `multi-threaded-cf`")]
         let mut db = DB::open_cf(&Options::default(), database_dir(dir.path()), FAMILIES).unwrap();
         db.drop_cf(family).unwrap();
         drop(db);
