@@ -13,8 +13,10 @@ STAGE := scripts/stage
 LOCKED := $(if $(CI),--locked)
 FEATURES := --features tools,metrics $(LOCKED)
 # raft-rs supports one codec per build, so the crates for embedders are checked a second time with prost.
+# That build also covers `multi-threaded-cf`, with which an application changes the types of `rocksdb`.
 PROST := --package raft-rocks --package raft-rocks-driver --package raft-rocks-grpc --package raft-storage-conformance \
-	--package raft-rocks-memstorage --package raft-rocks-sim --no-default-features --features raft-rocks/prost-codec,tools,metrics $(LOCKED)
+	--package raft-rocks-memstorage --package raft-rocks-sim --no-default-features \
+	--features raft-rocks/prost-codec,rocksdb/multi-threaded-cf,tools,metrics $(LOCKED)
 # The tests whose results can depend on the codec.
 PROST_TESTS := --lib --test conformance --test engine --test driver --test scripts --test cluster --test seeds
 FUZZ_SECONDS ?= 60

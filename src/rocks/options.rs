@@ -279,17 +279,17 @@ mod tests {
         let rocks = rocks_options(&options);
         let db = open(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
         let family = db.cf_handle("rows").unwrap();
-        db.put_cf(family, b"a", b"1").unwrap();
-        db.put_cf(family, b"c", b"3").unwrap();
+        db.put_cf(&family, b"a", b"1").unwrap();
+        db.put_cf(&family, b"c", b"3").unwrap();
         set_perf_stats(PerfStatsLevel::EnableCount);
         let filtered = |metric| {
             let mut context = PerfContext::default();
             context.reset();
-            assert_eq!(db.get_cf(family, b"b").unwrap(), None);
+            assert_eq!(db.get_cf(&family, b"b").unwrap(), None);
             context.metric(metric)
         };
         assert_eq!(filtered(PerfMetric::BloomMemtableMissCount), 1);
-        db.flush_cf(family).unwrap();
+        db.flush_cf(&family).unwrap();
         assert_eq!(filtered(PerfMetric::BloomSstMissCount), 1);
     }
 }

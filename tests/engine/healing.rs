@@ -519,7 +519,7 @@ fn damaged_table_of_log_is_replaced() {
         let rocks = store.raw_database();
         let family = rocks.cf_handle("rows").unwrap();
         let log = Records(rocks).all().ok()?.into_iter().map(Ok);
-        let rows = log.chain(rocks.iterator_cf(family, IteratorMode::Start));
+        let rows = log.chain(rocks.iterator_cf(&family, IteratorMode::Start));
         let rows: Vec<_> = rows.collect::<Result<_, _>>().ok()?;
         let files = rocks.live_files().unwrap().into_iter();
         let of_log = files

@@ -93,10 +93,10 @@ fn write_after_failed_compaction_reports_damage() {
     damage_largest_table(dir.path());
     let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
     let database = storage.store().raw_database();
-    let family = database.cf_handle(FAMILY).unwrap();
+    let family = || database.cf_handle(FAMILY).unwrap();
     let mut rewrite = CompactOptions::default();
     rewrite.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-    database.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &rewrite);
+    database.compact_range_cf_opt(&family(), None::<&[u8]>, None::<&[u8]>, &rewrite);
     let failed = storage.append(&entries(1..2, 1));
     assert!(
         failed.as_ref().is_err_and(raft_rocks::Error::is_damage),

@@ -265,17 +265,17 @@ fn open_refuses_a_short_log_before_another() {
     )
     .unwrap();
     // This family is never flushed, so the logs are still needed.
-    let family = db.cf_handle("kv").unwrap();
-    db.put_cf(&family, "key", "value").unwrap();
+    let family = || db.cf_handle("kv").unwrap();
+    db.put_cf(&family(), "key", "value").unwrap();
     for _ in 0..3 {
         for n in 0..1000u64 {
-            db.put_cf(&family, n.to_le_bytes(), [7; 90]).unwrap();
+            db.put_cf(&family(), n.to_le_bytes(), [7; 90]).unwrap();
         }
         db.put("key", "value").unwrap();
         db.flush_wal(true).unwrap();
         db.flush().unwrap();
     }
-    db.put_cf(&family, "last", "value").unwrap();
+    db.put_cf(&family(), "last", "value").unwrap();
     db.delete("key").unwrap();
     drop(db);
     let logs = wal_files(dir.path());

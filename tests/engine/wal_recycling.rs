@@ -386,7 +386,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     let before = database.latest_sequence_number();
     let family = database.cf_handle(FAMILY).unwrap();
     database
-        .ingest_external_file_cf(family, vec![file])
+        .ingest_external_file_cf(&family, vec![file])
         .unwrap();
     assert!(
         database.latest_sequence_number() > before,
