@@ -74,6 +74,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10
+	@$(STAGE) "contents of packages" scripts/check-packages
 	@$(STAGE) "package" cargo package --package raft-rocks --allow-dirty $(LOCKED)
 
 book: ## Builds the book in target/book, and checks the links of all documents

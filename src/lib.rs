@@ -6,7 +6,7 @@
 //! more for the file of a snapshot above [`StoreOptions::snapshot_inline_bytes_max`].
 //! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
-//! If you use `MemStorage` today, start with `docs/guide/memstorage.md`.
+//! If you use `MemStorage` today, start with [Coming from MemStorage].
 //!
 //! # Example
 //!
@@ -59,7 +59,7 @@
 //!
 //! # Obligations of the caller
 //!
-//! These obligations follow from rules that raft-rs relies on; `docs/internals/testing.md` lists the rules. The
+//! These obligations follow from rules that raft-rs relies on; [Testing] lists the rules. The
 //! [recipes] are tested code that meets all of them.
 //!
 //! 1. **Order.** Send a Ready's `messages` at any time, but those of a sole voter only after the write:
@@ -117,16 +117,23 @@
 //! Under [`FsyncPolicy::Always`], the default, acknowledged entries, votes and snapshots survive
 //! process kills and power cuts. Each write is atomic. A refused write changes nothing. After a
 //! failed write or sync, the store refuses all writes until it is opened again. An open or a read
-//! reports damaged data with its key. `docs/reference/durability.md` lists the exceptions and the tests.
+//! reports damaged data with its key. [Durability] lists the exceptions and the tests.
 //!
 //! # Cargo features
 //!
 //! - `protobuf-codec` (default, as in raft) or `prost-codec`: the codec of `raft`; enable exactly
 //!   one. The format on disk is the same.
 //! - `metrics`: reports to the recorder of the [`metrics`](https://docs.rs/metrics) crate;
-//!   `docs/reference/metrics.md` explains the metrics.
+//!   [Metrics] explains the metrics.
+//! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and forks].
 //! - `tools`: reads, repairs and restores stores that [`RaftStore::open`] refuses, for
 //!   `raft-rocks-ctl`.
+//!
+//! [Coming from MemStorage]: https://docs.rs/crate/raft-rocks/latest/source/docs/guide/memstorage.md
+//! [Testing]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/testing.md
+//! [Dependencies and forks]: https://docs.rs/crate/raft-rocks/latest/source/docs/guide/dependencies.md
+//! [Durability]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/durability.md
+//! [Metrics]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/metrics.md
 
 #[cfg(all(feature = "prost-codec", feature = "protobuf-codec"))]
 compile_error!(

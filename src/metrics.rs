@@ -1,7 +1,7 @@
 //! Metrics of the stores in a process (feature `metrics`), reported to the recorder of the crate
 //! [`metrics`].
 //!
-//! [`METRICS`] lists them with kind, unit and description; `docs/reference/metrics.md` explains which to
+//! [`METRICS`] lists them with kind, unit and description; [Metrics] explains which to
 //! watch. All stores of a process share the metrics: counters and histograms cover all of them, a
 //! gauge has the value of the store that changed it last.
 //!
@@ -9,6 +9,8 @@
 //! // After installing a recorder, and before opening the first store:
 //! raft_rocks::metrics::describe();
 //! ```
+//!
+//! [Metrics]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/metrics.md
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

@@ -3,7 +3,9 @@
 //! `tools`.
 //!
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
-//! Only the next open checks these changes: read `docs/reference/stores.md` first.
+//! Only the next open checks these changes: read [Store operations] first.
+//!
+//! [Store operations]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/stores.md
 
 mod copy;
 mod healing;

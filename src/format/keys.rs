@@ -61,7 +61,9 @@ pub enum Meta {
 }
 
 impl Meta {
-    /// All kinds, in the order of `docs/internals/format.md`.
+    /// All kinds, in the order of [Storage format].
+    ///
+    /// [Storage format]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/format.md
     pub const ALL: [Meta; 6] = [
         Meta::FirstIndex,
         Meta::LastIndex,

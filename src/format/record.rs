@@ -42,7 +42,9 @@ use crate::format::write_batch::for_varint;
 pub const FORMAT_VERSION: u8 = 1;
 
 /// The version of stores. An open upgrades an older store before its first write, because older
-/// versions would misread the new records (`docs/internals/format.md`).
+/// versions would misread the new records ([Storage format]).
+///
+/// [Storage format]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/format.md
 pub const STORE_VERSION: u32 = 6;
 
 /// The length of the envelope before a payload, in bytes.

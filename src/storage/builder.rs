@@ -265,7 +265,7 @@ impl<'a> Batch<'a> {
     /// Callbacks run in the order of submission on a thread of the store. They must not block or
     /// call the store: notify another thread instead. After a failed write or sync, every later
     /// callback gets an error. A batch that needs no sync is still acknowledged after all earlier
-    /// ones (rule 16 of `docs/internals/testing.md`).
+    /// ones (rule 16 of [Testing]).
     ///
     /// Blocks while unacknowledged writes fill [`StoreOptions::write_queue_bytes`];
     /// [`RaftStore::stats`] returns their size. Writes of the group on other threads may pass this one meanwhile.
@@ -276,6 +276,8 @@ impl<'a> Batch<'a> {
     /// # Errors
     /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
     /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
+    ///
+    /// [Testing]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/testing.md
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
         self.log.submit(self.write, Submission::Bounded, on_durable)

@@ -19,7 +19,7 @@ const OWNER_FILE: &str = "store-id";
 
 impl RaftStore {
     /// Opens the store in `dir`, or creates it. Checks first that the database, its logs and
-    /// the sync marker agree; `docs/reference/stores.md` describes the remedy of each error.
+    /// the sync marker agree; [Store operations] describes the remedy of each error.
     ///
     /// A new store may share `dir` with files of the application, but not with another RocksDB or Raft log. A node
     /// that has run before should use [`open_existing`](Self::open_existing).
@@ -33,6 +33,8 @@ impl RaftStore {
     /// - [`ErrorKind::Corruption`]: a file is damaged, or the WAL ends before the last recorded sync.
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
+    ///
+    /// [Store operations]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/stores.md
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, IfMissing::Create)
     }
@@ -52,7 +54,7 @@ impl RaftStore {
     /// [`open`](Self::open) has created needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
-    /// (`docs/reference/durability.md`). They are checked once: later calls of `set_options` and families that
+    /// ([Durability]). They are checked once: later calls of `set_options` and families that
     /// are created later are not checked.
     ///
     /// After large deletions the store flushes and compacts this family; a close waits for that.
@@ -63,6 +65,8 @@ impl RaftStore {
     /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is refused, or a store
     ///   was poisoned since the database was opened. The text says whether [`StoreOptions::accepted_db_options`] can
     ///   accept the option.
+    ///
+    /// [Durability]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/durability.md
     pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
         RaftStore::in_family(db, column_family, options, IfMissing::Create)
     }

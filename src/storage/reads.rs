@@ -16,7 +16,9 @@ use crate::log::raft_log::metadata_of;
 use crate::metrics;
 
 /// `first_index`, `last_index` and `term` read memory and cannot fail, as raft-rs requires (rules 1 and 18 of
-/// `docs/internals/testing.md`).
+/// [Testing]).
+///
+/// [Testing]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/testing.md
 impl raft::Storage for RaftMachineStorage {
     /// Calls [`wait_until_durable`](RaftMachineStorage::wait_until_durable) first, so that a node starts only from
     /// durable state, and returns its error as `StorageError::Other`. A running node reads its states with

@@ -10,7 +10,7 @@
 //! - [`Tls`] authenticates both sides with certificates that name their cluster and node. The owner of a node's
 //!   certificate can join and read every group, even after its removal, unless a
 //!   [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
-//!   `docs/reference/operations.md` lists its rights.
+//!   [Server operations] lists its rights.
 //!
 //! `proto/raft_rocks.proto` describes the services.
 //!
@@ -36,6 +36,7 @@
 //! - `certs`: creates a private authority and certificates, for trials and tests.
 //!
 //! [`Transport`]: raft_rocks_driver::Transport
+//! [Server operations]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/operations.md
 
 mod add;
 mod call;

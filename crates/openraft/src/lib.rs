@@ -64,7 +64,7 @@
 //! # Migration
 //!
 //! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of the same version of
-//! openraft. `docs/guide/migration.md` also describes how to replace the nodes of a running cluster.
+//! openraft. [Migration] also describes how to replace the nodes of a running cluster.
 //!
 //! # Guarantees
 //!
@@ -100,6 +100,7 @@
 //! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.
 //!
 //! [`append`]: openraft::storage::RaftLogStorage::append
+//! [Migration]: https://docs.rs/crate/raft-rocks/latest/source/docs/guide/migration.md
 
 #[cfg(not(any(feature = "openraft-0-9", feature = "openraft-0-10")))]
 compile_error!(
