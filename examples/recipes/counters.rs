@@ -26,11 +26,12 @@ use machine::{Counters, Machine};
 use node::Node;
 use support::Result;
 
-fn main() {
+fn main() -> process::ExitCode {
     if let Err(error) = execute_arguments() {
         eprintln!("{error}");
-        process::exit(1);
+        return process::ExitCode::FAILURE;
     }
+    process::ExitCode::SUCCESS
 }
 
 fn execute_arguments() -> Result<()> {
