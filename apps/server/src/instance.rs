@@ -87,7 +87,7 @@ impl Instance {
         let listeners = Listeners::bind(&settings.config).await?;
         let addresses = listeners.addresses(endpoint.address)?;
         check_client_exposure(settings, addresses.clients, addresses.http)?;
-        let options = node_options(&settings.config, &addresses)?;
+        let options = node_options(settings, &addresses)?;
         // Opening a store can take long, so probes are answered before.
         let slot = http::NodeSlot::default();
         let http = listeners.http.map(|listener| {
@@ -262,7 +262,8 @@ impl Listeners {
     }
 }
 
-fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOptions> {
+fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<NodeOptions> {
+    let config = &settings.config;
     let client = config.client_advertise.as_deref();
     let client = advertised(client, addresses.clients, "--client-advertise")?;
     let http = config.http_advertise.as_deref();
@@ -277,6 +278,12 @@ fn node_options(config: &Config, addresses: &Addresses) -> anyhow::Result<NodeOp
     options.seeds.clone_from(&config.join);
     options.context = published.to_context();
     options.peer.stall_ticks = config.disk_stall_ms.div_ceil(config.tick_ms);
+    // With short ticks, the driver would give up on a request while its client is still willing to wait.
+    let timeout_ms = u64::try_from(settings.limits.request_timeout.as_millis())?;
+    options.peer.request_ticks = options
+        .peer
+        .request_ticks
+        .max(timeout_ms.div_ceil(config.tick_ms));
     options.log.snapshot_entries = config.snapshot_entries;
     options.log.keep_entries = config.keep_entries;
     options.log.keep_bytes_max = config.keep_mib << 20;

@@ -23,7 +23,11 @@ type Text = Option<String>;
 async fn cluster_keeps_data_after_loss_of_leader() {
     for backend in [Backend::Rocksdb, Backend::Memory] {
         let mut cluster = Cluster::default();
-        cluster.configure = Box::new(move |settings| settings.config.backend = backend);
+        cluster.configure = Box::new(move |settings| {
+            settings.config.backend = backend;
+            // On a busy machine, the largest request can take longer than the election timeout of other tests.
+            settings.config.tick_ms = 100;
+        });
         cluster.start_all(3).await;
         let (leader, follower) = (cluster.leader().await, cluster.follower().await);
         let mut client = cluster.client(follower).await;
