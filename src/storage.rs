@@ -24,6 +24,8 @@ use raft::{GetEntriesContext, Ready};
 
 use self::groups::Groups;
 use crate::config::StoreOptions;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::SnapshotReader;

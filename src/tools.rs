@@ -13,6 +13,8 @@ mod healing;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
     DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, create_whole,
@@ -428,7 +430,7 @@ impl Editor {
         Ok(last.last_index > 0)
     }
 
-    /// Returns entries for another damaged node, as [`EntrySupplier::read`](crate::EntrySupplier::read)
+    /// Returns entries for another damaged node, as `EntrySupplier::read`
     /// does for an open store. They end before the first one that is damaged or missing, so there may be
     /// none. A damaged anchor has the term 0.
     ///
@@ -521,7 +523,7 @@ pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
 
-/// Returns whether a closed store had a [damaged table](crate::RaftStore::damage) when it was last open.
+/// Returns whether a closed store had a [damaged table](crate::RaftStore::health) when it was last open.
 pub fn had_damage(dir: &Path) -> bool {
     dir.join(DAMAGE_FILE).exists()
 }

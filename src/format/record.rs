@@ -241,7 +241,7 @@ pub struct StoreFormat {
     /// that are older than sync markers, and in databases of the application.
     #[prost(bool, tag = "3")]
     pub witness: bool,
-    /// Whether the [states](Meta::STATES) are in [`STATE_COLUMN_FAMILY`](crate::STATE_COLUMN_FAMILY). False in
+    /// Whether the [states](Meta::STATES) are in `STATE_COLUMN_FAMILY`. False in
     /// databases of the application, and in older stores until an open has moved them.
     #[prost(bool, tag = "4")]
     pub has_state_family: bool,

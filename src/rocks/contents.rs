@@ -50,7 +50,7 @@ impl Contents {
     /// Returns whether there is a store; `dir` is the directory with these contents.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`].
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput).
     pub fn has_store(self, dir: &Path) -> Result<bool> {
         match self {
             Contents::Store => Ok(true),
@@ -73,7 +73,7 @@ pub(crate) enum IfMissing {
 /// Returns what a directory holds. Changes nothing, and also works while a store is open there.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidInput`]: a backup, restore or import into the directory is unfinished. [`ErrorKind::Io`].
+/// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): a backup, restore or import into the directory is unfinished. [`ErrorKind::Io`](crate::ErrorKind::Io).
 pub fn classify(dir: &Path) -> Result<Contents> {
     check_whole(dir)?;
     let path = dir.join(DATABASE_DIR);

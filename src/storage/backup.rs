@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use super::RaftStore;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::{create_whole, default_snapshot_dir, list, make_dir, remove_dir, sync_dir};
 use crate::files::incremental;

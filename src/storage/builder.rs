@@ -9,6 +9,8 @@ use raft::Ready;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 
 use crate::config::SnapshotPayload;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;

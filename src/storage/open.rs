@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use super::{RaftMachineStorage, RaftStore};
 use crate::config::StoreOptions;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
     canonical, default_snapshot_dir, list_if_present, snapshot_dir_of_family, write_whole,

@@ -9,6 +9,8 @@ use parking_lot::Mutex;
 use super::RaftStore;
 use super::builder::Batch;
 use super::groups::Claim;
+#[cfg(doc)]
+use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::log::batch::Write;
 use crate::log::raft_log::RaftLog;
