@@ -292,6 +292,7 @@ fn outdated_store_is_neither_repaired_nor_taken_for_damaged() {
     for command in [&["repair", "--yes"][..], &["verify"], &["doctor"]] {
         let refused = on(&places.store, command);
         assert!(refused.to_string().contains("a7b9baf"), "{refused}");
+        assert!(!refused.to_string().contains("damaged"), "{refused}");
         assert_eq!(refused.code, 1, "{refused}");
     }
 }

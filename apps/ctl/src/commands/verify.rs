@@ -39,6 +39,8 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     }
     if exit == Exit::Sound {
         outln!("sound");
+    } else if matches!(exit, Exit::Failed | Exit::Newer) {
+        eprintln!("the store was not verified; `raft-rocks-ctl doctor` explains the remedies");
     } else {
         eprintln!("the store is damaged; `raft-rocks-ctl doctor` explains the remedies");
     }
