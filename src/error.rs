@@ -654,7 +654,7 @@ pub enum Reason {
     /// The application's column family does not exist or holds the raft records.
     #[error(
         "column family {family:?} does not belong to the application; use a name other than those of the \
-         store's families, and list it in StoreOptions::column_families or create it in the database of with_db"
+         store's families, and list it in StoreOptions::column_families or create it in the database of with_db; for the driver, open the store with its store_options"
     )]
     ColumnFamily {
         /// The column family.

@@ -53,11 +53,15 @@ pub enum StartError {
     GroupInUse(GroupId),
     /// The store belongs to a node.
     #[doc(hidden)]
-    #[error("store belongs to node {0}; start it with Origin::Existing, or use an empty directory")]
+    #[error(
+        "store belongs to node {0}; start it with Origin::Existing, because another bootstrap would create a second cluster"
+    )]
     HasIdentity(NodeId),
     /// The store belongs to no node.
     #[doc(hidden)]
-    #[error("store belongs to no node; bootstrap a cluster, or join one")]
+    #[error(
+        "store belongs to no node; check the directory, or join the cluster; bootstrap only if no cluster exists yet"
+    )]
     NoIdentity,
     /// The store belongs to another node.
     #[doc(hidden)]
@@ -231,7 +235,7 @@ impl Host {
 ///
 /// [`identity`](Builder::identity) and [`node_info`](Builder::node_info) may block for a sync.
 ///
-/// After a failed write or sync, every start fails with [`Poisoned`](raft_rocks::ErrorKind::Failed). Stop the nodes
+/// After a failed write or sync, every start fails with [`Failed`](raft_rocks::ErrorKind::Failed). Stop the nodes
 /// of all groups of the store, drop all its handles, and open it again.
 pub struct Builder<S: LogStore, M: StateMachine> {
     store: S,
