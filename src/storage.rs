@@ -257,6 +257,9 @@ impl fmt::Debug for RaftStore {
 /// configurations are durable when the call returns. A write of the commit or applied index alone
 /// is not synced, because a restarted node learns them again.
 ///
+/// Only [`bootstrap`](Self::bootstrap) checks the ids in a configuration. Pass the other methods one that raft-rs has
+/// returned.
+///
 /// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`], after which its
 /// outcome is unknown and the store is poisoned. It returns [`ErrorKind::OutOfDate`] if the group was destroyed.
 #[derive(Clone)]

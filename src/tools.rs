@@ -574,8 +574,7 @@ pub fn create<E: From<Error>>(
     create_whole(dir, "dir", fill)
 }
 
-/// Returns the text of an error and of its sources, each once: the errors of raft-rocks quote their source
-/// before their remedy.
+/// Returns the text of an error and of its sources, each once: some errors quote their source.
 pub fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for source in std::iter::successors(error.source(), |source| source.source()) {

@@ -37,7 +37,8 @@ impl RaftStore {
     /// it from a failure of this one. The call first waits for a running rewrite of tables.
     ///
     /// Restore it for a *new* node only, with `raft-rocks-ctl restore` or
-    /// `raft_rocks::tools::restore`: under its old id the node could vote twice.
+    /// `raft_rocks::tools::restore`: under its old id the node could vote twice. **Never start a node on `dir`
+    /// itself.** The backup has the id of this store until it is restored, so no check can refuse that start.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`with_db`](RaftStore::with_db)), or `dir`

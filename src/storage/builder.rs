@@ -23,6 +23,7 @@ use crate::rocks::db::tables::application::ApplicationPut;
 /// [`write`](Batch::write). The parts take effect in this order, independent of the order of the
 /// calls: initial configuration, snapshot, truncation, entries, hard state, commit, configuration, applied
 /// index, compaction. [`StoreBatch`](crate::StoreBatch) writes the batches of several groups at once.
+/// Entries, keys and metadata accumulate. For any other part, a second call replaces the first.
 ///
 /// A snapshot or entries delete the log after them. If they do not conflict with that log, the write fails
 /// with [`ErrorKind::InvalidInput`], unless it has a [`ready`](Batch::ready), a
@@ -265,7 +266,8 @@ impl<'a> Batch<'a> {
     /// at once; `on_durable` runs when they are as durable as after [`write`](Batch::write).
     ///
     /// Callbacks run in the order of submission on a thread of the store. They must not block or
-    /// call the store: notify another thread instead. After a failed write or sync, every later
+    /// call the store: notify another thread instead. The panic of a callback does not stop the store.
+    /// After a failed write or sync, every later
     /// callback gets an error. A batch that needs no sync is still acknowledged after all earlier
     /// ones (rule 16 of [Testing]).
     ///
