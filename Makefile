@@ -75,7 +75,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10
 	@$(STAGE) "contents of packages" scripts/check-packages
-	@$(STAGE) "package" cargo package --package raft-rocks --allow-dirty $(LOCKED)
+	@$(STAGE) "package" cargo package --package raft-rocks --package raft-storage-conformance --allow-dirty $(LOCKED)
 
 book: ## Builds the book in target/book, and checks the links of all documents
 	@scripts/setup book
@@ -133,7 +133,7 @@ microbench: setup ## Runs the criterion benches in the bench profile; BENCH name
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(FEATURES)
 
 package: setup ## Packages the crate and builds it from the archive
-	@$(STAGE) "package, built from its archive" cargo package --package raft-rocks $(LOCKED)
+	@$(STAGE) "package, built from its archive" cargo package --package raft-rocks --package raft-storage-conformance $(LOCKED)
 
 manual: setup ## Writes man pages and shell completions of both programs to target/release/manual
 	@$(STAGE) "man pages and completions" cargo run --release $(LOCKED) --package raft-rocks-ctl \
