@@ -204,7 +204,15 @@ pub(crate) fn set_segment(key: &mut [u8], group: u64, segment: u64) {
     }
 }
 
+/// Returns whether [`set_segment`] would change these bytes.
+#[inline]
+pub(crate) fn has_other_segment(key: &[u8], group: u64, segment: u64) -> bool {
+    let key = key.last_chunk::<{ SEGMENT_LEN + KEY_LEN_MAX }>();
+    group != 0 && segment != 0 && key.is_some_and(|key| segment_of(key) != Some(segment))
+}
+
 /// Returns the number with which a key of a segment begins.
+#[inline]
 pub(crate) fn segment_of(key: &[u8]) -> Option<u64> {
     key.first_chunk().map(|number| u64::from_be_bytes(*number))
 }

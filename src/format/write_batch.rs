@@ -55,6 +55,7 @@ impl PutTag {
 }
 
 /// The tag, the key length and the key of a put. The entries of a write share one.
+#[derive(PartialEq, Eq)]
 pub(crate) struct PutKey(SmallVec<[u8; 64]>);
 
 impl PutKey {
@@ -72,6 +73,12 @@ impl PutKey {
     #[inline]
     pub(crate) fn put_len(&self, len: usize) -> usize {
         self.0.len() + prost::length_delimiter_len(len) + len
+    }
+
+    /// Replaces the segment in the key of an entry of `group`.
+    #[inline]
+    pub(crate) fn set_segment(&mut self, group: u64, segment: u64) {
+        keys::set_segment(&mut self.0, group, segment);
     }
 
     /// Replaces the index in the key of an entry.
@@ -318,18 +325,16 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     let bytes = batches.clone().map(|batch| batch.bytes.len());
     let mut joined = BatchEncoder::with_capacity(bytes.sum());
     joined.entries.reserve_exact(batches.len());
+    joined.states.reserve_exact(batches.len());
     for batch in batches {
         let shift = joined.bytes.len() - HEADER_LEN;
-        let shifted = |change: &StateChange| StateChange {
-            place: change
-                .place
-                .clone()
-                .map(|at| at.start + shift..at.end + shift),
-            ..*change
-        };
-        joined.states.extend(batch.states.iter().map(shifted));
+        let shifted = |at: &Range<usize>| at.start + shift..at.end + shift;
+        for change in &batch.states {
+            let place = change.place.as_ref().map(shifted);
+            joined.states.push(StateChange { place, ..*change });
+        }
         for change in &batch.entries {
-            let place = change.place.start + shift..change.place.end + shift;
+            let place = shifted(&change.place);
             joined.entries.push(EntryChange {
                 place,
                 ..change.clone()
@@ -417,19 +422,13 @@ impl<'a> Joined<'a> {
             return;
         };
         let mut puts = rest.0.get(change.place.clone()).unwrap_or_default();
-        // The keys of group 0 stay as they are.
-        let copy: &mut [u8] = if change.group == 0 {
-            &mut []
-        } else {
-            self.copied()
-        };
-        while puts.split_off(..usize::from(key_end)).is_some() {
-            let through_key = copy.len().saturating_sub(puts.len());
-            keys::set_segment(
-                copy.get_mut(..through_key).unwrap_or_default(),
-                change.group,
-                segment,
-            );
+        while let Some(key) = puts.split_off(..usize::from(key_end)) {
+            if keys::has_other_segment(key, change.group, segment) {
+                let copy = self.copied();
+                let through_key = copy.len().saturating_sub(puts.len());
+                let key = copy.get_mut(..through_key).unwrap_or_default();
+                keys::set_segment(key, change.group, segment);
+            }
             visit(take_field(&mut puts).map_or(0, <[u8]>::len));
         }
     }
@@ -588,6 +587,33 @@ mod tests {
             copied.finish(rest);
         }
         assert_eq!(joined.bytes(), copied.bytes());
+    }
+
+    #[test]
+    fn entries_are_copied_only_to_correct_their_segment() {
+        let encoded = |segment| {
+            let mut changes = BatchEncoder::default();
+            for index in 1..3 {
+                let (key, start) = (
+                    keys::entry_in_segment(segment, 7, index),
+                    changes.position(),
+                );
+                put(&mut changes, &key, b"entry");
+                let key_end = PutTag(vec![1]).with_key(&key).key_end();
+                changes.list_entries(7, index..index + 1, EntryOp::Append { key_end }, start);
+            }
+            put(&mut changes, b"state", b"v");
+            changes.finish()
+        };
+        for (segment, is_copied) in [(4, false), (5, true)] {
+            let (batch, mut buffer) = (encoded(4), Vec::new());
+            let mut joined = Joined::new(&mut buffer);
+            let mut rest = joined.begin(&batch);
+            joined.add_through(&mut rest, &batch.entries()[0], segment, drop);
+            joined.finish(rest);
+            assert_eq!(encoded(segment).bytes(), joined.bytes());
+            assert_eq!(!buffer.is_empty(), is_copied);
+        }
     }
 
     #[test]

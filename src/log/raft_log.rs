@@ -484,7 +484,7 @@ impl RaftLog {
         };
         debug_assert!(extension::equals_general(
             db,
-            group,
+            keys,
             &state(),
             write,
             &staged

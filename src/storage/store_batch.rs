@@ -42,8 +42,8 @@ use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 #[must_use = "nothing is written before `write` or `submit` is called"]
 pub struct StoreBatch {
     parts: Vec<OwnedPart>,
-    /// The first part that could not be added.
-    refusal: Option<Error>,
+    /// The first part that could not be added. It is boxed because each call moves the batch.
+    refusal: Option<Box<Error>>,
     /// Dropped after the logs of `parts`.
     store: RaftStore,
 }
@@ -156,7 +156,7 @@ impl StoreBatch {
     }
 
     fn refuse(mut self, error: Error) -> Self {
-        self.refusal.get_or_insert(error);
+        self.refusal.get_or_insert(Box::new(error));
         self
     }
 
@@ -167,7 +167,7 @@ impl StoreBatch {
     ) -> Result<()> {
         let inner = &*self.store.inner;
         inner.commits.check_thread()?;
-        self.refusal.take().map_or(Ok(()), Err)?;
+        self.refusal.take().map_or(Ok(()), |error| Err(*error))?;
         let destroyed = self.parts.iter().filter_map(|part| match part {
             OwnedPart::Write(..) => None,
             OwnedPart::Destroy(id) => Some(*id),

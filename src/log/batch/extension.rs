@@ -85,6 +85,7 @@ pub(crate) fn stage(
     // Without spare capacity, the batch takes the buffer over without another allocation.
     let mut changes = BatchEncoder::with_capacity(bytes);
     let mut places = Places::with_capacity(entries.len());
+    db.tables.update_entry_key(&mut keys.entry, group);
     for entry in entries {
         keys.entry.set_index(entry.index);
         let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
@@ -114,21 +115,25 @@ pub(crate) fn stage(
 /// Returns whether invariant 2 holds for `staged`, the extension of `state` by `write`.
 pub(crate) fn equals_general(
     db: &Db,
-    group: u64,
+    keys: &Keys,
     state: &GroupState,
     write: &Write<'_>,
     staged: &Staged,
 ) -> bool {
-    let Ok(general) = super::stage(db, group, state, write) else {
+    let Ok(general) = super::stage(db, keys.group, state, write) else {
         return false;
     };
     let (Effect::Extend(places, _), Effect::Replace(effect)) = (&staged.effect, &general.effect)
     else {
         return false;
     };
+    // The keys differ if another writer has begun a segment between the two encodings.
+    let mut key = db.tables.entry_key(keys.group);
+    key.set_index(staged.last_index());
+    let has_same_segment = key == keys.entry;
     let summary = |of: &Staged| {
         (
-            of.changes.bytes().clone(),
+            has_same_segment.then(|| of.changes.bytes().clone()),
             of.sync,
             of.is_empty,
             of.kept_last,

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{LiveFile, WriteBatch};
@@ -23,8 +24,8 @@ pub(crate) const POINT_DELETES_MAX: u64 = 8;
 
 /// The segments of a store whose format record has [`has_segments`](record::StoreFormat::has_segments).
 ///
-/// Callers encode entries without their segment. The writer fills it in, so the number changes exactly with the
-/// memtable, whatever waits in the queue.
+/// Callers encode entries with the segment of the latest write. The writer corrects an outdated one in a copy, so the
+/// number changes exactly with the memtable, whatever waits in the queue.
 ///
 /// Invariants:
 /// 1. Only the holder of the [`Writer`](super::wal::Writer) changes the map, just before it writes the same changes
@@ -38,6 +39,8 @@ pub(crate) struct Segments {
     pub(super) moving: RwLock<()>,
     /// The segment of the first memtable since the open; [`UNSEGMENTED`] in a caller's database.
     pub(super) first: u64,
+    /// The segment of the latest write.
+    pub(super) latest: AtomicU64,
     /// The tags of new entries of group 0, and of the other groups.
     pub(super) tags: (PutTag, PutTag),
 }
@@ -87,14 +90,20 @@ pub(super) fn put_extent(
 }
 
 impl Segments {
-    /// Returns the start of a put of a group's entry, still without its index and its segment.
+    /// Returns the segment that the next write probably gets.
+    #[inline]
+    pub(super) fn latest(&self) -> u64 {
+        self.latest.load(Ordering::Relaxed)
+    }
+
+    /// Returns the start of a put of a group's entry, still without its index.
     pub(super) fn entry_key(&self, group: u64) -> PutKey {
         let tag = if group == 0 {
             &self.tags.0
         } else {
             &self.tags.1
         };
-        tag.with_key(&keys::entry_in_segment(self.first, group, 0))
+        tag.with_key(&keys::entry_in_segment(self.latest(), group, 0))
     }
 
     /// Adds the batches to `out` with their entries in the newest segment, and changes the map and its records.
@@ -106,6 +115,7 @@ impl Segments {
         out: &mut Joined<'a>,
     ) -> Result<()> {
         let (mut map, mut edits, segment) = (self.map.lock(), Vec::new(), self.first + switches);
+        self.latest.store(segment, Ordering::Relaxed);
         for batch in batches {
             let mut rest = out.begin(batch);
             for change in batch.entries() {

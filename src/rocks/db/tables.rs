@@ -150,6 +150,14 @@ impl Tables {
         }
     }
 
+    /// Brings an earlier result of [`entry_key`](Self::entry_key) up to date, which saves the writer a copy.
+    #[inline]
+    pub(crate) fn update_entry_key(&self, key: &mut PutKey, group: u64) {
+        if let Some(segments) = &self.segments {
+            key.set_segment(group, segments.latest());
+        }
+    }
+
     /// Adds encoded entries from index `first` on to `changes`.
     pub(crate) fn put_entries<'a>(
         &self,

@@ -389,6 +389,7 @@ fn load(tables: &Tables, is_for_tools: bool) -> Result<Segments> {
         map: Mutex::new(map),
         moving: RwLock::default(),
         first,
+        latest: first.into(),
         tags: (tag(0)?, tag(1)?),
     })
 }
