@@ -116,6 +116,7 @@ impl Error {
             Reason::AlreadyInitialized { .. } => ErrorKind::AlreadyExists,
             Reason::InvalidArgument { .. }
             | Reason::ForeignDirectory { .. }
+            | Reason::UnrestoredBackup { .. }
             | Reason::StillOpen { .. }
             | Reason::Gap { .. }
             | Reason::Unavailable { .. }
@@ -364,6 +365,16 @@ pub enum Reason {
         kind: ForeignKind,
         /// A file or directory of the data.
         found: PathBuf,
+    },
+
+    /// The directory holds a backup, which lacks the later votes of its node. No file was created or changed.
+    #[error(
+        "{} holds a backup, on which its node might vote twice; restore it to another directory with \
+         `raft-rocks-ctl restore`, and use that only for a new node with a new id", path.display()
+    )]
+    UnrestoredBackup {
+        /// The directory.
+        path: PathBuf,
     },
 
     /// The directory of the store's write-ahead logs does not exist: its device is not mounted, empty, or that

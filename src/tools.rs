@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
-    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, create_whole,
-    default_snapshot_dir, forget_file, list, remove_dir, remove_file,
+    BACKUP_FILE, DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, create_whole,
+    default_snapshot_dir, forget_file, list, remove_dir, remove_file, sync_dir,
 };
 use crate::files::reserve;
 use crate::files::snapshot::SnapshotDir;
@@ -105,7 +105,7 @@ impl View {
     }
 
     /// Returns the error of [`RaftStore::open`](crate::RaftStore::open), `None` if the store would
-    /// open. [`View::check_group`] checks its groups.
+    /// open. A backup counts as restored. [`View::check_group`] checks the groups.
     pub fn refusal(&self) -> Option<&Error> {
         self.view.refusal.as_ref()
     }
@@ -452,7 +452,7 @@ impl Editor {
     ///
     /// # Errors
     /// [`HealError`]: nothing was written. After [`HealError::Store`] with [`ErrorKind::Failed`],
-    /// [`ErrorKind::Failed`] or [`ErrorKind::Failed`], the result is known after reopening.
+    /// the result is known after reopening.
     pub fn heal(
         &self,
         group: u64,
@@ -490,8 +490,7 @@ impl Editor {
     /// Applies `changes` in order, in one atomic and synced write.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Failed`]: the result is known after
-    /// reopening.
+    /// [`ErrorKind::Failed`]: the result is known after reopening.
     pub fn write(&self, changes: &[Change]) -> Result<()> {
         let mut staged = BatchEncoder::default();
         for change in changes {
@@ -557,6 +556,7 @@ pub fn delete(dir: &Path) -> Result<()> {
     remove_dir(&default_snapshot_dir(dir))?;
     remove_file(&dir.join(reserve::FILE))?;
     remove_file(&dir.join(DAMAGE_FILE))?;
+    remove_file(&dir.join(BACKUP_FILE))?;
     remove_dir(dir)
 }
 
@@ -607,6 +607,8 @@ pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
             recovery::load(&db, &snapshots, group, Depth::Full)?;
         }
         drop(db);
-        salvage::renew_identity(partial)
+        salvage::renew_identity(partial)?;
+        remove_file(&partial.join(BACKUP_FILE))?;
+        sync_dir(partial)
     })
 }

@@ -12,6 +12,8 @@ pub(crate) const DATABASE_DIR: &str = "db";
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The file that exists while a table is known to be damaged.
 pub(crate) const DAMAGE_FILE: &str = "damaged";
+/// The empty file that marks a backup until it is restored.
+pub(crate) const BACKUP_FILE: &str = "unrestored-backup";
 /// The only entry in the root of a new ext4 file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 /// The name, or the end of the name, of a directory that [`create_whole`] has not finished.

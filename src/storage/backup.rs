@@ -8,7 +8,10 @@ use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result, RocksOp};
-use crate::files::fs::{create_whole, default_snapshot_dir, list, make_dir, remove_dir, sync_dir};
+use crate::files::fs::{
+    BACKUP_FILE, create_empty, create_whole, default_snapshot_dir, list, make_dir, remove_dir,
+    sync_dir,
+};
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::batch::Sync;
@@ -37,8 +40,8 @@ impl RaftStore {
     /// it from a failure of this one. The call first waits for a running rewrite of tables.
     ///
     /// Restore it for a *new* node only, with `raft-rocks-ctl restore` or
-    /// `raft_rocks::tools::restore`: under its old id the node could vote twice. **Never start a node on `dir`
-    /// itself.** The backup has the id of this store until it is restored, so no check can refuse that start.
+    /// `raft_rocks::tools::restore`: under its old id the node could vote twice. [`open`](Self::open) refuses the backup
+    /// itself.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`with_db`](RaftStore::with_db)), or `dir`
@@ -73,8 +76,19 @@ impl RaftStore {
         copy_snapshots(self.inner.snapshots.path(), &snapshots)?;
         keep_named(dir, &snapshots)?;
         sync_dir(&snapshots)?;
-        sync_dir(dir)
+        // This also syncs the directory.
+        create_empty(&dir.join(BACKUP_FILE))
     }
+}
+
+/// Refuses a backup. It has the id of its store but lacks the later votes, so no other check would stop its node.
+pub(super) fn check_restored(dir: &Path) -> Result<()> {
+    let mark = dir.join(BACKUP_FILE);
+    if mark.try_exists().map_err(|e| Error::io("find", &mark, e))? {
+        let path = dir.to_owned();
+        return Err(Error(Reason::UnrestoredBackup { path }));
+    }
+    Ok(())
 }
 
 fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {

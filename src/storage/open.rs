@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::backup::check_restored;
 use super::{RaftMachineStorage, RaftStore};
 use crate::config::StoreOptions;
 #[cfg(doc)]
@@ -27,8 +28,8 @@ impl RaftStore {
     /// that has run before should use [`open_existing`](Self::open_existing).
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds other data and no store. No data was
-    ///   changed.
+    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds a [backup](Self::backup), or other data
+    ///   and no store. No data was changed.
     /// - [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
     /// - [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
     /// - [`ErrorKind::NotFound`]: the directory of the WAL is missing.
@@ -87,6 +88,7 @@ impl RaftStore {
 
     fn in_directory(dir: &Path, options: StoreOptions, if_missing: IfMissing) -> Result<Self> {
         options.validate()?;
+        check_restored(dir)?;
         check_snapshot_dir(&options, Some(dir))?;
         let mut db = Db::open_or(dir, &options, if_missing)?;
         db.tables.load_states()?;
@@ -102,6 +104,7 @@ impl RaftStore {
         if_missing: IfMissing,
     ) -> Result<Self> {
         options.validate()?;
+        rocks.path().parent().map_or(Ok(()), check_restored)?;
         // The caller's own database is not foreign.
         let is_database = |dir: &Path| canonical(dir).ok() == canonical(rocks.path()).ok();
         if !options.snapshot_dir.as_deref().is_some_and(is_database) {

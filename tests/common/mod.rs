@@ -218,3 +218,11 @@ pub fn raise_to_format_5(store: &Path) {
         .unwrap();
     db.flush().unwrap();
 }
+
+/// Restores a backup to a directory next to it, and returns that directory.
+#[cfg(feature = "tools")]
+pub fn restored(backup: &Path) -> PathBuf {
+    let dir = backup.with_extension("restored");
+    raft_rocks::tools::restore(backup, &dir).unwrap();
+    dir
+}

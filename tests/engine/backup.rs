@@ -115,7 +115,7 @@ fn backups_under_load(recycle_wal: bool) {
 
 fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
     let files = snapshot_files(dir).len();
-    let store = RaftStore::open(dir, options(recycle_wal)).unwrap();
+    let store = RaftStore::open(common::restored(dir), options(recycle_wal)).unwrap();
     let mut snapshots = 0;
     for (pair, (before, after)) in bounds.before.iter().zip(&bounds.after).enumerate() {
         let [first, second] = [0, 1].map(|n| store.group(2 * pair as u64 + n).unwrap());
@@ -188,6 +188,8 @@ fn backup_and_store_share_no_logs() {
             log.display()
         );
     }
+    // A repair writes to the backup in place, as this open does.
+    std::fs::remove_file(backup.join("unrestored-backup")).unwrap();
     let copy = RaftMachineStorage::open(&backup, options(false)).unwrap();
     assert_eq!(
         copy.store().store_id().unwrap(),
@@ -223,7 +225,7 @@ fn sync_marker_covers_the_whole_backup() {
     let len = std::fs::metadata(&log).unwrap().len();
     let file = std::fs::File::options().write(true).open(&log).unwrap();
     file.set_len(len - 1).unwrap();
-    let error = RaftStore::open(&backup, common::unsynced()).unwrap_err();
+    let error = raft_rocks::tools::restore(&backup, &backups.path().join("restored")).unwrap_err();
     assert!(
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"

@@ -483,6 +483,41 @@ fn open_can_be_repeated_after_its_path_was_unusable() {
     make_store(&dir, unsynced());
 }
 
+/// A node on the backup had the id of its store, and voted a second time in a term.
+#[test]
+fn backup_opens_only_after_a_restore() {
+    let root = tempfile::tempdir().unwrap();
+    let (root, options) = (root.path(), StoreOptions::default);
+    let [live, backup, copy] = ["live", "backup", "copy"].map(|name| root.join(name));
+    make_store(&live, options());
+    let store = RaftStore::open_existing(&live, options()).unwrap();
+    let id = store.store_id().unwrap();
+    store.backup(&backup).unwrap();
+    store.close().unwrap();
+    Locked::take(&backup).unwrap().copy_to(&copy).unwrap();
+    for error in [
+        refusal(root, || RaftStore::open(&backup, options())),
+        refusal(root, || {
+            RaftMachineStorage::open_existing(&backup, options())
+        }),
+        refusal(root, || RaftStore::open_existing(&copy, options())),
+        refusal(root, || {
+            let (path, families) = (copy.join("db"), raft_rocks::COLUMN_FAMILIES);
+            let db = DB::open_cf_for_read_only(&Options::default(), path, families, false);
+            RaftStore::with_existing_db(Arc::new(db.unwrap()), "default", options())
+        }),
+    ] {
+        assert!(
+            matches!(error, Error(Reason::UnrestoredBackup { .. })),
+            "{error}"
+        );
+    }
+    let restored = crate::common::restored(&backup);
+    assert_has_vote(&restored, options());
+    let store = RaftStore::open_existing(&restored, options()).unwrap();
+    assert_ne!(store.store_id().unwrap(), id);
+}
+
 fn assert_poisoned(storage: RaftMachineStorage) {
     until_blocking("the store is poisoned", || storage.store().health().failure);
     let error = storage.set_hard_state(&hard_state(9, 1, 5)).unwrap_err();

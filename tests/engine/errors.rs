@@ -90,6 +90,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::CompactUnsafe { to: 8, applied: 3, snapshot: 0 }), NOTHING),
         (Error(Reason::AlreadyInitialized { group: 1 }), NOTHING),
         (Error(Reason::GroupDestroyed { group: 1 }), NOTHING),
+        (Error(Reason::UnrestoredBackup { path: "backups/monday".into() }), NOTHING),
         (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),
     ]
 }

@@ -167,7 +167,7 @@ fn known_damage_does_not_stop_writes() {
         assert_eq!(delay.unwrap(), Some(0));
         storage.store().backup(&backup).unwrap();
         drop(storage);
-        for dir in [store, backup] {
+        for dir in [store, crate::common::restored(&backup)] {
             let storage = RaftMachineStorage::open(dir, options()).unwrap();
             assert_eq!(damaged(&storage), [FAMILY]);
             fill_memtables(&storage, 11);
