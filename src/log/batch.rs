@@ -11,6 +11,7 @@ pub(crate) mod extension;
 mod ready;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -430,6 +431,29 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
     }
 }
 
+/// Refuses a configuration with which a node could not restart, or would never be elected (`confchange::restore` of
+/// raft-rs 0.7).
+pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
+    let are_distinct = |roles: &[&Vec<u64>]| {
+        let mut taken = BTreeSet::from([raft::INVALID_ID]);
+        roles.iter().copied().flatten().all(|id| taken.insert(*id))
+    };
+    if !conf.voters.is_empty()
+        && are_distinct(&[&conf.voters, &conf.learners, &conf.learners_next])
+        && are_distinct(&[&conf.voters_outgoing, &conf.learners])
+    {
+        return Ok(());
+    }
+    Err(Error(Reason::InvalidArgument {
+        field: "conf_state",
+        reason: format!(
+            "it needs a voter, and ids that are distinct and not 0, but has the voters {:?} and the learners {:?}; \
+             pass the initial members, or the last result of apply_conf_change",
+            conf.voters, conf.learners
+        ),
+    }))
+}
+
 #[inline]
 fn is_conf_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
@@ -504,8 +528,17 @@ impl Draft<'_> {
         if *state.conf_state != ConfState::default() || state.last_index() != 0 {
             return Err(Error(Reason::AlreadyInitialized { group: self.group }));
         }
+        self.check_new_members(&conf_state)?;
         self.next.conf_state = Arc::new(conf_state);
         Ok(())
+    }
+
+    /// Accepts the stored configuration in any case, because a group may have none.
+    fn check_new_members(&self, conf_state: &ConfState) -> Result<()> {
+        if *self.next.conf_state == *conf_state {
+            return Ok(());
+        }
+        check_members(conf_state)
     }
 
     /// Installs a snapshot and deletes all entries, also those after its index (rule 9).
@@ -686,6 +719,7 @@ impl Draft<'_> {
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
         self.next.unapplied_changes.retain(|index| *index > applied);
         if *self.next.conf_state != *conf_state {
+            check_members(conf_state)?;
             self.next.conf_state = Arc::new(conf_state.clone());
         }
         self.set_applied(applied)
@@ -729,6 +763,7 @@ impl Draft<'_> {
             let (index, term) = (record.index, record.term);
             return Err(Error(Reason::InvalidSnapshot { index, term }));
         }
+        self.check_new_members(&record.conf_state)?;
         if record.index >= self.next.applied {
             // The application had applied these entries when it took the snapshot.
             self.set_conf_state(&record.conf_state, record.index)?;

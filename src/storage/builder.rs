@@ -1,6 +1,5 @@
 //! The builder of one atomic write of a group.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +13,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;
-use crate::log::batch::{Compact, IncomingSnapshot, Rest, Write};
+use crate::log::batch::{Compact, IncomingSnapshot, Rest, Write, check_members};
 use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
 use crate::rocks::db::tables::application::ApplicationPut;
@@ -334,14 +333,13 @@ impl<'a> Batch<'a> {
     /// Adds the snapshot at index 1. The initial configuration makes the write fail unless the group is empty.
     fn prepare_bootstrap(&mut self, data: &[u8]) -> Result<()> {
         let first = self.write.rest().initialize.as_deref();
-        let first = first.map(ConfState::from).unwrap_or_default();
-        let ids = [&first.voters[..], &first.learners[..]].concat();
-        let valid_ids: BTreeSet<_> = ids.iter().filter(|id| **id != 0).collect();
-        let simple = ConfState::from((first.voters.clone(), first.learners.clone()));
-        if first.voters.is_empty() || valid_ids.len() != ids.len() || first != simple {
+        let first = first.cloned().unwrap_or_default();
+        check_members(&first)?;
+        let first = ConfState::from(&first);
+        if first != ConfState::from((first.voters.clone(), first.learners.clone())) {
             return Err(Error(Reason::InvalidArgument {
                 field: "conf_state",
-                reason: "pass at least one voter, any learners, and nothing else; ids are distinct and not 0"
+                reason: "the first configuration is joint; pass only voters and learners"
                     .to_owned(),
             }));
         }

@@ -102,3 +102,46 @@ fn node_does_not_start_on_a_destroyed_group() {
         Error(Reason::GroupDestroyed { .. })
     ));
 }
+
+/// After a snapshot with an empty configuration, the restarted node was no member of its group.
+#[test]
+fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
+    use raft::eraftpb::ConfState;
+    use raft_rocks::ErrorKind::InvalidInput;
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open(&dir, StoreOptions::default()).unwrap();
+    let [storage, empty] = [1, 2].map(|id| store.group(id).unwrap());
+    let members = ConfState::from(([1], [2]));
+    storage.bootstrap(members.clone(), b"").unwrap();
+    storage.append(&entries(2..4, 1)).unwrap();
+    storage.set_applied(2).unwrap();
+    let mut joint = members.clone();
+    joint.voters_outgoing = vec![1, 2];
+    let invalid = [
+        ConfState::default(),
+        ([], [1]).into(),
+        ([1, 0], []).into(),
+        ([1, 1], []).into(),
+        ([1, 2], [2]).into(),
+        joint,
+    ];
+    for conf in &invalid {
+        for result in [
+            storage.set_conf_state(conf, 3),
+            storage.create_snapshot(3, conf, b""),
+            storage.create_snapshot(1, conf, b""),
+        ] {
+            assert_eq!(result.map_err(|e| e.kind()), Err(InvalidInput), "{conf:?}");
+        }
+    }
+    for conf in &invalid[1..] {
+        let result = empty.initialize_with_conf_state(conf.clone());
+        assert_eq!(result.map_err(|e| e.kind()), Err(InvalidInput), "{conf:?}");
+    }
+    assert_eq!(
+        (storage.conf_state(), storage.applied_index()),
+        (members, 2)
+    );
+    assert_eq!(store.groups().unwrap(), [1]);
+}

@@ -27,6 +27,7 @@ pub(super) enum Refusal {
     CompactUnsafe,
     AlreadyInitialized,
     GroupDestroyed,
+    InvalidArgument(&'static str),
 }
 
 impl Refusal {
@@ -50,6 +51,7 @@ impl Refusal {
             Error(Reason::CompactUnsafe { .. }) => Some(Refusal::CompactUnsafe),
             Error(Reason::AlreadyInitialized { .. }) => Some(Refusal::AlreadyInitialized),
             Error(Reason::GroupDestroyed { .. }) => Some(Refusal::GroupDestroyed),
+            Error(Reason::InvalidArgument { field, .. }) => Some(Refusal::InvalidArgument(field)),
             _ => None,
         }
     }
@@ -231,7 +233,19 @@ impl Group {
         Ok(())
     }
 
+    /// Refuses a new configuration without a voter or with a repeated id. Scripts generate no other invalid ones.
+    fn check_members(&self, new: &ConfState) -> Outcome {
+        let mut ids = [&new.voters[..], &new.learners, &new.learners_next].concat();
+        ids.sort_unstable();
+        let is_valid = !new.voters.is_empty() && ids.is_sorted_by(|a, b| a < b);
+        if !is_valid && *new != self.conf_state {
+            return Err(Refusal::InvalidArgument("conf_state"));
+        }
+        Ok(())
+    }
+
     pub(super) fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Outcome {
+        self.check_members(conf_state)?;
         if applied < self.applied {
             return Err(Refusal::AppliedOutOfDate);
         }
@@ -298,6 +312,7 @@ impl Group {
         if self.term(metadata.index)? != metadata.term {
             return Err(Refusal::InvalidSnapshot);
         }
+        self.check_members(metadata.get_conf_state())?;
         if metadata.index >= self.applied {
             self.set_conf_state(metadata.get_conf_state(), metadata.index)?;
         }
@@ -323,6 +338,7 @@ impl Group {
         if self.conf_state != ConfState::default() || self.last_index() != 0 {
             return Err(Refusal::AlreadyInitialized);
         }
+        self.check_members(conf_state)?;
         self.conf_state = conf_state.clone();
         Ok(())
     }

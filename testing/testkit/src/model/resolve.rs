@@ -36,7 +36,7 @@ pub(super) fn conf_state(which: u8) -> ConfState {
     }
     if which & 128 != 0 {
         conf_state.set_voters_outgoing(chosen(which >> 4));
-        conf_state.set_learners_next(vec![u64::from(which)]);
+        conf_state.set_learners_next(vec![u64::from(which) + 1]);
         conf_state.auto_leave = which & 64 != 0;
     }
     conf_state
