@@ -80,11 +80,12 @@ struct Group {
 }
 
 impl RaftStore {
-    fn start(db: Db, snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
+    fn start(mut db: Db, snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
         build_warnings::log_once(db.families.path());
         let known = db.tables.groups()?;
         let is_absent = |group| recovery::check_absent(&db, group).is_ok();
         snapshots.load(|group, _| known.binary_search(&group).is_err() && is_absent(group))?;
+        db.wal.presence.watch(snapshots.path().to_owned());
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let groups = Arc::new(Groups::<Group>::new());
@@ -490,7 +491,7 @@ impl RaftMachineStorage {
     /// to [`Batch::staged_snapshot`], with the metadata of the received snapshot.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`]: the file could not be created.
+    /// [`ErrorKind::Io`]: the file could not be created. [`ErrorKind::Failed`]: the store is poisoned.
     pub fn stage_snapshot(
         &self,
         index: u64,

@@ -26,10 +26,14 @@ pub(crate) struct Presence {
 impl Presence {
     /// Watches those of `paths` that exist: a database that is only read may have no lock file.
     pub(crate) fn of(paths: impl IntoIterator<Item = PathBuf>) -> Self {
-        let with_id = |path: PathBuf| id_of(&path).ok().map(|id| (path, id));
-        let files = paths.into_iter().filter_map(with_id).collect();
-        let wal = Mutex::default();
-        Presence { files, wal }
+        let mut presence = Presence::default();
+        paths.into_iter().for_each(|path| presence.watch(path));
+        presence
+    }
+
+    /// Watches one more path, if it exists.
+    pub(crate) fn watch(&mut self, path: PathBuf) {
+        self.files.extend(id_of(&path).ok().map(|id| (path, id)));
     }
 
     /// Returns whether the path of the newest WAL led to another file at the last call. RocksDB uses each name once.

@@ -540,6 +540,7 @@ impl RaftLog {
         conf_state: record::ConfState,
     ) -> Result<SnapshotWriter> {
         self.check_alive()?;
+        self.db.wal.check_poison()?;
         let id = SnapshotId {
             group: self.group,
             index,

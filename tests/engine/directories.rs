@@ -520,8 +520,15 @@ fn backup_opens_only_after_a_restore() {
 
 fn assert_poisoned(storage: RaftMachineStorage) {
     until_blocking("the store is poisoned", || storage.store().health().failure);
-    let error = storage.set_hard_state(&hard_state(9, 1, 5)).unwrap_err();
-    assert!(matches!(error, Error(Reason::Poisoned { .. })), "{error}");
+    for result in [
+        storage.set_hard_state(&hard_state(9, 1, 5)),
+        storage.stage_snapshot(5, 1, &conf_state(&[1])).map(drop),
+    ] {
+        assert!(
+            matches!(result, Err(Error(Reason::Poisoned { .. }))),
+            "{result:?}"
+        );
+    }
     assert!(matches!(
         storage.close(),
         Err(Error(Reason::Poisoned { .. }))
@@ -531,7 +538,7 @@ fn assert_poisoned(storage: RaftMachineStorage) {
 /// Every vote was acknowledged, although no restart would have found it.
 #[test]
 fn store_is_poisoned_when_its_files_disappear() {
-    let losses: [fn(&Path); 8] = [
+    let losses: [fn(&Path); 9] = [
         |dir| fs::remove_dir_all(dir).unwrap(),
         |dir| fs::remove_dir_all(dir.join("db")).unwrap(),
         |dir| fs::remove_file(witness_file(dir)).unwrap(),
@@ -547,6 +554,7 @@ fn store_is_poisoned_when_its_files_disappear() {
             fs::copy(&wal, &copy).unwrap();
             fs::rename(copy, wal).unwrap();
         },
+        |dir| fs::remove_dir_all(dir.join("snapshots")).unwrap(),
     ];
     let root = tempfile::tempdir().unwrap();
     let dir = |case: usize| root.path().join(case.to_string());

@@ -72,7 +72,7 @@ pub(crate) struct Wal {
     /// The bytes written since the open.
     written_bytes: AtomicU64,
     poison: Poison,
-    presence: Presence,
+    pub(crate) presence: Presence,
     pub(super) own: Option<OwnWal>,
 }
 
