@@ -657,6 +657,12 @@ impl RaftMachineStorage {
         range: Range<u64>,
         max_size: impl Into<Option<u64>>,
     ) -> Result<Vec<Entry>> {
+        if range.start > range.end {
+            return Err(Error(Reason::InvalidArgument {
+                field: "range",
+                reason: format!("{range:?} ends before its start; pass the lower index first"),
+            }));
+        }
         let log = &self.group.log;
         log.fetch(range.start, range.end, max_size.into())
     }

@@ -88,6 +88,12 @@ impl RaftStore {
 
     fn in_directory(dir: &Path, options: StoreOptions, if_missing: IfMissing) -> Result<Self> {
         options.validate()?;
+        if dir.as_os_str().is_empty() || dir.ancestors().any(Path::is_file) {
+            return Err(Error(Reason::InvalidArgument {
+                field: "dir",
+                reason: format!("the path {dir:?} is empty or leads to a file; name a directory"),
+            }));
+        }
         check_restored(dir)?;
         check_snapshot_dir(&options, Some(dir))?;
         let mut db = Db::open_or(dir, &options, if_missing)?;

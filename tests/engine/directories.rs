@@ -483,6 +483,19 @@ fn open_can_be_repeated_after_its_path_was_unusable() {
     make_store(&dir, unsynced());
 }
 
+#[test]
+fn open_refuses_a_path_that_cannot_be_a_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let file = root.path().join("file");
+    fs::write(&file, "data").unwrap();
+    for dir in [PathBuf::new(), file.join("raft"), file] {
+        assert_invalid(
+            &refusal(root.path(), || RaftStore::open(dir, unsynced())),
+            "dir",
+        );
+    }
+}
+
 /// A node on the backup had the id of its store, and voted a second time in a term.
 #[test]
 fn backup_opens_only_after_a_restore() {

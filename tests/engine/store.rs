@@ -542,3 +542,18 @@ fn pinned_reader_sees_one_moment() {
     assert_eq!(pinned.get("kv", "a3").unwrap(), None);
     assert!(now.get("missing", "a3").is_err());
 }
+
+#[test]
+fn read_names_a_range_that_ends_before_its_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    storage.append(&entries(1..12, 1)).unwrap();
+    let read = storage.read_entries(std::ops::Range { start: 8, end: 6 }, None);
+    assert!(
+        matches!(
+            read,
+            Err(Error(Reason::InvalidArgument { field: "range", .. }))
+        ),
+        "{read:?}"
+    );
+}

@@ -228,7 +228,17 @@ impl Task {
 
     async fn pause_after(&self, cause: &Status, pause: Duration, queued: &mut Queue) {
         let (address, code) = (&self.address, cause.code());
-        log::info!("stream to {address} failed: {code}: {}", cause.message());
+        // No status shows that a seed cannot be reached, because it has no id yet.
+        let level = if self.to == 0 && pause == self.context.options.reconnect_min {
+            log::Level::Warn
+        } else {
+            log::Level::Info
+        };
+        log::log!(
+            level,
+            "stream to {address} failed: {code}: {}",
+            cause.message()
+        );
         self.state.is_down.store(true, Ordering::Release);
         // A snapshot transfer sees the failure itself.
         if let Some(handle) = self.context.handle.get()

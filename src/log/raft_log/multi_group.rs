@@ -129,7 +129,10 @@ impl<'a> MultiGroupWrite<'a> {
         let found = Self::member(&self.members, log);
         let found = found.and_then(|number| Some((number, self.members.get_mut(number)?)));
         let Some((number, member)) = found.filter(|(_, member)| !member.is_destroyed) else {
-            return Err(Error(Reason::GroupDestroyed { group: log.group }));
+            return Err(Error(Reason::InvalidArgument {
+                field: "batch",
+                reason: "a write follows the destruction of its group; create the group again in a later batch".to_owned(),
+            }));
         };
         let staged = match member.latest.and_then(|latest| self.staged.get(latest)) {
             Some((_, latest)) => {

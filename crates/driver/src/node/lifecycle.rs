@@ -107,7 +107,8 @@ pub enum StartError {
 fn join_advice(error: &RequestError) -> String {
     match error {
         RequestError::OutcomeUnknown | RequestError::Dropped => {
-            "no response; check that the seeds run this group, and that it has a majority"
+            "no response; check that the seeds are the addresses of other hosts that run this group, and that it has a \
+             majority; the log messages of the transport name the seeds that it cannot reach"
                 .to_owned()
         }
         RequestError::Rejected(reason) => format!("the group refuses this node: {reason}"),
@@ -130,6 +131,11 @@ impl StartError {
     /// Returns the kind of the error.
     pub fn kind(&self) -> ErrorKind {
         match self {
+            Self::Node(Error::Store(error))
+                if error.kind() == raft_rocks::ErrorKind::InvalidInput =>
+            {
+                ErrorKind::InvalidInput
+            }
             Self::Node(error) => error.kind(),
             Self::InvalidOption { .. } => ErrorKind::InvalidInput,
             Self::NoIdentity => ErrorKind::NotFound,
@@ -201,7 +207,8 @@ impl Host {
     /// Prepares the node of the group in `store`. Groups may have different kinds of machines.
     ///
     /// # Errors
-    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): an option is invalid.
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): an option is invalid, or the store was opened without
+    ///   [`store_options`](crate::store_options).
     /// - [`Refused`](crate::ErrorKind::Refused): this host already has a node or a builder of the
     ///   group.
     /// - Other kinds: the store or the system's random generator failed.
@@ -406,7 +413,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 
     /// Starts the node that the store belongs to.
     pub(crate) fn open(self) -> Result<Node<M>, StartError> {
-        let identity = self.identity()?.ok_or(StartError::NoIdentity)?;
+        let identity = self.required_identity()?;
         self.check_expected(identity.node_id)?;
         if identity.store_id != self.store.store_id()? {
             return Err(StartError::RestoredCopy(identity.node_id));
@@ -434,6 +441,14 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
             return Err(StartError::ForceInterrupted);
         }
         self.run(identity)
+    }
+
+    fn required_identity(&self) -> Result<Identity, StartError> {
+        match self.identity()? {
+            Some(identity) => Ok(identity),
+            None if self.is_empty()? => Err(StartError::NoIdentity),
+            None => Err(StartError::NotEmpty),
+        }
     }
 
     fn check_expected(&self, stored: NodeId) -> Result<(), StartError> {

@@ -112,15 +112,35 @@ async fn log_without_a_node_needs_an_empty_directory() {
     let (cluster, mut entry) = (Cluster::empty(), Entry::default());
     (entry.index, entry.term) = (1, 1);
     cluster.store(1).append(&[entry]).unwrap();
-    assert!(matches!(
-        cluster.builder(1).start(Origin::Bootstrap(NodeId(1))).await,
-        Err(StartError::NotEmpty)
-    ));
+    for origin in [Origin::Bootstrap(NodeId(1)), Origin::Existing] {
+        let refused = cluster.builder(1).start(origin).await;
+        assert!(matches!(refused, Err(StartError::NotEmpty)), "{refused:?}");
+    }
     cluster
         .builder(2)
         .start(Origin::Bootstrap(NodeId(1)))
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn store_without_the_options_of_the_driver_is_opened_again_with_them() {
+    let cluster = Cluster::empty();
+    let host = cluster.builder(1).host().clone();
+    let start = async |options| {
+        let store = raft_rocks::RaftStore::open(cluster.dir(2), options)?;
+        let builder = host.builder(store.group(9)?, Journal::default(), NodeOptions::default())?;
+        builder.start(Origin::Bootstrap(NodeId(1))).await
+    };
+    let options = raft_rocks::StoreOptions::default;
+    let refused = start(options()).await.unwrap_err();
+    assert_eq!(
+        refused.kind(),
+        raft_rocks_driver::ErrorKind::InvalidInput,
+        "{refused}"
+    );
+    let node = start(raft_rocks_driver::store_options(options())).await;
+    node.unwrap().shutdown().await;
 }
 
 /// The error also asked for a new id, which the member at the same address prevents.

@@ -428,7 +428,7 @@ impl Play {
                 let (write, staged) = self.resolve_write(id, group, parts)?;
                 single = single.push(write.to_batch(&self.storage(id)?, staged));
                 let outcome = if destroyed.contains(&id) {
-                    Err(Refusal::GroupDestroyed)
+                    Err(Refusal::InvalidArgument("batch"))
                 } else {
                     group.change(|group| write.apply(group))
                 };

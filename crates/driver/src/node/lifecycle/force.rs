@@ -13,7 +13,7 @@ use crate::node::Node;
 impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Starts a new cluster of this node alone, with all entries in its log, committed or not.
     pub(crate) fn force_new_cluster(self) -> Result<Node<M>, StartError> {
-        let mut old = self.identity()?.ok_or(StartError::NoIdentity)?;
+        let mut old = self.required_identity()?;
         self.check_expected(old.node_id)?;
         let (id, info) = (old.node_id, self.node_info(old.node_id)?);
         if self.is_empty()? && !old.is_initial_member {
