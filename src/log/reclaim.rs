@@ -114,6 +114,11 @@ impl Backoff {
             .is_none_or(|(at, pause)| at.elapsed() >= pause)
     }
 
+    /// Returns to the shortest pause.
+    fn shorten(&mut self) {
+        self.last_failure = self.last_failure.map(|(at, _)| (at, TICK));
+    }
+
     fn record(&mut self, has_effect: Result<bool>) {
         let has_effect = has_effect
             .inspect_err(|e| log::warn!("cannot return the space of deleted records: {e}"));
@@ -180,7 +185,8 @@ impl Worker {
                 self.unsegmented = None;
             }
             if events.deleted_entries {
-                self.refills = Backoff::default();
+                // Each attempt stops the writers, and many groups compact many times per second.
+                self.refills.shorten();
             }
             if let Err(e) = db.replace_damaged_states() {
                 log::error!("cannot replace a damaged table of the states: {e}");
@@ -404,6 +410,8 @@ mod tests {
             assert_eq!(backoff.last_failure.unwrap().1.as_secs(), seconds);
         }
         assert!(!backoff.is_over());
+        backoff.shorten();
+        assert_eq!(backoff.last_failure.unwrap().1, TICK);
         backoff.record(Ok(true));
         assert!(backoff.is_over());
     }
