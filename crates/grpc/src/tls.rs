@@ -226,6 +226,10 @@ fn credentials(authority: &str, certificate: &str, key: &str) -> Result<Credenti
     }
     let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|e| text(&e))?;
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
+    )]
     let provider = Arc::new(ring::default_provider());
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
     let clients = clients.build().map_err(|e| text(&e))?;

@@ -105,6 +105,10 @@ fn load(certificate: &PathBuf, key: &PathBuf) -> Result<Loaded, String> {
         return Err(invalid(certificate, &"no certificate found"));
     }
     let own = PrivateKeyDer::from_pem_file(key).map_err(|e| invalid(key, &e))?;
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
+    )]
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| {
