@@ -27,6 +27,7 @@ use node::Node;
 use support::Result;
 
 fn main() -> process::ExitCode {
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     if let Err(error) = execute_arguments() {
         eprintln!("{error}");
         return process::ExitCode::FAILURE;
@@ -128,10 +129,11 @@ fn execute(node: &mut Node, line: &str, context: Vec<u8>) -> Result<()> {
     let change_type = match verb {
         "add" => return Ok(node.raw.propose(context, argument.into())?),
         "read" => return Ok(node.raw.propose(context, Vec::new())?),
+        "leader" => return Ok(writeln!(io::stdout(), "{}", node.raw.raft.leader_id)?),
         "learner" => ConfChangeType::AddLearnerNode,
         "voter" => ConfChangeType::AddNode,
         "remove" => ConfChangeType::RemoveNode,
-        _ => return Err("expected add, read, learner, voter or remove".into()),
+        _ => return Err("expected add, read, leader, learner, voter or remove".into()),
     };
     let mut change = ConfChange::default();
     change.node_id = argument.parse()?;
