@@ -28,7 +28,12 @@ fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
         let listing = fs::read_dir(&path).into_iter().flatten();
         pending.extend(listing.map(|file| file.unwrap().path()));
         let changed = path.symlink_metadata().unwrap().modified().unwrap();
-        found.insert(path.clone(), (fs::read(path).unwrap_or_default(), changed));
+        // The reserve has 136 MiB of zeros.
+        let bytes = match path.metadata().map(|file| file.len()) {
+            Ok(len) if path.ends_with("reserve") && len > 1 << 20 => len.to_be_bytes().to_vec(),
+            _ => fs::read(&path).unwrap_or_default(),
+        };
+        found.insert(path, (bytes, changed));
     }
     found
 }
