@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
-    BACKUP_FILE, DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, create_whole,
-    default_snapshot_dir, forget_file, list, remove_dir, remove_file, sync_dir,
+    BACKUP_FILE, DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, check_whole,
+    create_whole, default_snapshot_dir, forget_file, list, remove_dir, remove_file, sync_dir,
 };
 use crate::files::reserve;
 use crate::files::snapshot::SnapshotDir;
@@ -540,15 +540,19 @@ pub fn forget_cached_pages(dir: &Path) {
     }
 }
 
-/// Deletes a closed store. Its write-ahead logs may be outside of `dir`
+/// Deletes the directory of a closed store, with all files in it. Its write-ahead logs may be outside of `dir`
 /// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
 ///
 /// # Errors
-/// [`ErrorKind::InvalidInput`]: nothing was deleted. [`ErrorKind::Io`]: some files may be deleted.
+/// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Locked`]: the store is open.
+/// Nothing was deleted after these. [`ErrorKind::Io`]: some files may be deleted.
 pub fn delete(dir: &Path) -> Result<()> {
-    // An unfinished copy cannot be classified.
-    if let Ok(contents) = classify(dir) {
-        contents.has_store(dir)?;
+    let lock = Lock::shared(&dir.join(LOCK_FILE))?;
+    match classify(dir) {
+        Ok(Contents::Store | Contents::InterruptedCreation) => {}
+        // An unfinished copy cannot be classified, and neither can a store with unreadable files.
+        Err(_) if lock.is_some() || check_whole(dir).is_err() => {}
+        _ => require_store(dir)?,
     }
     wal_dir::delete(dir)?;
     // The sync marker goes last, so that the remains after a crash are recognised as those of a store.

@@ -501,6 +501,25 @@ fn open_refuses_a_path_that_cannot_be_a_directory() {
     }
 }
 
+#[test]
+fn delete_refuses_an_open_store_and_a_directory_without_one() {
+    let (dir, documents) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fs::write(documents.path().join("notes.txt"), "kept").unwrap();
+    let error = refusal(documents.path(), || tools::delete(documents.path()));
+    assert!(
+        matches!(error, Error(Reason::StoreMissing { .. })),
+        "{error}"
+    );
+    make_store(dir.path(), unsynced());
+    let store = RaftStore::open_existing(&dir, unsynced()).unwrap();
+    let error = tools::delete(dir.path()).unwrap_err();
+    assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
+    store.close().unwrap();
+    assert_has_vote(dir.path(), unsynced());
+    tools::delete(dir.path()).unwrap();
+    assert!(!dir.path().exists());
+}
+
 /// A node on the backup had the id of its store, and voted a second time in a term.
 #[test]
 fn backup_opens_only_after_a_restore() {

@@ -356,14 +356,14 @@ pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
     let (store, kept) = (site.store_dir(), site.dir.join(SET_ASIDE));
     let fate = site.blocking(move || {
         if kept.exists() && !is_complete {
-            tools::delete(&store)?;
+            delete_store(&store)?;
             return Ok(format!(
                 "was an incomplete copy and is deleted; the one before is kept in {}",
                 kept.display()
             ));
         }
         if kept.exists() {
-            tools::delete(&kept)?;
+            delete_store(&kept)?;
         }
         fs::rename(&store, &kept).map_err(RecoveryError::io("set aside", &store))?;
         Ok(format!("is kept in {}", kept.display()))
@@ -384,4 +384,14 @@ pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
         Vec::from_iter(ids).join(", ")
     );
     Ok(())
+}
+
+/// Deletes a store of this host, or the files that damage or an interrupted deletion has left of it.
+fn delete_store(dir: &std::path::Path) -> Result<(), RecoveryError> {
+    match tools::delete(dir) {
+        Err(e) if e.kind() == raft_rocks::ErrorKind::NotFound => {
+            fs::remove_dir_all(dir).map_err(RecoveryError::io("delete", dir))
+        }
+        deleted => Ok(deleted?),
+    }
 }
