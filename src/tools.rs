@@ -595,24 +595,41 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 /// a new node id: under the old id the node may vote twice.
 ///
 /// # Errors
-/// [`ErrorKind::Corruption`]: the backup is damaged.
-/// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: `backup` is none.
-/// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Io`], [`ErrorKind::Failed`]. `dir` was not
-/// created.
+/// `dir` was not created after these errors:
+/// - [`ErrorKind::Corruption`]: the backup is damaged.
+/// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not empty or lies inside it.
+/// - [`ErrorKind::Locked`]: `backup` is an open store.
+/// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
 pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
     create(dir, |partial| {
-        require_store(backup)?;
-        copy::copy_store(backup, partial)?;
-        let lock = salvage::lock(partial)?;
-        // Checks the backup with its own sync marker, which the new identity replaces.
-        let db = salvage::open(partial, lock)?;
-        let snapshots = snapshots_of(partial, None);
-        for group in db.tables.groups_with_any_record()? {
-            recovery::load(&db, &snapshots, group, Depth::Full)?;
+        if !classify(backup)?.has_store(backup)? {
+            return Err(Error(Reason::InvalidArgument {
+                field: "backup",
+                reason: format!("{} holds no backup; correct the path", backup.display()),
+            }));
         }
-        drop(db);
+        // A closed store can be restored too.
+        let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
+        copy::copy_store(backup, partial)?;
+        check_copy(partial).map_err(|mut error| {
+            // The copy is deleted, so the error names the same file of the backup.
+            if let Reason::Corruption { key, .. } = &mut error.0 {
+                *key = key.replace(&*partial.to_string_lossy(), &backup.to_string_lossy());
+            }
+            error
+        })?;
         salvage::renew_identity(partial)?;
         remove_file(&partial.join(BACKUP_FILE))?;
         sync_dir(partial)
     })
+}
+
+/// Checks the copy of a backup with its own sync marker, which the new identity replaces.
+fn check_copy(dir: &Path) -> Result<()> {
+    let db = salvage::open(dir, salvage::lock(dir)?)?;
+    let snapshots = snapshots_of(dir, None);
+    for group in db.tables.groups_with_any_record()? {
+        recovery::load(&db, &snapshots, group, Depth::Full)?;
+    }
+    Ok(())
 }

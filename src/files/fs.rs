@@ -140,6 +140,15 @@ pub(crate) fn make_dir(path: &Path) -> Result<()> {
     }
 }
 
+/// Refuses a path at which no directory can be created; `field` names the argument.
+pub(crate) fn check_directory_path(dir: &Path, field: &'static str) -> Result<()> {
+    if dir.as_os_str().is_empty() || dir.ancestors().any(Path::is_file) {
+        let reason = format!("the path {dir:?} is empty or leads to a file; name a directory");
+        return Err(Error(Reason::InvalidArgument { field, reason }));
+    }
+    Ok(())
+}
+
 /// Refuses a directory with contents; `field` names the argument.
 pub(crate) fn check_vacant(dir: &Path, field: &'static str) -> Result<()> {
     let is_ignored = |path: &PathBuf| path.ends_with(LOST_AND_FOUND) || path.ends_with(PARTIAL);

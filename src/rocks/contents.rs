@@ -18,8 +18,8 @@ use rocksdb::DBRecoveryMode;
 use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{Error, ForeignKind, Reason, Result};
 use crate::files::fs::{
-    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, check_whole, default_snapshot_dir, list_if_present,
-    was_opened,
+    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, check_directory_path, check_whole, default_snapshot_dir,
+    list_if_present, was_opened,
 };
 use crate::files::{reserve, sync_marker, wal_dir};
 use crate::format::{keys, record};
@@ -159,6 +159,7 @@ pub(crate) fn check_beside(field: &'static str, dir: &Path, store: Option<&Path>
 /// # Errors
 /// [`Reason::InvalidArgument`].
 pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
+    check_directory_path(dir, field)?;
     let found = match classify(dir) {
         Ok(Contents::Store) => "holds a store".to_owned(),
         Ok(Contents::Foreign { kind, found }) => format!("{kind} ({})", found.display()),

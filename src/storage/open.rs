@@ -10,7 +10,8 @@ use crate::config::StoreOptions;
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
-    canonical, default_snapshot_dir, list_if_present, snapshot_dir_of_family, write_whole,
+    canonical, check_directory_path, default_snapshot_dir, list_if_present, snapshot_dir_of_family,
+    write_whole,
 };
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::recovery;
@@ -88,10 +89,13 @@ impl RaftStore {
 
     fn in_directory(dir: &Path, options: StoreOptions, if_missing: IfMissing) -> Result<Self> {
         options.validate()?;
-        if dir.as_os_str().is_empty() || dir.ancestors().any(Path::is_file) {
+        check_directory_path(dir, "dir")?;
+        if options.snapshot_dir.as_deref() == Some(dir) {
             return Err(Error(Reason::InvalidArgument {
-                field: "dir",
-                reason: format!("the path {dir:?} is empty or leads to a file; name a directory"),
+                field: "snapshot_dir",
+                reason:
+                    "it is the directory of the store; name another one, or leave the option unset"
+                        .to_owned(),
             }));
         }
         check_restored(dir)?;

@@ -4,9 +4,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
-    DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, check_vacant, check_whole, list, make_dir, sync_dir,
+    DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, canonical, check_vacant, check_whole, list, make_dir,
+    sync_dir,
 };
 use crate::files::{reserve, wal_dir};
 
@@ -17,6 +18,18 @@ const IMMUTABLE: [&str; 3] = [".sst", ".blob", ".snap"];
 pub(super) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_whole(from)?;
     check_vacant(to, "dir")?;
+    // The copy would contain itself.
+    let absolute = std::path::absolute(to).map_err(|e| Error::io("find", to, e))?;
+    let existing = absolute.ancestors().find_map(|dir| canonical(dir).ok());
+    if existing.unwrap_or_default().starts_with(canonical(from)?) {
+        return Err(Error(Reason::InvalidArgument {
+            field: "dir",
+            reason: format!(
+                "the destination is inside {}; name a directory outside of it",
+                from.display()
+            ),
+        }));
+    }
     copy_dir(from, to)?;
     match wal_dir::outside(from)? {
         Some(_) => copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR)),

@@ -520,6 +520,27 @@ fn delete_refuses_an_open_store_and_a_directory_without_one() {
     assert!(!dir.path().exists());
 }
 
+#[test]
+fn copies_refuse_wrong_sources_and_destinations() {
+    let root = tempfile::tempdir().unwrap();
+    let [live, backup, new] = ["live", "backup", "new"].map(|name| root.path().join(name));
+    make_store(&live, with_snapshot_files());
+    let store = RaftStore::open_existing(&live, unsynced()).unwrap();
+    assert_invalid(&store.backup("").unwrap_err(), "backup");
+    assert_invalid(&tools::restore(&backup, &new).unwrap_err(), "backup");
+    let error = tools::restore(&live, &new).unwrap_err();
+    assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
+    store.backup(&backup).unwrap();
+    let inside = refusal(&backup, || tools::restore(&backup, &backup.join("a/b")));
+    assert_invalid(&inside, "dir");
+    fs::remove_dir_all(backup.join("snapshots")).unwrap();
+    let error = tools::restore(&backup, &new).unwrap_err().to_string();
+    assert!(error.contains("/backup/snapshots/"), "{error}");
+    let same = RaftStore::open(&new, unsynced().with_snapshot_dir(&new));
+    assert_invalid(&same.unwrap_err(), "snapshot_dir");
+    assert!(!new.exists());
+}
+
 /// A node on the backup had the id of its store, and voted a second time in a term.
 #[test]
 fn backup_opens_only_after_a_restore() {
