@@ -369,8 +369,8 @@ pub enum Reason {
 
     /// The directory holds a backup, which lacks the later votes of its node. No file was created or changed.
     #[error(
-        "{} holds a backup, on which its node might vote twice; restore it to another directory with \
-         `raft-rocks-ctl restore`, and use that only for a new node with a new id", path.display()
+        "{} holds a backup, on which its node might vote twice; let a new node join with an empty directory, or \
+         use `raft-rocks-ctl restore` if the whole cluster is lost", path.display()
     )]
     UnrestoredBackup {
         /// The directory.

@@ -591,8 +591,8 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 }
 
 /// Restores a [backup](crate::RaftStore::backup) to `dir`, which must be missing or empty. The store
-/// gets a **new store id**, because it lacks the writes since the backup. Use it for a new node with
-/// a new node id: under the old id the node may vote twice.
+/// gets a **new store id**, because it lacks the writes since the backup. Use it to found a new cluster
+/// after the loss of the old one. In the old cluster, its node might vote twice.
 ///
 /// # Errors
 /// `dir` was not created after these errors:

@@ -39,9 +39,8 @@ impl RaftStore {
     /// system tables and snapshot files are hard links: move the copy to another disk to protect
     /// it from a failure of this one. The call first waits for a running rewrite of tables.
     ///
-    /// Restore it for a *new* node only, with `raft-rocks-ctl restore` or
-    /// `raft_rocks::tools::restore`: under its old id the node could vote twice. [`open`](Self::open) refuses the backup
-    /// itself.
+    /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole cluster is lost, restore it
+    /// with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`, and found a new cluster with its data.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`with_db`](RaftStore::with_db)), or `dir`

@@ -59,9 +59,11 @@ impl SnapshotReader {
             term: record.term,
         };
         let opened = File::open(&path).map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => {
-                corrupt(&path, "the file that the snapshot record names", "no file")
-            }
+            io::ErrorKind::NotFound => corrupt(
+                &path,
+                "the file that the snapshot record names",
+                "no file (check the option snapshot_dir first)",
+            ),
             _ => Error::io("open", &path, e),
         })?;
         let source = ChunkReader::new(io::BufReader::new(opened), id, file.clone())

@@ -53,8 +53,8 @@ pub fn restore(args: &CopyArgs) -> Result<Exit> {
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
     store.close()?;
     eprintln!(
-        "The store lacks all votes and entries since the backup. Use it for a NEW node with a new \
-         id, as a learner; under the old id the node may vote twice in a term."
+        "The store lacks all votes and entries since the backup. Use it only to found a new cluster; \
+         in the old one its node may vote twice in a term."
     );
     Ok(Exit::Sound)
 }
