@@ -15,6 +15,11 @@ const NODE_ID: &str = "node-id";
 /// Run this on a command of the operator, never because the store is missing: a node that has lost
 /// its directory would vote a second time. An interrupted call can be repeated.
 pub fn create(dir: &Path, options: StoreOptions, id: u64, founders: Option<&[u64]>) -> Result<()> {
+    if id == 0 || founders.is_some_and(|founders| !founders.contains(&id)) {
+        return Err(
+            "invalid id; ids start at 1, and only an initial member is created as a founder".into(),
+        );
+    }
     let storage = RaftMachineStorage::open(dir, options)?;
     if storage.creation_id().is_some() {
         return check_id(&storage, id);

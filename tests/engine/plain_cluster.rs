@@ -331,6 +331,8 @@ fn recipe_starts_a_node_only_on_its_own_store() {
     let root = scratch().unwrap();
     let dir = root.path().join("store");
     let opens = |id| start::open(&dir, small_files(), id).is_ok();
+    start::create(&dir, small_files(), 0, None).unwrap_err();
+    start::create(&dir, small_files(), 9, Some(&[1, 2, 3])).unwrap_err();
     assert!(!opens(1) && !dir.exists());
     start::create(&dir, small_files(), 1, None).unwrap();
     start::create(&dir, small_files(), 2, None).unwrap_err();
