@@ -77,6 +77,8 @@ impl Listening {
 /// Its groups and connections run on [`HostOptions::runtime`], or else on the current runtime. Other tasks must not
 /// block that runtime, because they would delay heartbeats.
 ///
+/// With port 0 the system chooses a port, which [`Host::options`] then shows.
+///
 /// The port accepts only the packets of other hosts. For the `Cluster` service, combine
 /// [`GrpcTransport`] and [`Server`] yourself.
 ///
@@ -106,6 +108,9 @@ pub fn listen_on(
     mut options: HostOptions,
     tls: Option<Tls>,
 ) -> Result<(Host, Listening), ListenError> {
+    if let (Some(name), Ok(bound)) = (options.address.strip_suffix(":0"), listener.local_addr()) {
+        options.address = format!("{name}:{}", bound.port());
+    }
     let runtime = options.runtime.get_or_insert_with(Handle::current).clone();
     let _entered = runtime.enter();
     let transport = Arc::new(GrpcTransport::new(
@@ -118,4 +123,18 @@ pub fn listen_on(
     let mut server = JoinSet::new();
     server.spawn(peers.serve(listener, std::future::pending()));
     Ok((host, Listening { server }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The members sent their responses to port 0, so a join blamed its seeds.
+    #[tokio::test]
+    async fn host_announces_the_port_that_the_system_has_chosen() {
+        let (host, _port) = listen(HostOptions::new("127.0.0.1:0"), None).await.unwrap();
+        tokio::net::TcpStream::connect(&host.options().address)
+            .await
+            .unwrap();
+    }
 }

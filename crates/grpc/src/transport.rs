@@ -20,7 +20,7 @@ const LINKS_MAX: usize = 1024;
 pub struct GrpcTransport {
     context: Arc<LinkContext>,
     links: Mutex<HashMap<Receiver, Link>>,
-    mismatches: RateLimitedLog,
+    refusals: RateLimitedLog,
 }
 
 impl fmt::Debug for GrpcTransport {
@@ -67,7 +67,7 @@ impl GrpcTransport {
         Ok(GrpcTransport {
             context,
             links: Mutex::default(),
-            mismatches: RateLimitedLog::default(),
+            refusals: RateLimitedLog::default(),
         })
     }
 
@@ -92,7 +92,7 @@ impl Transport for GrpcTransport {
         {
             // The receiver would end the stream, which other groups share.
             let group = packet.group;
-            self.mismatches.warn(|| format!("node {from} of group {group} cannot send with the certificate of node {number}; start it with its own certificate"));
+            self.refusals.warn(|| format!("node {from} of group {group} cannot send with the certificate of node {number}; start it with its own certificate"));
             return Err(SendError::Unreachable);
         }
         let receiver = Receiver {
@@ -122,12 +122,14 @@ impl Transport for GrpcTransport {
         }
         links.retain(|_, link| !link.has_ended());
         if links.len() >= LINKS_MAX {
-            log::warn!("no stream to {address:?}: limit of {LINKS_MAX} reached");
+            self.refusals
+                .warn(|| format!("no stream to {address:?}: limit of {LINKS_MAX} reached"));
             return Err(SendError::Unreachable);
         }
         let link =
             Link::start(&self.context, address, receiver.number, receiver.lane).map_err(|e| {
-                log::warn!("invalid address {address:?} of node {to}: {e}");
+                self.refusals
+                    .warn(|| format!("invalid address {address:?} of node {to}: {e}"));
                 SendError::Unreachable
             })?;
         let sent = link.send(bytes, bytes_max);
