@@ -393,9 +393,15 @@ impl<'a> Log<'a> {
     }
 
     /// Returns the valid record at the start of `rest`, if it has the given format.
+    #[inline]
     fn record_of<'b>(&self, format: Option<Format>, rest: &'b [u8]) -> Option<Record<'b>> {
+        // The format comes first, because old payloads can look like a plain header at every other byte. Only a checksum
+        // would refute each of those, whereas the log number refutes a recyclable one.
+        let (found, _) = type_of(*rest.get(HEADER_LEN - 1)?)?;
+        if format.is_some_and(|format| format != found) {
+            return None;
+        }
         self.record(rest)
-            .filter(|record| format.is_none_or(|format| format == record.format))
     }
 
     /// Returns the valid record of this log at the start of `rest`, the rest of a block.
@@ -432,16 +438,34 @@ impl<'a> Log<'a> {
         if self.has_damaged_header(end, format) {
             return Err("a record with a damaged header");
         }
-        for offset in end + 1..self.bytes.len() {
-            // Checking the type first avoids most checksums.
-            let kind = self.bytes.get(offset + HEADER_LEN - 1);
-            if kind.is_some_and(|kind| type_of(*kind).is_some())
-                && self.record_of(format, self.rest_of_block(offset)).is_some()
-            {
-                return Err(INVALID_BEFORE_VALID);
+        let format = format.or_else(|| self.is_recycled().then_some(Format::Recyclable));
+        let mut offset = end + 1;
+        while offset < self.bytes.len() {
+            let mut rest = self.rest_of_block(offset);
+            // A new log is extended with zeros.
+            if rest != [0; BLOCK_LEN] {
+                while let [_, later @ ..] = rest {
+                    if self.record_of(format, rest).is_some() {
+                        return Err(INVALID_BEFORE_VALID);
+                    }
+                    rest = later;
+                }
             }
+            offset = next_block(offset);
         }
         Ok(())
+    }
+
+    /// Returns whether the file begins with a valid recyclable record of any log.
+    fn is_recycled(&self) -> bool {
+        let Some(&[.., n0, n1, n2, n3]) = self.bytes.first_chunk::<RECYCLABLE_HEADER_LEN>() else {
+            return false;
+        };
+        let number = u32::from_le_bytes([n0, n1, n2, n3]).into();
+        let owner = Log { number, ..*self };
+        owner
+            .record_of(Some(Format::Recyclable), self.rest_of_block(0))
+            .is_some()
     }
 
     /// Returns whether another length or one flipped bit of the header makes the record at `offset`
@@ -489,6 +513,8 @@ fn flip(bytes: &mut [u8], bit: usize) {
 
 /// Returns the checksum that a record stores.
 fn checksum(kind: u8, body: &[u8]) -> u32 {
+    #[cfg(test)]
+    tests::CHECKSUMS.set(tests::CHECKSUMS.get() + 1);
     masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), body))
 }
 

@@ -5,6 +5,8 @@ use super::*;
 const NUMBER: u64 = 12;
 const OLDER: u64 = 9;
 
+thread_local!(pub(super) static CHECKSUMS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
+
 /// Writes a log as RocksDB's `log::Writer` does.
 struct Writer {
     bytes: Vec<u8>,
@@ -304,4 +306,41 @@ fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_damage() {
     log.batch(100);
     log.bytes.extend(recycled);
     assert_eq!(hangs_rocksdb_at(&log.bytes, end), None);
+}
+
+/// With entries of small integers, the open after a kill took over a minute.
+#[test]
+fn check_computes_no_checksums_of_old_payloads() {
+    let mut old = Writer::new(Format::Recyclable, OLDER);
+    for byte in 1..=8 {
+        old.record(1, &[byte; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
+    }
+    let live = written(Format::Recyclable, NUMBER);
+    for len in [0, live.bytes.len()] {
+        old.bytes[..len].copy_from_slice(&live.bytes[..len]);
+        CHECKSUMS.set(0);
+        assert_eq!(check(&old.bytes, NUMBER).unwrap().end, len);
+        let needed = live.headers.len() + RECYCLABLE_HEADER_LEN * 8;
+        assert!(CHECKSUMS.get() <= needed, "{}", CHECKSUMS.get());
+    }
+}
+
+#[test]
+fn check_finds_valid_record_after_lost_first_block() {
+    let cases = [
+        (Format::Plain, vec![0; BLOCK_LEN]),
+        (Format::Plain, vec![5; BLOCK_LEN]),
+        (Format::Recyclable, vec![0; 2 * BLOCK_LEN]),
+        (
+            Format::Recyclable,
+            written(Format::Recyclable, OLDER).bytes[..BLOCK_LEN].to_vec(),
+        ),
+    ];
+    for (format, mut log) in cases {
+        log.extend(&written(format, NUMBER).bytes[BLOCK_LEN..]);
+        assert_eq!(
+            check(&log, NUMBER).unwrap_err().reason,
+            INVALID_BEFORE_VALID
+        );
+    }
 }
