@@ -258,8 +258,9 @@ impl fmt::Debug for RaftStore {
 /// configurations are durable when the call returns. A write of the commit or applied index alone
 /// is not synced, because a restarted node learns them again.
 ///
-/// A new configuration needs a voter, and ids that are distinct and not 0; otherwise the write fails with
-/// [`ErrorKind::InvalidInput`]. Only that of a received snapshot is not checked, because raft-rs has accepted it.
+/// A new configuration must be one that raft-rs can start with: it has a voter, its ids are distinct and not 0, and its
+/// joint parts fit together. Otherwise the write fails with [`ErrorKind::InvalidInput`]. Only the configuration of a
+/// received snapshot is not checked, because raft-rs has accepted it.
 ///
 /// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`], after which its
 /// outcome is unknown and the store is poisoned. It returns [`ErrorKind::OutOfDate`] if the group was destroyed.

@@ -438,18 +438,24 @@ pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
         let mut taken = BTreeSet::from([raft::INVALID_ID]);
         roles.iter().copied().flatten().all(|id| taken.insert(*id))
     };
-    if !conf.voters.is_empty()
-        && are_distinct(&[&conf.voters, &conf.learners, &conf.learners_next])
-        && are_distinct(&[&conf.voters_outgoing, &conf.learners])
+    let outgoing = &conf.voters_outgoing;
+    let fault = if conf.voters.is_empty() {
+        "has no voter"
+    } else if !are_distinct(&[&conf.voters, &conf.learners, &conf.learners_next])
+        || !are_distinct(&[outgoing, &conf.learners])
     {
+        "has the id 0, or an id twice"
+    } else if conf.learners_next.iter().any(|id| !outgoing.contains(id)) {
+        "has a next learner that is not an outgoing voter"
+    } else if conf.auto_leave && outgoing.is_empty() {
+        "has auto_leave but is not joint"
+    } else {
         return Ok(());
-    }
+    };
     Err(Error(Reason::InvalidArgument {
         field: "conf_state",
         reason: format!(
-            "it needs a voter, and ids that are distinct and not 0, but has the voters {:?} and the learners {:?}; \
-             pass the initial members, or the last result of apply_conf_change",
-            conf.voters, conf.learners
+            "{conf:?} {fault}; pass the initial members, or the last result of apply_conf_change"
         ),
     }))
 }

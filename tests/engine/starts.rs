@@ -116,7 +116,8 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     storage.bootstrap(members.clone(), b"").unwrap();
     storage.append(&entries(2..4, 1)).unwrap();
     storage.set_applied(2).unwrap();
-    let mut joint = members.clone();
+    let [mut joint, mut demoting, mut leaving] = [(); 3].map(|()| members.clone());
+    (demoting.learners_next, leaving.auto_leave) = (vec![3], true);
     joint.voters_outgoing = vec![1, 2];
     let invalid = [
         ConfState::default(),
@@ -125,6 +126,8 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
         ([1, 1], []).into(),
         ([1, 2], [2]).into(),
         joint,
+        demoting,
+        leaving,
     ];
     for conf in &invalid {
         for result in [

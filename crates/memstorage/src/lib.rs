@@ -171,7 +171,7 @@ impl MemStorageCore {
     /// Stores a configuration.
     ///
     /// # Panics
-    /// If a new configuration has no voter, has the id 0, or has an id twice.
+    /// If the configuration is new and invalid, for instance because it has no voter or has an id twice.
     pub fn set_conf_state(&mut self, conf_state: ConfState) {
         let applied = self.storage.applied_index();
         stored(self.storage.set_conf_state(&conf_state, applied));

@@ -35,8 +35,9 @@ pub(super) fn conf_state(which: u8) -> ConfState {
         conf_state.set_learners(vec![9, u64::from(which)]);
     }
     if which & 128 != 0 {
-        conf_state.set_voters_outgoing(chosen(which >> 4));
-        conf_state.set_learners_next(vec![u64::from(which) + 1]);
+        let demoted = vec![u64::from(which) + 1];
+        conf_state.set_voters_outgoing([chosen(which >> 4), demoted.clone()].concat());
+        conf_state.set_learners_next(demoted);
         conf_state.auto_leave = which & 64 != 0;
     }
     conf_state
