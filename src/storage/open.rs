@@ -90,7 +90,12 @@ impl RaftStore {
     fn in_directory(dir: &Path, options: StoreOptions, if_missing: IfMissing) -> Result<Self> {
         options.validate()?;
         check_directory_path(dir, "dir")?;
-        if options.snapshot_dir.as_deref() == Some(dir) {
+        let resolved = |dir: &Path| {
+            dir.canonicalize()
+                .or_else(|_| std::path::absolute(dir))
+                .ok()
+        };
+        if options.snapshot_dir.as_deref().map(resolved) == Some(resolved(dir)) {
             return Err(Error(Reason::InvalidArgument {
                 field: "snapshot_dir",
                 reason:

@@ -539,6 +539,9 @@ fn copies_refuse_wrong_sources_and_destinations() {
     let same = RaftStore::open(&new, unsynced().with_snapshot_dir(&new));
     assert_invalid(&same.unwrap_err(), "snapshot_dir");
     assert!(!new.exists());
+    symlink(&live, &new).unwrap();
+    let linked = RaftStore::open(&live, unsynced().with_snapshot_dir(&new));
+    assert_invalid(&linked.unwrap_err(), "snapshot_dir");
 }
 
 /// A node on the backup had the id of its store, and voted a second time in a term.
