@@ -438,34 +438,25 @@ impl<'a> Log<'a> {
         if self.has_damaged_header(end, format) {
             return Err("a record with a damaged header");
         }
-        let format = format.or_else(|| self.is_recycled().then_some(Format::Recyclable));
-        let mut offset = end + 1;
+        let mut offset = end;
         while offset < self.bytes.len() {
             let mut rest = self.rest_of_block(offset);
             // A new log is extended with zeros.
             if rest != [0; BLOCK_LEN] {
-                while let [_, later @ ..] = rest {
+                while !rest.is_empty() {
                     if self.record_of(format, rest).is_some() {
                         return Err(INVALID_BEFORE_VALID);
                     }
-                    rest = later;
+                    // Without a known format, the search of an old payload could take a checksum for each byte.
+                    let old = format.is_none().then(|| record_of_any_log(rest)).flatten();
+                    rest = rest
+                        .get(old.map_or(1, |old| old.len())..)
+                        .unwrap_or_default();
                 }
             }
             offset = next_block(offset);
         }
         Ok(())
-    }
-
-    /// Returns whether the file begins with a valid recyclable record of any log.
-    fn is_recycled(&self) -> bool {
-        let Some(&[.., n0, n1, n2, n3]) = self.bytes.first_chunk::<RECYCLABLE_HEADER_LEN>() else {
-            return false;
-        };
-        let number = u32::from_le_bytes([n0, n1, n2, n3]).into();
-        let owner = Log { number, ..*self };
-        owner
-            .record_of(Some(Format::Recyclable), self.rest_of_block(0))
-            .is_some()
     }
 
     /// Returns whether another length or one flipped bit of the header makes the record at `offset`
@@ -503,6 +494,13 @@ impl<'a> Log<'a> {
             crc == stored
         })
     }
+}
+
+/// Returns the valid recyclable record at the start of `bytes`, whatever its log number is.
+fn record_of_any_log(bytes: &[u8]) -> Option<Record<'_>> {
+    let &[.., n0, n1, n2, n3] = bytes.first_chunk::<RECYCLABLE_HEADER_LEN>()?;
+    let number = u32::from_le_bytes([n0, n1, n2, n3]).into();
+    Log { bytes, number }.record_of(Some(Format::Recyclable), bytes)
 }
 
 fn flip(bytes: &mut [u8], bit: usize) {

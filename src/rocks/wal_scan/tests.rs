@@ -310,7 +310,7 @@ fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_damage() {
 
 /// With entries of small integers, the open after a kill took over a minute.
 #[test]
-fn check_computes_no_checksums_of_old_payloads() {
+fn check_computes_no_checksums_within_old_payloads() {
     let mut old = Writer::new(Format::Recyclable, OLDER);
     for byte in 1..=8 {
         old.record(1, &[byte; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
@@ -322,6 +322,30 @@ fn check_computes_no_checksums_of_old_payloads() {
         assert_eq!(check(&old.bytes, NUMBER).unwrap().end, len);
         let needed = live.headers.len() + RECYCLABLE_HEADER_LEN * 8;
         assert!(CHECKSUMS.get() <= needed, "{}", CHECKSUMS.get());
+    }
+}
+
+#[test]
+fn check_searches_only_the_old_payload_that_a_torn_first_record_has_damaged() {
+    let mut old = Writer::new(Format::Recyclable, OLDER);
+    for _ in 0..8 {
+        old.record(1, &[1; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
+    }
+    old.bytes[..512].copy_from_slice(&written(Format::Recyclable, NUMBER).bytes[..512]);
+    CHECKSUMS.set(0);
+    assert_eq!(check(&old.bytes, NUMBER).unwrap().end, 0);
+    assert!(CHECKSUMS.get() <= BLOCK_LEN, "{}", CHECKSUMS.get());
+}
+
+#[test]
+fn check_finds_plain_records_after_a_misdirected_write_of_a_recycled_log() {
+    let other = written(Format::Recyclable, OLDER).bytes;
+    for (overwritten, len) in [(4096, 8192), (BLOCK_LEN, 2 * BLOCK_LEN)] {
+        let mut log = written(Format::Plain, NUMBER).bytes;
+        log.resize(len, 0);
+        log[..overwritten].copy_from_slice(&other[..overwritten]);
+        let damage = check(&log, NUMBER).unwrap_err();
+        assert_eq!(damage.reason, INVALID_BEFORE_VALID);
     }
 }
 
