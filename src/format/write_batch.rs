@@ -55,7 +55,6 @@ impl PutTag {
 }
 
 /// The tag, the key length and the key of a put. The entries of a write share one.
-#[derive(PartialEq, Eq)]
 pub(crate) struct PutKey(SmallVec<[u8; 64]>);
 
 impl PutKey {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::{Effect, INDEX_MAX, Staged, Sync, Write, is_conf_change};
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedLastIndex, LastIndex};
-use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, PutKey};
+use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, Joined, PutKey};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::rocks::db::Db;
@@ -127,13 +127,12 @@ pub(crate) fn equals_general(
     else {
         return false;
     };
-    // The keys differ if another writer has begun a segment between the two encodings.
-    let mut key = db.tables.entry_key(keys.group);
-    key.set_index(staged.last_index());
-    let has_same_segment = key == keys.entry;
+    // The keys differ if another writer has begun a segment between the two encodings, so this compares the bytes
+    // that the writer would pass to RocksDB.
+    let segment = db.tables.latest_segment();
     let summary = |of: &Staged| {
         (
-            has_same_segment.then(|| of.changes.bytes().clone()),
+            bytes_in_segment(of, segment),
             of.sync,
             of.is_empty,
             of.kept_last,
@@ -144,4 +143,16 @@ pub(crate) fn equals_general(
         && staged.changes.states().eq(general.changes.states())
         && staged.changes.entries() == general.changes.entries()
         && effect.appended.as_slice() == [(staged.kept_last + 1, places.clone())]
+}
+
+/// Returns the batch of a write with all of its entries in this segment.
+fn bytes_in_segment(staged: &Staged, segment: u64) -> Vec<u8> {
+    let mut buffer = Vec::new();
+    let mut joined = Joined::new(&mut buffer);
+    let mut rest = joined.begin(&staged.changes);
+    for change in staged.changes.entries() {
+        joined.add_through(&mut rest, change, segment, drop);
+    }
+    joined.finish(rest);
+    joined.bytes().to_vec()
 }

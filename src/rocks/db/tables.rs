@@ -150,6 +150,11 @@ impl Tables {
         }
     }
 
+    /// Returns the number of the newest segment, or 0 for a store without segments.
+    pub(crate) fn latest_segment(&self) -> u64 {
+        self.segments.as_ref().map_or(0, Segments::latest)
+    }
+
     /// Brings an earlier result of [`entry_key`](Self::entry_key) up to date, which saves the writer a copy.
     #[inline]
     pub(crate) fn update_entry_key(&self, key: &mut PutKey, group: u64) {
