@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::Read;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,19 +22,32 @@ use crate::process::{test_name, test_process};
 /// Is set in a process that a test has started.
 const CHILD: &str = "RAFT_ROCKS_DIRECTORY_CHILD";
 
+/// The blocks of a file with the number of their repetitions. The reserve of 136 MiB takes one block.
+type Runs = Vec<(Vec<u8>, usize)>;
+
+/// Reads a file. Returns no blocks for anything else.
+fn runs_of_blocks(path: &Path) -> Runs {
+    let (mut runs, mut block) = (Runs::new(), vec![0; 64 << 10]);
+    let Ok(mut file) = fs::File::open(path) else {
+        return runs;
+    };
+    while let Ok(len @ 1..) = file.read(&mut block) {
+        match runs.last_mut() {
+            Some((last, count)) if *last == block[..len] => *count += 1,
+            _ => runs.push((block[..len].to_vec(), 1)),
+        }
+    }
+    runs
+}
+
 /// Returns the bytes and the time of the last change of everything in a directory.
-fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
+fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Runs, SystemTime)> {
     let (mut found, mut pending) = (BTreeMap::new(), vec![dir.to_owned()]);
     while let Some(path) = pending.pop() {
         let listing = fs::read_dir(&path).into_iter().flatten();
         pending.extend(listing.map(|file| file.unwrap().path()));
         let changed = path.symlink_metadata().unwrap().modified().unwrap();
-        // The reserve has 136 MiB of zeros.
-        let bytes = match path.metadata().map(|file| file.len()) {
-            Ok(len) if path.ends_with("reserve") && len > 1 << 20 => len.to_be_bytes().to_vec(),
-            _ => fs::read(&path).unwrap_or_default(),
-        };
-        found.insert(path, (bytes, changed));
+        found.insert(path.clone(), (runs_of_blocks(&path), changed));
     }
     found
 }
