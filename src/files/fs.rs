@@ -140,6 +140,23 @@ pub(crate) fn make_dir(path: &Path) -> Result<()> {
     }
 }
 
+/// Returns numbers and paths of the files whose names consist of a number and `suffix`, in the order of the numbers.
+pub(crate) fn list_numbered(dir: &Path, suffix: &str) -> Result<Vec<(u64, PathBuf)>> {
+    let number = |file: &Path| -> Option<u64> {
+        file.file_name()?
+            .to_str()?
+            .strip_suffix(suffix)?
+            .parse()
+            .ok()
+    };
+    let files = list_if_present(dir)?.into_iter();
+    let mut numbered: Vec<_> = files
+        .filter_map(|file| Some((number(&file)?, file)))
+        .collect();
+    numbered.sort_unstable();
+    Ok(numbered)
+}
+
 /// Refuses a path at which no directory can be created; `field` names the argument.
 pub(crate) fn check_directory_path(dir: &Path, field: &'static str) -> Result<()> {
     if dir.as_os_str().is_empty() || dir.ancestors().any(Path::is_file) {

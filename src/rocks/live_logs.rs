@@ -67,19 +67,7 @@ pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
 
 /// Returns numbers and paths of the logs, oldest first.
 pub(crate) fn list(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
-    let number = |file: &Path| -> Option<u64> {
-        file.file_name()?
-            .to_str()?
-            .strip_suffix(".log")?
-            .parse()
-            .ok()
-    };
-    let files = fs::list_if_present(dir)?.into_iter();
-    let mut logs: Vec<_> = files
-        .filter_map(|file| Some((number(&file)?, file)))
-        .collect();
-    logs.sort_unstable();
-    Ok(logs)
+    fs::list_numbered(dir, ".log")
 }
 
 impl Log {

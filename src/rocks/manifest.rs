@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use crate::error::{CorruptionKind, Error, Reason, Result};
+use crate::files::fs::{list_numbered, remove_file, sync_dir};
 use crate::rocks::version_edit::ManifestState;
 use crate::rocks::wal_scan;
 
@@ -70,6 +71,34 @@ pub(super) fn state(path: &Path) -> Result<ManifestState> {
         return Err(corrupt(bytes.len(), expected, "the end of the file"));
     }
     Ok(state)
+}
+
+/// Deletes the tables that interrupted opens, flushes and compactions have left. RocksDB deletes them only at the end of
+/// a successful open, which may need their space.
+///
+/// All checks must have passed, because a damaged MANIFEST can lack tables with acknowledged writes. A table stays if any
+/// edit has added it, because a power cut can still undo the edit that has deleted it.
+///
+/// # Errors
+/// As [`state`]. Some of the tables may have been deleted.
+pub(super) fn remove_orphaned_tables(path: &Path) -> Result<()> {
+    let added = state(path)?.added_tables;
+    let mut orphans = list_numbered(path, ".sst")?;
+    orphans.retain(|(number, _)| !added.contains(number));
+    if orphans.is_empty() {
+        return Ok(());
+    }
+    // Otherwise a power cut could restore an earlier `CURRENT`, whose MANIFEST has other tables.
+    sync_dir(path)?;
+    for (_, table) in orphans {
+        remove_file(&table)?;
+        log::info!(
+            "deleted {}, which is not part of the database",
+            table.display()
+        );
+    }
+    // Some file systems release the space only now.
+    sync_dir(path)
 }
 
 /// Returns whether the MANIFEST has a valid record that RocksDB 11.8 does not write.

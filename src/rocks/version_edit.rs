@@ -15,7 +15,7 @@
 //! Tags with the bit [`tag::IGNORABLE`] have a value with a length, so that older versions can skip
 //! it. Any other unknown tag is an error: the next tag cannot be found.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The state that the edits of a MANIFEST add up to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub(crate) struct ManifestState {
     pub is_complete: bool,
     /// The number of the first log that recovery reads.
     pub min_log: u64,
+    /// The numbers of all tables that an edit has added, even if a later edit has deleted them.
+    pub added_tables: BTreeSet<u64>,
     /// For the id of each column family, the number of the first log whose writes are not in its tables. That of a
     /// family without later writes may be out of date.
     unflushed_logs: BTreeMap<u64, u64>,
@@ -52,6 +54,9 @@ impl ManifestState {
                 tag::NEXT_FILE_NUMBER => {
                     input.number()?;
                     self.is_complete = true;
+                }
+                tag::NEW_FILE_4 => {
+                    self.added_tables.insert(input.new_file()?);
                 }
                 other => input.skip(other)?,
             }
@@ -142,7 +147,6 @@ impl Input<'_> {
                 self.numbers(1)?;
                 self.bytes()
             }
-            tag::NEW_FILE_4 => self.new_file(),
             tag::COMPARATOR | tag::COLUMN_FAMILY_ADD => self.bytes(),
             tag::BLOB_FILE_ADDITION_DEPRECATED..=tag::WAL_DELETION_DEPRECATED => None,
             ignorable if ignorable & tag::IGNORABLE != 0 => self.bytes(),
@@ -150,18 +154,18 @@ impl Input<'_> {
         }
     }
 
-    /// Skips level, number and length; the smallest and largest key; their sequence numbers; then
-    /// fields of a tag and bytes each, up to the tag 1.
-    fn new_file(&mut self) -> Option<()> {
+    /// Reads level, number and length; the smallest and largest key; their sequence numbers; then
+    /// fields of a tag and bytes each, up to the tag 1. Returns the number.
+    fn new_file(&mut self) -> Option<u64> {
         const END: u64 = 1;
-        self.numbers(3)?;
+        let (_level, number, _len) = (self.number()?, self.number()?, self.number()?);
         self.bytes()?;
         self.bytes()?;
         self.numbers(2)?;
         while self.number()? != END {
             self.bytes()?;
         }
-        Some(())
+        Some(number)
     }
 }
 
@@ -230,6 +234,13 @@ mod tests {
         assert!(is_apart(Vec::new()) && is_apart(flush(1, 7)));
         let (min_log, drop) = (vec![10, 9], vec![0xc8, 0x01, 1, 0xca, 0x01]);
         assert_eq!([flush(1, 9), min_log, drop].map(is_apart), [false; 3]);
+    }
+
+    #[test]
+    fn added_tables_include_deleted_ones() {
+        let added = vec![103, 0, 7, 99, 1, b'a', 1, b'z', 4, 5, 1];
+        let state = state(&[added, vec![6, 0, 7]]).unwrap();
+        assert_eq!(state.added_tables, BTreeSet::from([7]));
     }
 
     #[test]

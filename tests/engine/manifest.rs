@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{self, copy_live, copy_store, database_dir, entries, hard_state};
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, Result, StoreOptions};
+use raft_rocks::{Error, ErrorKind, FsyncPolicy, RaftMachineStorage, Result, StoreOptions};
 
 const FAMILY: &str = "application";
 
@@ -250,4 +250,21 @@ fn log_that_ends_with_a_deletion_opens() {
             drop(open(dir.path(), &options).unwrap());
         }
     }
+}
+
+#[test]
+fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
+    let (dir, options) = (tempfile::tempdir().unwrap(), options(true, &[]));
+    let open = || RaftMachineStorage::open(dir.path(), options.clone());
+    let storage = open().unwrap();
+    let manifest = manifest_of(dir.path());
+    let without_tables = std::fs::read(&manifest).unwrap();
+    storage.append(&entries(1..4, 1)).unwrap();
+    storage.close().unwrap();
+    let whole = std::fs::read(&manifest).unwrap();
+
+    std::fs::write(&manifest, without_tables).unwrap();
+    assert_eq!(open().unwrap_err().kind(), ErrorKind::Corruption);
+    std::fs::write(&manifest, whole).unwrap();
+    assert_eq!(open().unwrap().log_range(), 1..4);
 }

@@ -424,6 +424,20 @@ fn full_disk_is_left_by_destroying_a_group_before_the_close() {
     });
 }
 
+/// Each killed open left a table, and two of them took the space of the reserve.
+#[test]
+fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
+    on_long_log(10, |disk, store| {
+        drop(store);
+        let orphan = database_dir(&disk.store()).join("000900.sst");
+        std::fs::rename(disk.store().join("reserve"), orphan).unwrap();
+        disk.fill();
+        let storage = open_default(disk).group(0).unwrap();
+        assert_eq!(storage.log_range(), 1..641);
+        vote_and_compact(&storage);
+    });
+}
+
 /// A recycled log accepts the compaction although the disk is full.
 #[test]
 fn full_disk_is_left_without_a_restart() {

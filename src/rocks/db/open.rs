@@ -166,7 +166,9 @@ impl Db {
             if let (Err(_), Some(torn)) = (&checked, torn) {
                 torn.restore()?;
             }
-            checked?
+            let checked = checked?;
+            manifest::remove_orphaned_tables(path)?;
+            checked
         } else {
             check_absent(dir, recorded)?;
             // The marker proves to later opens that the database is the store's.
