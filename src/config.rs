@@ -242,7 +242,8 @@ pub struct StoreOptions {
 
     /// Size of a reserve file, in bytes, which an open deletes when the disk is full, so that the
     /// node can still vote and compact. An open needs as much space as the write-ahead logs, up to twice
-    /// [`memtable_bytes`](Self::memtable_bytes). The store restores the file when
+    /// [`memtable_bytes`](Self::memtable_bytes). If a single write can be larger than a memtable, add its size.
+    /// The store restores the file when
     /// twice its size is free. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same
     /// size. Default: 136 MiB. 0 disables the reserve and deletes an existing one.
     pub reserve_bytes: u64,
