@@ -258,14 +258,20 @@ impl<'a> Check<'a> {
     fn open_with_tails(&self) -> Result<(DB, bool)> {
         let mut rocks_options = self.rocks_options();
         rocks_options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-        if let Ok(rocks) = self.open_read_only(&rocks_options) {
-            return Ok((rocks, true));
-        }
+        let first = match self.open_read_only(&rocks_options) {
+            Ok(rocks) => return Ok((rocks, true)),
+            Err(e) => e,
+        };
         // In that mode RocksDB 11.8 may report valid batches after damage as corrupt, because it
         // keeps the checksum of earlier fragments (`hash_state_` in `Reader::ReadRecord`). The next
         // mode stops before them.
         rocks_options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        Ok((self.open_read_only(&rocks_options)?, false))
+        match self.open_read_only(&rocks_options) {
+            Ok(rocks) => Ok((rocks, false)),
+            Err(second) if first.is_damage() => Err(second),
+            // This mode can take the tail of an intact log for damage, so its error alone proves none.
+            Err(_) => Err(first),
+        }
     }
 
     /// Opens the tables alone. RocksDB refuses that if the MANIFEST lists a synced log, as it does during a flush.
