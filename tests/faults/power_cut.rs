@@ -389,6 +389,16 @@ impl Child {
             .args(["-c", "kill -s STOP $0", &pid])
             .status();
         assert!(paused.unwrap().success());
+        // Linux gives the signal to one thread, and the others keep running while that one waits for a disk. After the
+        // first thread has stopped, the others only complete their system calls.
+        let has_stopped = |thread: std::fs::DirEntry| {
+            let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+            status.contains("State:\tT") || status.contains("State:\tZ")
+        };
+        raft_rocks_testkit::until_blocking("the child stops", || {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+            threads.flatten().any(has_stopped).then_some(())
+        });
     }
 }
 
