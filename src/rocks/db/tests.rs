@@ -200,6 +200,32 @@ fn failed_sync_is_not_recorded() {
 }
 
 #[test]
+fn concurrent_syncs_do_not_repeat_a_failed_one() {
+    const THREADS: usize = 8;
+    for _ in 0..10 {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default().with_reserve_bytes(0);
+        let mut db = Db::open(dir.path(), &options).unwrap();
+        db.wal.break_sync_marker(dir.path());
+        // The first sync has to wait for the disk, so that the other threads arrive meanwhile.
+        db.families.rocks.put("key", vec![7; 1 << 20]).unwrap();
+        let start = std::sync::Barrier::new(THREADS);
+        let sync = || {
+            start.wait();
+            db.wal.sync().unwrap_err()
+        };
+        let errors = std::thread::scope(|scope| {
+            let threads = [(); THREADS].map(|()| scope.spawn(sync));
+            threads.map(|thread| thread.join().unwrap())
+        });
+        let refusals = errors
+            .iter()
+            .filter(|e| matches!(e.0, Reason::Poisoned { .. }));
+        assert_eq!(refusals.count(), THREADS - 1, "{errors:?}");
+    }
+}
+
+#[test]
 fn failed_write_of_sync_marker_poisons() {
     for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
         let dir = tempfile::tempdir().unwrap();

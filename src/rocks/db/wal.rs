@@ -52,7 +52,7 @@ pub(crate) struct Counters {
 ///
 /// Invariants:
 /// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Writer::write`] alone.
-/// 2. Syncs are explicit, and [`Wal::sync`] alone runs them.
+/// 2. Syncs are explicit, and [`Wal::sync`] alone runs them, one at a time.
 /// 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
 ///    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
 ///    fsync although it dropped pages (PostgreSQL's "fsyncgate", 2018).
@@ -69,6 +69,9 @@ pub(crate) struct Wal {
     write_options: WriteOptions,
     /// The buffer in which the writer joins batches. Its lock is that of the [`Writer`].
     joined: Mutex<Vec<u8>>,
+    /// Held from before a sync until its failure has poisoned the handle. RocksDB 11.8 also runs one sync at a time,
+    /// but the next one would repeat a failed sync of the directory (`DBImpl::SyncWalImpl`).
+    syncing: Mutex<()>,
     /// The bytes written since the open.
     written_bytes: AtomicU64,
     poison: Poison,
@@ -204,6 +207,7 @@ impl Wal {
             health,
             write_options: WriteOptions::default(),
             joined: Mutex::default(),
+            syncing: Mutex::default(),
             written_bytes: AtomicU64::new(0),
             poison: Poison::default(),
             presence,
@@ -294,6 +298,7 @@ impl Wal {
     /// # Errors
     /// As [`Writer::write`]; [`Reason::SyncMarker`].
     pub(crate) fn sync(&self) -> Result<()> {
+        let syncing = self.syncing.lock();
         self.poison.check()?;
         // Read before the sync, which may miss concurrent writes.
         let covered = self.families.rocks.latest_sequence_number();
@@ -307,7 +312,10 @@ impl Wal {
                 Some(own) => own.marker.record(covered),
                 None => Ok(()),
             })
-            .map_err(|e| self.fail(e))
+            .map_err(|e| self.fail(e))?;
+        // Otherwise a move, which syncs after each step, could pass a waiting append several times.
+        MutexGuard::unlock_fair(syncing);
+        Ok(())
     }
 
     /// Syncs the store's own database if it has unsynced writes.
