@@ -11,8 +11,7 @@
 //!    power cut cannot tear both.
 //! 3. Sequence numbers and counters never fall.
 //! 4. The file always has a valid slot: it is written under another name, synced and renamed.
-//! 5. The next [`SyncMarker::record`] reports a failed write or sync, before the store acknowledges
-//!    anything later.
+//! 5. A failed sync is final: [`SyncMarker::check`] and [`SyncMarker::record`] report it from then on.
 //!
 //! Under [`SyncMarkerPolicy::Background`] a thread syncs the file [`SYNC_INTERVAL`] after the first
 //! write to a slot. It holds the lock meanwhile, so that one acknowledgement per interval waits for
@@ -24,7 +23,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
@@ -96,6 +95,8 @@ struct Shared {
     state: Mutex<State>,
     /// Signals that the file is dirty or the marker is being closed.
     changed: Condvar,
+    /// The error of the failed sync. It is outside of the state, so that writes can check it during a sync.
+    failure: OnceLock<io::Error>,
 }
 
 struct State {
@@ -104,8 +105,6 @@ struct State {
     slot: Slot,
     dirty: bool,
     syncs: u64,
-    /// The error of the background thread.
-    failure: Option<Error>,
     stopped: bool,
 }
 
@@ -147,10 +146,7 @@ impl SyncMarker {
     pub(crate) fn record(&self, sequence: u64) -> Result<()> {
         let shared = &*self.shared;
         let mut state = shared.state.lock();
-        if let Some(failure) = state.failure.take() {
-            return Err(failure);
-        }
-        // Concurrent syncs may end in another order than they began.
+        self.check()?;
         if sequence <= state.last.sequence {
             return Ok(());
         }
@@ -171,6 +167,18 @@ impl SyncMarker {
         Ok(())
     }
 
+    /// Checks that no sync has failed. Does not wait for a running one.
+    ///
+    /// # Errors
+    /// As [`SyncMarker::record`].
+    #[inline]
+    pub(crate) fn check(&self) -> Result<()> {
+        match self.shared.failure.get() {
+            Some(failure) => Err(self.shared.failed_sync(failure)),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the last record.
     pub(crate) fn last(&self) -> Record {
         self.shared.state.lock().last
@@ -179,6 +187,15 @@ impl SyncMarker {
     /// Returns the number of syncs of the file.
     pub(crate) fn syncs(&self) -> u64 {
         self.shared.state.lock().syncs
+    }
+
+    /// Returns a marker whose writes succeed and whose syncs fail.
+    #[cfg(test)]
+    pub(crate) fn unsyncable(policy: SyncMarkerPolicy) -> Result<Self> {
+        let path = PathBuf::from("/dev/null");
+        let file = File::create(&path).map_err(|e| Error::io("open", &path, e))?;
+        let last = (Record::new([0; 16], 0), Slot::First);
+        SyncMarker::start(Shared::new(file, path, last, policy))
     }
 
     /// Returns a marker whose writes fail.
@@ -220,16 +237,24 @@ impl Shared {
                 slot: valid.other(),
                 dirty: false,
                 syncs: 0,
-                failure: None,
                 stopped: false,
             }),
             changed: Condvar::new(),
+            failure: OnceLock::new(),
         }
     }
 
     fn failed(&self, op: &'static str, source: io::Error) -> Error {
         let path = self.path.clone();
         Error(Reason::SyncMarker { op, path, source })
+    }
+
+    #[cold]
+    fn failed_sync(&self, failure: &io::Error) -> Error {
+        let copy = failure
+            .raw_os_error()
+            .map_or_else(|| failure.kind().into(), io::Error::from_raw_os_error);
+        self.failed("sync", copy)
     }
 
     fn write(&self, record: &[u8; RECORD_LEN], slot: Slot) -> Result<()> {
@@ -242,7 +267,7 @@ impl Shared {
     fn sync(&self, state: &mut State) -> Result<()> {
         self.file
             .sync_data()
-            .map_err(|source| self.failed("sync", source))?;
+            .map_err(|source| self.failed_sync(self.failure.get_or_init(|| source)))?;
         state.dirty = false;
         state.slot = state.slot.other();
         state.syncs += 1;
@@ -264,7 +289,6 @@ impl Shared {
                 && let Err(e) = self.sync(&mut state)
             {
                 log::error!("{e}");
-                state.failure = Some(e);
                 return;
             }
             if state.stopped {
@@ -353,13 +377,24 @@ mod tests {
                 Err(Error(Reason::SyncMarker { op: "write", .. }))
             ));
         }
-        let marker = SyncMarker::create(dir.path(), ID, SyncMarkerPolicy::Background).unwrap();
-        let lost = Error::io("sync", Path::new("witness"), io::Error::other("lost"));
-        marker.shared.state.lock().failure = Some(lost);
-        assert!(matches!(
-            marker.record(1),
-            Err(Error(Reason::Io { op: "sync", .. }))
-        ));
+        let marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
+        marker.record(1).unwrap();
+        raft_rocks_testkit::until_blocking("the sync fails", || marker.check().err());
+        assert_keeps_failing(&marker);
+    }
+
+    #[test]
+    fn strict_marker_does_not_take_a_record_for_synced_after_a_failure() {
+        assert_keeps_failing(&SyncMarker::unsyncable(SyncMarkerPolicy::Strict).unwrap());
+    }
+
+    fn assert_keeps_failing(marker: &SyncMarker) {
+        for sequence in [1, 1, 2] {
+            assert!(matches!(
+                marker.record(sequence),
+                Err(Error(Reason::SyncMarker { op: "sync", .. }))
+            ));
+        }
     }
 
     #[test]

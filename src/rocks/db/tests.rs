@@ -226,6 +226,19 @@ fn concurrent_syncs_do_not_repeat_a_failed_one() {
 }
 
 #[test]
+fn failed_background_sync_of_marker_poisons_without_another_sync() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+    let marker = &mut db.wal.own.as_mut().unwrap().marker;
+    *marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
+    marker.record(1).unwrap();
+    let cause = raft_rocks_testkit::until_blocking("the sync fails", || marker.check().err());
+    let error = db.write(&[BatchEncoder::default().finish()]).unwrap_err();
+    assert!(matches!(error, Error(Reason::Poisoned { .. })), "{error}");
+    assert!(error.to_string().contains(&cause.to_string()), "{error}");
+}
+
+#[test]
 fn failed_write_of_sync_marker_poisons() {
     for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
         let dir = tempfile::tempdir().unwrap();

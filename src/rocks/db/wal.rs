@@ -130,7 +130,7 @@ impl Writer<'_> {
         segments: Option<&Segments>,
     ) -> Result<()> {
         let (wal, batches) = (self.wal, batches.iter().map(Borrow::<EncodedBatch>::borrow));
-        wal.poison.check()?;
+        wal.check_poison()?;
         if let Some(own) = wal.own.as_ref().filter(|own| own.switch.is_due()) {
             wal.switch_wal(own, false)?;
         }
@@ -299,7 +299,7 @@ impl Wal {
     /// As [`Writer::write`]; [`Reason::SyncMarker`].
     pub(crate) fn sync(&self) -> Result<()> {
         let syncing = self.syncing.lock();
-        self.poison.check()?;
+        self.check_poison()?;
         // Read before the sync, which may miss concurrent writes.
         let covered = self.families.rocks.latest_sequence_number();
         let synced = self
@@ -353,7 +353,7 @@ impl Wal {
     /// Waits for background work, unless some has failed: on a full disk it would never end.
     fn wait_while(&self, is_working: impl Fn() -> bool) {
         while is_working()
-            && self.poison.check().is_ok()
+            && self.check_poison().is_ok()
             && !self.compactions.is_closed()
             && self
                 .families
@@ -477,8 +477,13 @@ impl Wal {
         self.sync_if_needed()
     }
 
-    /// Returns an error if an earlier write or sync failed.
+    /// Returns an error if an earlier write or sync failed, also one in the thread of the sync marker.
     pub(crate) fn check_poison(&self) -> Result<()> {
+        if let Some(own) = &self.own
+            && let Err(e) = own.marker.check()
+        {
+            self.poison_with(e.to_string().into());
+        }
         self.poison.check()
     }
 
@@ -525,7 +530,7 @@ impl Wal {
     /// # Errors
     /// [`Reason::Poisoned`], also after any other failure.
     pub(crate) fn check_presence(&self) -> Result<()> {
-        self.poison.check()?;
+        self.check_poison()?;
         let lost = self.presence.lost().map(|path| path.display().to_string());
         let Some(lost) = lost.or_else(|| self.lost_logs()) else {
             return Ok(());
