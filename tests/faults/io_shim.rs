@@ -6,7 +6,7 @@ mod imports;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
 
@@ -133,6 +133,30 @@ pub fn cases(points: &[Point]) -> Vec<Case> {
     points.iter().flat_map(of).collect()
 }
 
+/// The kind of thread that a fault has hit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Thread {
+    /// A caller, or a thread that writes or syncs for callers.
+    Foreground,
+    /// A thread of the store for which no caller waits.
+    Background,
+    /// A thread that flushes or compacts.
+    RocksDb,
+}
+
+impl Thread {
+    /// Reads the file [`Places::mark`]. Returns `None` until the shim has written it.
+    pub fn from_mark(mark: &Path) -> Option<Thread> {
+        // Linux keeps 15 bytes of a thread's name.
+        match std::fs::read_to_string(mark).ok()?.as_str() {
+            "" => None,
+            "raft-rocks-recl" | "raft-rocks-mark" => Some(Thread::Background),
+            name if name.starts_with("rocksdb:") => Some(Thread::RocksDb),
+            _ => Some(Thread::Foreground),
+        }
+    }
+}
+
 /// The compiled shim.
 pub struct Shim {
     dir: TempDir,
@@ -218,12 +242,6 @@ impl Places {
 
     pub fn happened(&self) -> bool {
         self.mark().exists()
-    }
-
-    /// Returns whether the fault hit a background thread of RocksDB.
-    pub fn happened_in_background(&self) -> bool {
-        let thread = std::fs::read_to_string(self.mark()).unwrap_or_default();
-        thread.starts_with("rocksdb:")
     }
 
     /// Returns the points of the run, in order.

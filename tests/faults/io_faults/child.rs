@@ -8,11 +8,13 @@ use std::sync::mpsc;
 
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions, SyncMarkerPolicy};
+use raft_rocks_testkit::until_blocking;
 
 use super::vote::vote;
 use crate::common::groups::Group;
 use crate::common::workload::{Op, Workload};
 use crate::common::{churn, hard_state};
+use crate::io_shim::Thread;
 
 /// The name of the directory of the logs, if they are not in the store.
 const WAL_DIR: &str = "logs";
@@ -82,6 +84,8 @@ impl Setup {
 pub struct Job {
     pub setup: Setup,
     pub task: Task,
+    /// Whether the fault has to poison the store.
+    pub must_poison: bool,
     /// The directory with the store.
     pub root: PathBuf,
     pub mark: PathBuf,
@@ -107,6 +111,7 @@ impl Job {
             flag(strict),
             flag(has_wal_dir),
             (self.task as u8).to_string(),
+            flag(self.must_poison),
         ]
         .join("\n")
     }
@@ -124,6 +129,7 @@ impl Job {
                 has_wal_dir: number() == 1,
             },
             task: TASKS[number() as usize],
+            must_poison: number() == 1,
             root,
             mark,
             report,
@@ -164,9 +170,7 @@ impl Job {
                     let has_ended = || {
                         churn::counts(store).iter().all(|count| *count >= 2) || self.mark.exists()
                     };
-                    raft_rocks_testkit::until_blocking("moves and drops", || {
-                        has_ended().then_some(())
-                    });
+                    until_blocking("moves and drops", || has_ended().then_some(()));
                 }
                 Ok(())
             }
@@ -238,6 +242,21 @@ impl<'a> Writer<'a> {
         self.job.mark.exists()
     }
 
+    /// Returns whether the fault precedes `op`.
+    ///
+    /// The mark appears before the failing call returns to the store. A synced write has to wait for that by itself. An
+    /// unsynced one runs beside the syncs of background threads, so this waits until the store reports their failure.
+    fn happened_before(&self, op: &Op) -> bool {
+        let happened = self.happened();
+        if happened && self.job.must_poison && !op.is_synced() {
+            let thread = until_blocking("the mark", || Thread::from_mark(&self.job.mark));
+            if thread == Thread::Background {
+                until_blocking("the store is poisoned", || self.store.health().failure);
+            }
+        }
+        happened
+    }
+
     fn acknowledged(&mut self, n: usize, done: u64, before: bool, after: bool) {
         let (before, after) = (u8::from(before), u8::from(after));
         self.report
@@ -256,7 +275,7 @@ impl<'a> Writer<'a> {
             self.take(n, done, put)?;
         }
         loop {
-            let before = self.happened();
+            let before = self.happened_before(&op);
             let result = op.perform(&storage);
             if result.is_ok() {
                 let after = self.happened();
@@ -279,10 +298,10 @@ impl<'a> Writer<'a> {
         let mut failed = None;
         let groups = self.groups.len();
         for n in (0..UNDER_WAY_MAX).flat_map(|_| 0..groups) {
-            let before = self.happened();
-            let (group, storage) = &mut self.groups[n];
+            let (group, _) = &mut self.groups[n];
             group.done += 1;
             let (done, op, send) = (group.done, group.workload.next(), send.clone());
+            let (before, storage) = (self.happened_before(&op), &self.groups[n].1);
             let on_durable = move |result| send.send((n, done, before, result)).unwrap();
             // A failed snapshot file refuses this write only.
             if let Err(e) = op.submit(storage, on_durable) {

@@ -11,7 +11,7 @@ use super::child::{GROUPS, Job, Setup, Task, UNDER_WAY_MAX};
 use crate::common::groups::Group;
 use crate::common::workload::{Expected, SnapshotCheck};
 use crate::common::{copy_store, mount_logs};
-use crate::io_shim::{Case, DIED, Durable, Places, Point, Shim, ShimRun};
+use crate::io_shim::{Case, DIED, Durable, Places, Point, Shim, ShimRun, Thread};
 use crate::process::test_process;
 use raft_rocks_testkit::scratch;
 
@@ -31,6 +31,10 @@ fn is_critical(point: &Point) -> bool {
     let writes_or_syncs = point.writes() || point.function.ends_with("sync");
     let writes_or_syncs = writes_or_syncs || point.function == "fdatasync";
     writes_or_syncs && matches!(point.kind.as_str(), "wal" | "witness")
+}
+
+fn must_poison(case: &Case) -> bool {
+    !case.fault.ends() && is_critical(&case.point)
 }
 
 /// A finished process.
@@ -82,6 +86,7 @@ fn run_once(
     let job = Job {
         setup: setup.clone(),
         task,
+        must_poison: case.is_some_and(must_poison),
         root: places.root.clone(),
         mark: places.mark(),
         report: places.outside.join("report"),
@@ -177,17 +182,21 @@ impl Ran {
 
     /// Checks that nothing was acknowledged after a critical failure.
     pub fn check_silence(&self, case: &Case) -> Result<(), String> {
-        if case.fault.ends() || !is_critical(&case.point) {
+        if !must_poison(case) {
             return Ok(());
         }
-        // The marker is also synced in the background.
+        let thread = Thread::from_mark(&self.places.mark());
         let is_sync = case.point.function.ends_with("sync");
-        let is_beside = is_sync && case.point.kind == "witness";
+        // Such a failure can fall between the end of a write and the caller's look at the mark, so only the trace
+        // shows the order.
+        let is_beside = thread == Some(Thread::Background);
         // A flush of several families syncs closed logs, whose data was synced before
         // (docs/internals/integrity.md, "Recycled logs"). RocksDB refuses writes as soon as it notices the
         // failure.
-        let of_closed_log =
-            is_sync && case.point.kind == "wal" && self.places.happened_in_background();
+        let of_closed_log = is_sync && case.point.kind == "wal" && thread == Some(Thread::RocksDb);
+        if !of_closed_log && (is_sync || case.point.kind == "witness") {
+            self.check_no_sync_ends_after(&case.point)?;
+        }
         for words in self.lines("ack") {
             let (before, after) = (words[3] == "1", words[4] == "1");
             if !of_closed_log && (before || (after && !is_beside)) {
@@ -203,6 +212,16 @@ impl Ran {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the sync marker is not written after `failed`. Each acknowledgement of a sync needs such a write.
+    fn check_no_sync_ends_after(&self, failed: &Point) -> Result<(), String> {
+        let points = self.places.points();
+        let mut later = points.iter().skip_while(|point| *point != failed).skip(1);
+        match later.find(|point| point.kind == "witness" && point.writes()) {
+            Some(point) => Err(format!("recorded a sync after the failure: {point}")),
+            None => Ok(()),
+        }
     }
 
     /// Returns the last acknowledged write of each group.
