@@ -67,6 +67,7 @@ pub(super) struct Check<'a> {
     logs: PathBuf,
     options: &'a StoreOptions,
     pub families: Vec<String>,
+    pub manifest: ManifestState,
     marker: Option<&'a slot::Record>,
 }
 
@@ -83,6 +84,7 @@ impl<'a> Check<'a> {
             logs: wal_dir::find(dir)?,
             options,
             families: list_families(path)?,
+            manifest: manifest::state(path)?,
             marker,
         })
     }
@@ -90,10 +92,10 @@ impl<'a> Check<'a> {
     /// Runs all checks and cuts off torn writes. Returns the last sequence number of the logs if they hold batches,
     /// which the writable open will convert to tables.
     pub(super) fn run(&self) -> Result<Option<u64>> {
-        let manifest = manifest::state(self.path)?;
+        let manifest = &self.manifest;
         let flushed = manifest.settled_sequence;
         let mut logs = live_logs::scan(&self.logs, manifest.min_log)?;
-        if let Some(last) = self.check_without_replay(&logs, &manifest)? {
+        if let Some(last) = self.check_without_replay(&logs, manifest)? {
             return Ok(Some(last));
         }
         if logs.iter().any(Log::has_tail) {

@@ -80,11 +80,10 @@ pub(super) fn state(path: &Path) -> Result<ManifestState> {
 /// edit has added it, because a power cut can still undo the edit that has deleted it.
 ///
 /// # Errors
-/// As [`state`]. Some of the tables may have been deleted.
-pub(super) fn remove_orphaned_tables(path: &Path) -> Result<()> {
-    let added = state(path)?.added_tables;
+/// [`Reason::Io`]. Some of the tables may have been deleted.
+pub(super) fn remove_orphaned_tables(path: &Path, checked: &ManifestState) -> Result<()> {
     let mut orphans = list_numbered(path, ".sst")?;
-    orphans.retain(|(number, _)| !added.contains(number));
+    orphans.retain(|(number, _)| !checked.added_tables.contains(number));
     if orphans.is_empty() {
         return Ok(());
     }

@@ -162,13 +162,13 @@ impl Db {
         let (existing, last_logged) = if manifest::has_current(path)? {
             let torn = manifest::cut_torn_tail(path)?;
             let checked = Check::new(dir, path, options, recorded)
-                .and_then(|check| check.run().map(|last| (check.families, last)));
+                .and_then(|check| check.run().map(|last| (check, last)));
             if let (Err(_), Some(torn)) = (&checked, torn) {
                 torn.restore()?;
             }
-            let checked = checked?;
-            manifest::remove_orphaned_tables(path)?;
-            checked
+            let (check, last_logged) = checked?;
+            manifest::remove_orphaned_tables(path, &check.manifest)?;
+            (check.families, last_logged)
         } else {
             check_absent(dir, recorded)?;
             // The marker proves to later opens that the database is the store's.
