@@ -438,6 +438,29 @@ fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
     });
 }
 
+/// Follows the advice of docs/guide/sizing.md. The open has to turn the whole WAL into tables.
+#[test]
+fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
+    const WRITE_MIB: u64 = 100;
+    let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
+    run_rounds("large write", disk, |disk, _| {
+        let mut options = StoreOptions::default();
+        options.reserve_bytes += WRITE_MIB * (1 << 20);
+        let open = || RaftMachineStorage::open(disk.store(), options.clone()).unwrap();
+        let storage = open();
+        append_mib(&storage, 50);
+        let next = storage.log_range().end;
+        let entries = (next..next + WRITE_MIB).map(|index| entry(index, 1, vec![7; 1 << 20]));
+        storage.append(&entries.collect::<Vec<_>>()).unwrap();
+        drop(storage);
+        disk.fill();
+        let storage = open();
+        assert_eq!(storage.log_range(), 1..next + WRITE_MIB);
+        compact_keeping(&storage, 0);
+        until_blocking("space returns", || has_space_returned(disk).then_some(()));
+    });
+}
+
 /// A recycled log accepts the compaction although the disk is full.
 #[test]
 fn full_disk_is_left_without_a_restart() {
