@@ -124,7 +124,7 @@ impl Settings {
             budget_entries: 300_000,
             budget_bytes: 64 << 20,
             stall: Duration::from_secs(10),
-            steady_rounds: 1,
+            steady_rounds: 3,
             ..Settings::full(args)
         }
     }
