@@ -25,6 +25,7 @@ jobs:
           - make sharded
           - make soak
           - make fuzz FUZZ_SECONDS=600
+          - scripts/check-targets
           - scripts/rocksdb-version 0.23.0
           - scripts/rocksdb-version 0.24.0
           - scripts/rocksdb-version 0.25.0

@@ -96,11 +96,11 @@ impl Registration {
                 Ok(_) => {}
                 Err(RequestError::NotLeader { leader: Some(node) }) => leader = Some(node.address),
                 Err(
-                    e @ RequestError::InvalidChange(
+                    ref e @ RequestError::InvalidChange(
                         MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
                     ),
                 ) if may_replace && node.id != 0 && node.id.number() == id.number() => {
-                    (node.id, node.replaces, last) = (NodeId(0), Some(id), e)
+                    (node.id, node.replaces, last) = (NodeId(0), Some(id), e.clone())
                 }
                 Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
                     if !(join.replaces_by_address && join.promote && node.id == 0) {
