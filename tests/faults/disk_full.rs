@@ -133,6 +133,22 @@ fn contents(store: &RaftStore) -> Vec<Expected> {
     (0..GROUPS).map(found).collect()
 }
 
+/// Fills the disk and opens the store until that is refused. The first opens may succeed with space that they free
+/// themselves. They delete the reserve and unfinished tables, and RocksDB 11.8 overwrites its text log if a quota
+/// refuses to rename that file.
+fn fill_until_open_is_refused(disk: &Disk, options: &StoreOptions) {
+    let fill_and_open = |_| {
+        disk.fill();
+        RaftStore::open(disk.store(), options.clone()).err()
+    };
+    let error = (0..4).find_map(fill_and_open).expect("no open was refused");
+    match &error {
+        Error(Reason::NoSpace { needed, free, .. }) => assert!(free < needed, "{error}"),
+        _ => panic!("{error:?}"),
+    }
+    assert!(error.is_retryable());
+}
+
 /// Fills the disk, opens the store on it, and frees space again.
 fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
@@ -161,16 +177,7 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     let before = contents(&store);
     drop(store);
 
-    let fill_and_open = |_| {
-        disk.fill();
-        open().err()
-    };
-    let error = (0..4).find_map(fill_and_open).expect("no end of reserves");
-    match &error {
-        Error(Reason::NoSpace { needed, free, .. }) => assert!(free < needed, "{error}"),
-        _ => panic!("{error:?}"),
-    }
-    assert!(error.is_retryable());
+    fill_until_open_is_refused(disk, &options);
 
     disk.make_room(0);
     let store = open().unwrap();
@@ -257,7 +264,7 @@ fn reserve_takes_only_its_size_of_a_quota() {
     run_rounds("reserve", || Disk::with_quota(64 << 20), check);
 }
 
-/// Without a reserve the store opens only after space is freed.
+/// Without a reserve the store may open only after space is freed.
 #[test]
 fn full_disk_without_a_reserve_loses_nothing() {
     let check = |disk: &Disk, sizes: Sizes, seed| {
@@ -269,9 +276,7 @@ fn full_disk_without_a_reserve_loses_nothing() {
         disk.make_room(filled - (1 << 20));
         let acknowledged = write_until_full(&store, sizes, seed);
         drop(store);
-        disk.fill();
-        let error = RaftStore::open(disk.store(), options.clone()).unwrap_err();
-        assert!(matches!(error, Error(Reason::NoSpace { .. })), "{error:?}");
+        fill_until_open_is_refused(disk, &options);
         disk.make_room(0);
         let store = RaftStore::open(disk.store(), options).unwrap();
         for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
