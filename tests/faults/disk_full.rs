@@ -12,6 +12,7 @@ use crate::common::{
     append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, report, table_bytes,
 };
 use crate::disk::{Disk, FileSystem};
+use parking_lot::Mutex;
 use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
@@ -573,6 +574,70 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             assert_eq!(compaction, None);
         },
     );
+}
+
+/// The warnings about work that a store has left out for lack of space. Each names the directory.
+struct Refusals(Mutex<String>);
+
+impl log::Log for Refusals {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.target() == "raft_rocks::rocks::db::space"
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        if self.enabled(record.metadata()) {
+            self.0.lock().push_str(&record.args().to_string());
+        }
+    }
+
+    fn flush(&self) {}
+}
+
+const REWRITE_RESERVE_BYTES: u64 = 16 << 20;
+
+/// Compacts a log of `log_mib` to 4 MiB while 3 MiB are free, so that a rewrite needs the reserve.
+fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
+    let open = |memtable_bytes| {
+        let options = Sizes::Small
+            .options(memtable_bytes)
+            .with_reserve_bytes(REWRITE_RESERVE_BYTES);
+        RaftMachineStorage::open(disk.store(), options).unwrap()
+    };
+    // One table has all entries, so no drop returns any space.
+    let storage = open(32 << 20);
+    append_mib(&storage, log_mib);
+    storage.store().seal_segment().unwrap();
+    settle(storage.store());
+    drop(storage);
+
+    let storage = open(1 << 20);
+    settle(storage.store());
+    disk.make_room(disk.fill() - (3 << 20));
+    compact_keeping(&storage, 4 * 64);
+    storage
+}
+
+/// Under a quota, every rewrite could delete the reserve. Later writes took its space, which the next open needed.
+#[test]
+fn rewrite_uses_the_reserve_only_if_it_frees_enough_to_restore_it() {
+    static REFUSALS: Refusals = Refusals(Mutex::new(String::new()));
+    log::set_logger(&REFUSALS).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
+    for (log_mib, frees_enough) in [(11, false), (28, true)] {
+        let check = |disk: &Disk, _| {
+            let _storage = compact_without_room(disk, log_mib);
+            until_blocking("the rewrite or its refusal", || {
+                let is_refused = REFUSALS.0.lock().contains(disk.store().to_str().unwrap());
+                (is_refused || has_space_returned(disk)).then_some(())
+            });
+            assert_eq!(has_space_returned(disk), frees_enough);
+            until_blocking("the reserve", || {
+                (reserved(disk) >= REWRITE_RESERVE_BYTES).then_some(())
+            });
+        };
+        run_rounds("tmpfs", || Disk::tmpfs(128 << 20), check);
+        run_rounds("quota", || Disk::with_quota(128 << 20), check);
+    }
 }
 
 /// Lets 16 logs of `live_mib` in all slide by four times their size, on a disk of `disk_mib`.

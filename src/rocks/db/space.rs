@@ -326,13 +326,17 @@ impl Space {
         let mut lacking = wanted.saturating_sub(self.families.free_bytes());
         let reserved = reserve.map_or(0, Reserve::present_bytes);
         let mut of_root = reserve::free_for_root(self.families.path());
+        let mut fits = lacking <= reserved + of_root;
         // Only an allocation reveals a quota. A smaller output is no greater risk than a flush.
         let is_doubtful = self.has_quota() || output > self.families.memtable_bytes_max();
         if lacking == 0 && is_doubtful && !self.can_allocate(needed) {
-            let fits = reserved > 0 && self.can_allocate(needed.saturating_sub(reserved));
-            (lacking, of_root) = (if fits { reserved } else { needed }, 0);
+            // The quota must have room for the output now, and for the reserve afterwards.
+            let for_output = needed.saturating_sub(reserved);
+            let for_reserve = reserved.saturating_sub(estimate.freed_bytes.unwrap_or(0));
+            fits = reserved > 0 && self.can_allocate(for_output.max(for_reserve));
+            (lacking, of_root) = (needed, 0);
         }
-        if lacking > reserved + of_root {
+        if !fits {
             log::warn!(
                 "cannot compact the tables in {}: {lacking} more bytes must be free; compact more \
                  entries, or free space",
