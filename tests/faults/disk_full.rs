@@ -640,6 +640,16 @@ fn rewrite_uses_the_reserve_only_if_it_frees_enough_to_restore_it() {
     }
 }
 
+/// The close cancelled a rewrite that was measuring the quota. The rewrite then deleted the reserve and freed nothing.
+#[test]
+fn close_keeps_the_reserve_or_completes_the_rewrite() {
+    let check = |disk: &Disk, _| {
+        compact_without_room(disk, 28).close().unwrap();
+        assert!(reserved(disk) >= REWRITE_RESERVE_BYTES || has_space_returned(disk));
+    };
+    run_rounds("quota", || Disk::with_quota(128 << 20), check);
+}
+
 /// Lets 16 logs of `live_mib` in all slide by four times their size, on a disk of `disk_mib`.
 fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
     run_rounds(

@@ -7,6 +7,7 @@
 //!    the reserve only if it frees enough to create that again: writes would take the rest, which the next open needs.
 //! 4. If it may free nothing, it leaves the room for logs and flushes, too.
 //! 5. It never overlaps a checkpoint, during which RocksDB deletes no inputs.
+//! 6. It is cancelled only while the reserve exists, and does not delete the reserve once it is cancelled.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -348,9 +349,14 @@ impl Space {
         let running = self
             .compactions
             .start(free_bytes_min.map(|bytes| bytes.saturating_sub(of_root)));
+        let no_cancellation = self.compactions.restraint.lock();
+        if self.compactions.is_cancelled.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let released = reserve
             .filter(|_| lacking > 0)
             .map_or(Ok(()), Reserve::delete);
+        drop(no_cancellation);
         let compacted = released.and_then(|()| work());
         if free_bytes_min.is_some() {
             self.wait_for_deletions();
@@ -450,10 +456,15 @@ impl Space {
         wal.sync_if_needed()
     }
 
-    /// Ends a manual compaction early; no write may follow. In a caller's database RocksDB finishes
+    /// Ends a manual compaction early if rule 6 allows it; no write may follow. In a caller's database RocksDB finishes
     /// it, because the Rust interface can only cancel all background work.
     pub(crate) fn cancel_compactions(&self) {
+        let no_release = self.compactions.restraint.lock();
+        if self.lacks_reserve() {
+            return;
+        }
         self.compactions.is_cancelled.store(true, Ordering::Relaxed);
+        drop(no_release);
         if !self.families.is_borrowed() {
             self.families.rocks.cancel_all_background_work(false);
         }
