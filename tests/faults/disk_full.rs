@@ -640,6 +640,21 @@ fn rewrite_uses_the_reserve_only_if_it_frees_enough_to_restore_it() {
     }
 }
 
+/// Writes waited only while the file system had too little free space, which says nothing about a quota.
+#[test]
+fn writes_wait_for_a_rewrite_that_uses_the_reserve_of_a_quota() {
+    let check = |disk: &Disk, _| {
+        let storage = compact_without_room(disk, 28);
+        until_blocking("the rewrite", || {
+            (reserved(disk) == 0 || has_space_returned(disk)).then_some(())
+        });
+        let next = entry(storage.log_range().end, 1, "after");
+        storage.append(&[next]).unwrap();
+        assert!(has_space_returned(disk));
+    };
+    run_rounds("quota", || Disk::with_quota(128 << 20), check);
+}
+
 /// The close cancelled a rewrite that was measuring the quota. The rewrite then deleted the reserve and freed nothing.
 #[test]
 fn close_keeps_the_reserve_or_completes_the_rewrite() {

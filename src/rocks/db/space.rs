@@ -330,7 +330,8 @@ impl Space {
         let mut fits = lacking <= reserved + of_root;
         // Only an allocation reveals a quota. A smaller output is no greater risk than a flush.
         let is_doubtful = self.has_quota() || output > self.families.memtable_bytes_max();
-        if lacking == 0 && is_doubtful && !self.can_allocate(needed) {
+        let exceeds_quota = lacking == 0 && is_doubtful && !self.can_allocate(needed);
+        if exceeds_quota {
             // The quota must have room for the output now, and for the reserve afterwards.
             let for_output = needed.saturating_sub(reserved);
             let for_reserve = reserved.saturating_sub(estimate.freed_bytes.unwrap_or(0));
@@ -345,7 +346,12 @@ impl Space {
             );
             return Ok(());
         }
-        let free_bytes_min = self.free_bytes_min(needed);
+        let free_bytes_min = if exceeds_quota {
+            // Writes cannot see how much of the quota is left, so all of them wait.
+            Some(u64::MAX)
+        } else {
+            self.free_bytes_min(needed)
+        };
         let running = self
             .compactions
             .start(free_bytes_min.map(|bytes| bytes.saturating_sub(of_root)));
