@@ -7,7 +7,7 @@ use raft::eraftpb::ConfState;
 use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, VerifyOnOpen, tools};
 
 use crate::common::workload::{Expected, Workload};
-use crate::common::{copy_live, copy_store, mount_logs, snapshot_files, wal_files_in};
+use crate::common::{copy_store, mount_logs, snapshot_files, wal_files_in};
 
 /// The data of every group, by id.
 pub type State = BTreeMap<u64, (Expected, ConfState)>;
@@ -152,16 +152,23 @@ fn crash(
     };
     groups.reopen(live, unsynced);
     (0..random.u64(1..20)).for_each(|_| groups.write(random));
-    groups.store().sync().unwrap();
+    // A drop or a move would sync the writes that this takes for unsynced.
+    let store = groups.store().clone();
+    let _paused = store.pause_reclaiming();
+    let copy_to = |to: &Path| {
+        raft_rocks_testkit::settle(&store);
+        copy_store(live, to);
+    };
+    store.sync().unwrap();
     groups.synced_by_files = 0;
     let before = scratch();
-    copy_live(groups.store(), live, before.path());
+    copy_to(before.path());
     let mut states = vec![groups.state()];
     for _ in 0..random.u64(1..12) {
         groups.write(random);
         states.push(groups.state());
     }
-    copy_live(groups.store(), live, dir);
+    copy_to(dir);
     let logs = [before.path(), dir].map(|root| {
         mount_logs(root);
         wal_files_in(&tools::wal_dir(&root.join("store")).unwrap())
@@ -187,10 +194,9 @@ fn crash(
     if unsynced.is_none() {
         // The synced part is unknown: sync everything.
         states = states.split_off(states.len() - 1);
-        let store = groups.store();
         store.sync().unwrap();
         std::fs::remove_dir_all(dir).unwrap();
-        copy_live(store, live, dir);
+        copy_to(dir);
     }
     (states, unsynced)
 }
