@@ -1,5 +1,6 @@
 //! Checks of the MANIFEST before RocksDB reads it.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -156,17 +157,79 @@ pub(super) struct TornTail {
     bytes: Vec<u8>,
 }
 
-/// Cuts off a torn tail. Returns `None` if there is none or if valid records follow, which is damage.
+/// Returns the offset of the last edits if their sync has failed, and RocksDB has deleted their tables.
+///
+/// RocksDB means to keep such tables, but takes any change of an option for a successful write of the MANIFEST
+/// (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the edits, so the inputs of the compaction,
+/// or the logs of the flush, still exist. Without them, a missing table is damage.
+fn abandoned_tail(manifest: &[u8], path: &Path, logs: &Path) -> Result<Option<usize>> {
+    let numbers = |dir, suffix| -> Result<BTreeSet<u64>> {
+        let files = list_numbered(dir, suffix)?.into_iter();
+        Ok(files.map(|(number, _)| number).collect())
+    };
+    let (edits, None) = wal_scan::payloads(manifest) else {
+        return Ok(None);
+    };
+    let kept = edits_before_abandoned(&edits, &numbers(path, ".sst")?, &numbers(logs, ".log")?);
+    Ok(kept.map(|kept| end_of_edits(manifest, kept)))
+}
+
+/// Returns the number of edits before an [`abandoned_tail`], given the numbers of the files that exist.
+fn edits_before_abandoned(
+    edits: &[Vec<u8>],
+    tables: &BTreeSet<u64>,
+    logs: &BTreeSet<u64>,
+) -> Option<usize> {
+    let mut kept = None;
+    for (position, edit) in edits.iter().enumerate().rev() {
+        let edit = ManifestState::of(std::slice::from_ref(edit))?;
+        let drops_family = edit.flushed_logs_end().is_none();
+        if drops_family
+            || !edit.added_tables.is_disjoint(tables)
+            || !edit.deleted_tables.is_subset(tables)
+        {
+            break;
+        }
+        if !edit.added_tables.is_empty() {
+            kept = Some(position);
+        }
+    }
+    let (before, tail) = edits.split_at_checked(kept?)?;
+    let (before, tail) = (ManifestState::of(before)?, ManifestState::of(tail)?);
+    let flushed = before.min_log..tail.flushed_logs_end()?;
+    let has_inputs =
+        !tail.deleted_tables.is_empty() || logs.iter().any(|log| flushed.contains(log));
+    kept.filter(|_| before.is_complete && has_inputs)
+}
+
+/// Returns the length of the shortest start of a MANIFEST that has `count` edits.
+fn end_of_edits(manifest: &[u8], count: usize) -> usize {
+    let (mut low, mut high) = (0, manifest.len());
+    while low < high {
+        let middle = low.midpoint(high);
+        let (edits, _) = wal_scan::payloads(manifest.get(..middle).unwrap_or_default());
+        if edits.len() < count {
+            low = middle + 1;
+        } else {
+            high = middle;
+        }
+    }
+    low
+}
+
+/// Cuts off a torn or an [abandoned](abandoned_tail) tail. Returns `None` if there is none or if valid records follow, which is damage.
 ///
 /// # Errors
 /// [`Reason::Io`]: a file could not be read or cut.
-pub(super) fn cut_torn_tail(path: &Path) -> Result<Option<TornTail>> {
+pub(super) fn cut_torn_tail(path: &Path, logs: &Path) -> Result<Option<TornTail>> {
     let manifest = current_manifest(path)?;
     if !is_file(&manifest)? {
         return Ok(None);
     }
     let bytes = read(&manifest)?;
-    let Some(start) = wal_scan::torn_tail(&bytes) else {
+    let torn = wal_scan::torn_tail(&bytes);
+    let whole = bytes.get(..torn.unwrap_or(bytes.len())).unwrap_or_default();
+    let Some(start) = abandoned_tail(whole, path, logs)?.or(torn) else {
         return Ok(None);
     };
     let tail = TornTail {
@@ -212,4 +275,34 @@ impl TornTail {
 
 fn read(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(|e| Error::io("read", path, e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn edits_are_abandoned_only_if_their_inputs_exist_and_their_tables_do_not() {
+        let add = |table| vec![103, 0, table, 99, 1, b'a', 1, b'z', 4, 5, 1];
+        let delete = |table| vec![6, 0, table];
+        let kept = |tail: &[&Vec<u8>], tables: &[u64], logs: &[u64]| {
+            // The initial state has table 4, and recovery starts with log 5.
+            let mut edits = vec![add(4), vec![3, 6, 10, 5]];
+            edits.extend(tail.iter().copied().cloned());
+            let [tables, logs] = [tables, logs].map(|all| all.iter().copied().collect());
+            edits_before_abandoned(&edits, &tables, &logs)
+        };
+        let compaction = [delete(4), add(7)].concat();
+        assert_eq!(kept(&[&compaction], &[4], &[]), Some(2));
+        assert_eq!(kept(&[&compaction], &[4, 7], &[]), None);
+        assert_eq!(kept(&[&compaction], &[], &[5]), None);
+
+        let (flush, min_log) = ([vec![2, 6], add(7)].concat(), vec![10, 6]);
+        assert_eq!(kept(&[&flush, &min_log], &[4], &[5, 6]), Some(2));
+        assert_eq!(kept(&[&flush, &min_log], &[4], &[3, 6]), None);
+        let drop_family = vec![0xc8, 0x01, 1, 0xca, 0x01];
+        for later in [delete(7), add(8), drop_family] {
+            assert_eq!(kept(&[&flush, &later], &[4, 8], &[5, 6]), None);
+        }
+    }
 }

@@ -31,6 +31,8 @@ pub(crate) struct ManifestState {
     pub min_log: u64,
     /// The numbers of all tables that an edit has added, even if a later edit has deleted them.
     pub added_tables: BTreeSet<u64>,
+    /// The numbers of all tables that an edit has deleted, or moved to another level.
+    pub deleted_tables: BTreeSet<u64>,
     /// For the id of each column family, the number of the first log whose writes are not in its tables. That of a
     /// family without later writes may be out of date.
     unflushed_logs: BTreeMap<u64, u64>,
@@ -58,6 +60,10 @@ impl ManifestState {
                 tag::NEW_FILE_4 => {
                     self.added_tables.insert(input.new_file()?);
                 }
+                tag::DELETED_FILE => {
+                    let _level = input.number()?;
+                    self.deleted_tables.insert(input.number()?);
+                }
                 other => input.skip(other)?,
             }
         }
@@ -69,6 +75,18 @@ impl ManifestState {
             self.settled_sequence = self.last_sequence;
         }
         Some(())
+    }
+
+    /// Returns the state after these edits; `None` as for [`ManifestState::add`].
+    pub(crate) fn of(edits: &[Vec<u8>]) -> Option<Self> {
+        let mut state = ManifestState::default();
+        edits.iter().try_for_each(|edit| state.add(edit))?;
+        Some(state)
+    }
+
+    /// Returns the number of the first log that no family has flushed; `None` if all families of the edits are dropped.
+    pub(crate) fn flushed_logs_end(&self) -> Option<u64> {
+        self.unflushed_logs.values().copied().max()
     }
 
     /// Returns whether the tables of one family may have later writes than those of another.
@@ -142,7 +160,6 @@ impl Input<'_> {
     fn skip(&mut self, tag: u64) -> Option<()> {
         match tag {
             tag::PREV_LOG_NUMBER | tag::MAX_COLUMN_FAMILY | tag::IN_ATOMIC_GROUP => self.numbers(1),
-            tag::DELETED_FILE => self.numbers(2),
             tag::COMPACT_CURSOR => {
                 self.numbers(1)?;
                 self.bytes()
@@ -177,19 +194,13 @@ mod tests {
     /// A MANIFEST of RocksDB 11.8 with two families, a table, and added and deleted logs.
     const MANIFEST: &[u8] = include_bytes!("../../tests/fixtures/format-1/db/MANIFEST-000010");
 
-    fn state(edits: &[Vec<u8>]) -> Option<ManifestState> {
-        let mut state = ManifestState::default();
-        edits.iter().try_for_each(|edit| state.add(edit))?;
-        Some(state)
-    }
-
     #[test]
     fn add_reads_manifest_of_rocksdb() {
         let edits = wal_scan::payloads(MANIFEST).0;
-        let all = state(&edits).unwrap();
+        let all = ManifestState::of(&edits).unwrap();
         assert_eq!((all.last_sequence, all.is_complete), (29, true));
         assert_eq!(all.unflushed_logs.len(), 2);
-        let begun = state(&edits[..5]).unwrap();
+        let begun = ManifestState::of(&edits[..5]).unwrap();
         assert!(!begun.is_complete, "some families are missing");
     }
 
@@ -216,12 +227,12 @@ mod tests {
     #[test]
     fn add_skips_ignorable_tags_of_later_versions() {
         let mut edits = wal_scan::payloads(MANIFEST).0;
-        let expected = state(&edits);
+        let expected = ManifestState::of(&edits);
         assert!(expected.is_some());
         for edit in &mut edits {
             edit.splice(0..0, [0x8c, 0x40, 3, 7, 7, 7]);
         }
-        assert_eq!(state(&edits), expected);
+        assert_eq!(ManifestState::of(&edits), expected);
     }
 
     #[test]
@@ -229,7 +240,9 @@ mod tests {
         let flush = |family, log| vec![2, log, 0xc8, 0x01, family];
         let is_apart = |last: Vec<u8>| {
             let edits = [flush(0, 5), flush(1, 5), vec![10, 5], flush(0, 9), last];
-            state(&edits).unwrap().are_families_flushed_apart()
+            ManifestState::of(&edits)
+                .unwrap()
+                .are_families_flushed_apart()
         };
         assert!(is_apart(Vec::new()) && is_apart(flush(1, 7)));
         let (min_log, drop) = (vec![10, 9], vec![0xc8, 0x01, 1, 0xca, 0x01]);
@@ -239,7 +252,7 @@ mod tests {
     #[test]
     fn added_tables_include_deleted_ones() {
         let added = vec![103, 0, 7, 99, 1, b'a', 1, b'z', 4, 5, 1];
-        let state = state(&[added, vec![6, 0, 7]]).unwrap();
+        let state = ManifestState::of(&[added, vec![6, 0, 7]]).unwrap();
         assert_eq!(state.added_tables, BTreeSet::from([7]));
     }
 

@@ -268,3 +268,61 @@ fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
     std::fs::write(&manifest, whole).unwrap();
     assert_eq!(open().unwrap().log_range(), 1..4);
 }
+
+/// After a failed sync of the MANIFEST and a change of options, RocksDB deleted a table that the last edit names. The
+/// store no longer opened, although it had all data.
+#[test]
+fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
+    for is_compaction in [false, true] {
+        let root = tempfile::tempdir().unwrap();
+        let [live, failed, damaged] =
+            ["live", "failed", "damaged"].map(|name| root.path().join(name));
+        let options = StoreOptions::default().with_column_families(vec![FAMILY.to_owned()]);
+        let storage = RaftMachineStorage::open(&live, options.clone()).unwrap();
+        let (store, all) = (storage.store(), None::<&[u8]>);
+        let family = store.raw_database().cf_handle(FAMILY).unwrap();
+        for term in 1..=3 {
+            store.seal_segment().unwrap();
+            raft_rocks_testkit::settle(store);
+            let batch = storage.batch().put(FAMILY, "key", "");
+            batch.put(FAMILY, term.to_string(), "").write().unwrap();
+            storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
+        }
+        if is_compaction {
+            store.seal_segment().unwrap();
+        }
+        copy_live(store, &live, &failed);
+        if is_compaction {
+            store.raw_database().compact_range_cf(&family, all, all);
+        } else {
+            store.raw_database().flush_cf(&family).unwrap();
+        }
+        std::fs::copy(manifest_of(&live), manifest_of(&failed)).unwrap();
+
+        copy_store(&failed, &damaged);
+        if is_compaction {
+            for file in std::fs::read_dir(database_dir(&damaged)).unwrap() {
+                let file = file.unwrap();
+                let is_input = !store
+                    .raw_database()
+                    .live_files()
+                    .unwrap()
+                    .iter()
+                    .any(|table| file.path().ends_with(&table.name[1..]));
+                if is_input && file.path().extension().is_some_and(|end| end == "sst") {
+                    std::fs::remove_file(file.path()).unwrap();
+                }
+            }
+        } else {
+            std::fs::write(common::wal_files(&damaged).pop().unwrap(), "").unwrap();
+        }
+        let manifest = || std::fs::read(manifest_of(&damaged)).unwrap();
+        let before = manifest();
+        let error = RaftMachineStorage::open(&damaged, options.clone()).unwrap_err();
+        assert!(!error.is_retryable(), "{error}");
+        assert!(manifest() == before, "the refusal changed the MANIFEST");
+
+        let opened = RaftMachineStorage::open(&failed, options.clone()).unwrap();
+        assert_eq!(state(&opened, &options), (1..1, 3, 4));
+    }
+}

@@ -160,7 +160,7 @@ impl Db {
         let mut marker = sync_marker::read(dir)?;
         let recorded = marker.as_ref().map(|(record, _)| record);
         let (existing, last_logged) = if manifest::has_current(path)? {
-            let torn = manifest::cut_torn_tail(path)?;
+            let torn = manifest::cut_torn_tail(path, logs)?;
             let checked = Check::new(dir, path, options, recorded)
                 .and_then(|check| check.run().map(|last| (check, last)));
             if let (Err(_), Some(torn)) = (&checked, torn) {

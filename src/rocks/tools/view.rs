@@ -185,7 +185,7 @@ fn check(dir: &Path, scratch: &Path) -> Result<()> {
     let replica = scratch.join(DATABASE_DIR);
     let marker = sync_marker::read(dir)?;
     let marker = marker.as_ref().map(|(record, _)| record);
-    manifest::cut_torn_tail(&replica)?;
+    manifest::cut_torn_tail(&replica, &replica)?;
     let db = Db::check_and_read(scratch, &replica, marker)?;
     db.tables.format_of_synced(marker).map(drop)
 }
