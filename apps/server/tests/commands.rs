@@ -37,6 +37,7 @@ async fn string_commands_behave_like_redis() {
 /// Commands of Redis 7.2 that combine or refine the basic ones.
 async fn parts_and_moves(client: &mut Client) {
     client.run::<()>("FLUSHDB").await;
+    let start = std::time::Instant::now();
     for (line, reply) in [
         ("SETNX a 1", Value::Int(1)),
         ("SETNX a 2", Value::Int(0)),
@@ -85,7 +86,14 @@ async fn parts_and_moves(client: &mut Client) {
             Value::Array(vec![text("x"), text("y")]),
         ),
     ] {
-        assert_eq!(client.run::<Value>(line).await, reply, "{line}");
+        match (client.run::<Value>(line).await, reply) {
+            // The time to live shrinks while the test runs, and is rounded to seconds.
+            (Value::Int(left), Value::Int(given @ 1..)) if line.starts_with("TTL") => {
+                let passed = i64::try_from((start.elapsed().as_millis() + 502) / 1000).unwrap();
+                assert!((given - passed..=given).contains(&left), "{line}: {left}");
+            }
+            (found, reply) => assert_eq!(found, reply, "{line}"),
+        }
     }
     let key: String = client.run("RANDOMKEY").await;
     assert!(["b", "n", "r"].contains(&&key[..]), "{key}");
