@@ -277,7 +277,13 @@ fn full_disk_without_a_reserve_loses_nothing() {
         disk.make_room(filled - (1 << 20));
         let acknowledged = write_until_full(&store, sizes, seed);
         drop(store);
-        fill_until_open_is_refused(disk, &options);
+        if disk.has_quota() {
+            fill_until_open_is_refused(disk, &options);
+        } else {
+            disk.fill();
+            let error = RaftStore::open(disk.store(), options.clone()).unwrap_err();
+            assert!(matches!(error, Error(Reason::NoSpace { .. })), "{error:?}");
+        }
         disk.make_room(0);
         let store = RaftStore::open(disk.store(), options).unwrap();
         for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
