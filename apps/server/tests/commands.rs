@@ -8,8 +8,9 @@
 mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
 
-use common::{Client, Cluster, Connect, TokenFile, until};
+use common::{Client, Cluster, Connect, TokenFile, assert_ttl, until};
 use raft_rocks_server::settings::config::Backend;
 use redis::Value;
 
@@ -37,7 +38,7 @@ async fn string_commands_behave_like_redis() {
 /// Commands of Redis 7.2 that combine or refine the basic ones.
 async fn parts_and_moves(client: &mut Client) {
     client.run::<()>("FLUSHDB").await;
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     for (line, reply) in [
         ("SETNX a 1", Value::Int(1)),
         ("SETNX a 2", Value::Int(0)),
@@ -87,10 +88,8 @@ async fn parts_and_moves(client: &mut Client) {
         ),
     ] {
         match (client.run::<Value>(line).await, reply) {
-            // The time to live shrinks while the test runs, and is rounded to seconds.
             (Value::Int(left), Value::Int(given @ 1..)) if line.starts_with("TTL") => {
-                let passed = i64::try_from((start.elapsed().as_millis() + 502) / 1000).unwrap();
-                assert!((given - passed..=given).contains(&left), "{line}: {left}");
+                assert_ttl(left * 1000, given * 1000, start);
             }
             (found, reply) => assert_eq!(found, reply, "{line}"),
         }
@@ -308,20 +307,21 @@ async fn numbers(client: &mut Client) {
 }
 
 async fn times(client: &mut Client) {
+    let start = Instant::now();
     client.run::<()>("SET k v").await;
     assert_eq!(client.run::<i64>("TTL k").await, -1);
     assert_eq!(client.run::<i64>("TTL x").await, -2);
     assert_eq!(client.run::<i64>("EXPIRE k 100").await, 1);
     assert_eq!(client.run::<i64>("EXPIRE x 100").await, 0);
     let left = client.run::<i64>("TTL k").await;
-    assert!((95..=100).contains(&left), "{left}");
+    assert_ttl(left * 1000, 100_000, start);
     assert_eq!(client.run::<i64>("PERSIST k").await, 1);
     assert_eq!(client.run::<i64>("PERSIST k").await, 0);
     assert_eq!(client.run::<i64>("PTTL k").await, -1);
     client.run::<()>("SET k v PX 60000").await;
     client.run::<()>("SET k w KEEPTTL").await;
     let left = client.run::<i64>("PTTL k").await;
-    assert!((50_000..=60_000).contains(&left), "{left}");
+    assert_ttl(left, 60_000, start);
     assert_eq!(client.run::<i64>("EXPIRE k -1").await, 1);
     assert_eq!(client.run::<Text>("GET k").await, None);
     // The key is purged without a read.

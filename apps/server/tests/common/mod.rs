@@ -11,7 +11,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_rocks_server::settings::config::Settings;
 use raft_rocks_server::settings::tokens::Tokens;
@@ -26,6 +26,17 @@ use tokio::time::timeout;
 
 pub fn free_address() -> String {
     raft_rocks_testkit::free_address().unwrap().to_string()
+}
+
+/// Checks a time to live that was set after `start`. It shrinks while the test runs, and `TTL` rounds it to seconds.
+#[track_caller]
+pub fn assert_ttl(left_ms: i64, given_ms: i64, start: Instant) {
+    let passed_ms = i64::try_from(start.elapsed().as_millis()).unwrap() + 502;
+    let expected = given_ms - passed_ms..=given_ms;
+    assert!(
+        expected.contains(&left_ms),
+        "{left_ms} ms, not {expected:?}"
+    );
 }
 
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-server");

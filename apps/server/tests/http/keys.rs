@@ -1,12 +1,12 @@
 //! Keys and values.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_rocks_server::settings::config::Redirect;
 use reqwest::{Body, Client, Method, Response, StatusCode};
 use serde_json::json;
 
-use crate::common::{Cluster, Connect, until};
+use crate::common::{Cluster, Connect, assert_ttl, until};
 use crate::{ask, refused};
 
 async fn put(url: &str, value: impl Into<Body>) -> Response {
@@ -66,11 +66,12 @@ async fn key_can_be_in_the_query() {
 async fn value_expires_after_ttl() {
     let cluster = Cluster::of(1).await;
     let url = cluster.url(1, "/kv/k");
+    let start = Instant::now();
     let set = put(&format!("{url}?ttl_ms=100000"), "v").await;
     assert_eq!(set.status(), StatusCode::NO_CONTENT);
     let mut client = cluster.client(1).await;
     let left = client.run::<i64>("PTTL k").await;
-    assert!((90_000..=100_000).contains(&left), "{left}");
+    assert_ttl(left, 100_000, start);
     put(&format!("{url}?ttl_ms=30"), "v").await;
     until("the expiry", || async {
         let found = reqwest::get(&url).await.unwrap();
