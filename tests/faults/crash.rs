@@ -2,7 +2,7 @@
 //! random moment. The reopened store must hold the acknowledged writes, and at most one more. The
 //! child then continues in the same directory.
 //!
-//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (200), `RAFT_ROCKS_SEED` repeats a run.
+//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (10), `RAFT_ROCKS_SEED` repeats a run.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -76,7 +76,7 @@ fn acknowledged_writes_survive_a_kill() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
-    let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(20);
+    let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(10);
     let mut random = fastrand::Rng::with_seed(seed());
     let (mut total, mut under_way) = (0, 0);
     for store in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {

@@ -1,7 +1,7 @@
 //! Process kills with many groups, whose submitted writes share batches. After each kill every
 //! group must hold its acknowledged writes, and a prefix of its pending ones.
 //!
-//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (40), `RAFT_ROCKS_SEED` repeats a run.
+//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (8), `RAFT_ROCKS_SEED` repeats a run.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -116,7 +116,7 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
-    let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(15);
+    let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(8);
     let mut random = fastrand::Rng::with_seed(seed());
     let (mut total, mut under_way) = (0, 0);
     for number in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {

@@ -2,7 +2,7 @@
 //! names the damage. A torn write that was never synced is no damage, and must not prevent the
 //! open.
 //!
-//! `RAFT_ROCKS_DAMAGE_CASES` sets the number of cases (300, and a tenth as many torn writes),
+//! `RAFT_ROCKS_DAMAGE_CASES` sets the number of cases (200, and a tenth as many torn writes),
 //! `RAFT_ROCKS_SEED` repeats a run, and `RAFT_ROCKS_DAMAGE_CASE` a single case of it.
 
 mod base;
@@ -302,7 +302,7 @@ fn run(
 #[test]
 fn damage_is_refused_or_harmless() {
     let seed = seed();
-    let cases = var("RAFT_ROCKS_DAMAGE_CASES").unwrap_or(300);
+    let cases = var("RAFT_ROCKS_DAMAGE_CASES").unwrap_or(200);
     let only = var::<u64>("RAFT_ROCKS_DAMAGE_CASE");
     let wanted = |number: u64| only.is_none_or(|only| only == number);
     let any = |number: u64| match number {

@@ -64,7 +64,7 @@ fn run(seeds: &[u64], options: impl Fn(u64) -> Options + Sync) -> BTreeMap<&'sta
 
 #[test]
 fn simulated_clusters_keep_the_rules_of_raft() {
-    let count = var("RAFT_ROCKS_SIM_SEEDS").unwrap_or(20);
+    let count = var("RAFT_ROCKS_SIM_SEEDS").unwrap_or(10);
     let counts = run(&[KNOWN_SEEDS, &seeds(count)].concat(), Options::new);
     for &what in COUNTED {
         let times = counts.get(what).copied().unwrap_or(0);

@@ -2,7 +2,7 @@
 //! reports its acknowledged writes. Afterwards the log must contain these, and perhaps some of the next
 //! ones. The same code tests both versions of openraft, and logs that alternate between them.
 //!
-//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (60), `RAFT_ROCKS_CUT_ROUNDS` that of power cuts (20),
+//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (15), `RAFT_ROCKS_CUT_ROUNDS` that of power cuts (5),
 //! and `RAFT_ROCKS_SEED` repeats a run.
 #![allow(
     clippy::unwrap_used,
