@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{list_numbered, remove_file, sync_dir};
 use crate::rocks::version_edit::ManifestState;
-use crate::rocks::wal_scan;
+use crate::rocks::{live_logs, wal_scan};
 
 /// Returns whether the file `CURRENT` exists and names anything. An empty one is as good as none.
 ///
@@ -157,49 +157,85 @@ pub(super) struct TornTail {
     bytes: Vec<u8>,
 }
 
-/// Returns the offset of the last edits if their sync has failed, and RocksDB has deleted their tables.
+/// The last edits, if their sync has failed and RocksDB has deleted their tables.
 ///
 /// RocksDB means to keep such tables, but takes any change of an option for a successful write of the MANIFEST
 /// (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the edits, so the inputs of the compaction,
 /// or the logs of the flush, still exist. Without them, a missing table is damage.
-fn abandoned_tail(manifest: &[u8], path: &Path, logs: &Path) -> Result<Option<usize>> {
-    let numbers = |dir, suffix| -> Result<BTreeSet<u64>> {
-        let files = list_numbered(dir, suffix)?.into_iter();
-        Ok(files.map(|(number, _)| number).collect())
-    };
-    let (edits, None) = wal_scan::payloads(manifest) else {
-        return Ok(None);
-    };
-    let kept = edits_before_abandoned(&edits, &numbers(path, ".sst")?, &numbers(logs, ".log")?);
-    Ok(kept.map(|kept| end_of_edits(manifest, kept)))
+///
+/// Invariant: all inputs are found before the edits are cut off. The later checks of the open cannot take this task,
+/// because a process that dies during them restores no edit, and the missing tables would be useless if they returned.
+struct AbandonedTail {
+    /// The number of earlier edits, and their state.
+    kept: usize,
+    before: ManifestState,
+    /// The last sequence number in the missing tables.
+    last_sequence: u64,
 }
 
-/// Returns the number of edits before an [`abandoned_tail`], given the numbers of the files that exist.
-fn edits_before_abandoned(
-    edits: &[Vec<u8>],
-    tables: &BTreeSet<u64>,
-    logs: &BTreeSet<u64>,
-) -> Option<usize> {
-    let mut kept = None;
-    for (position, edit) in edits.iter().enumerate().rev() {
-        let edit = ManifestState::of(std::slice::from_ref(edit))?;
-        let drops_family = edit.flushed_logs_end().is_none();
-        if drops_family
-            || !edit.added_tables.is_disjoint(tables)
-            || !edit.deleted_tables.is_subset(tables)
-        {
-            break;
-        }
-        if !edit.added_tables.is_empty() {
-            kept = Some(position);
+impl AbandonedTail {
+    /// Returns the offset of such edits in a MANIFEST.
+    fn find(manifest: &[u8], path: &Path, logs: &Path) -> Result<Option<usize>> {
+        let numbers = |dir, suffix| -> Result<BTreeSet<u64>> {
+            let files = list_numbered(dir, suffix)?.into_iter();
+            Ok(files.map(|(number, _)| number).collect())
+        };
+        let (edits, None) = wal_scan::payloads(manifest) else {
+            return Ok(None);
+        };
+        match Self::of(&edits, &numbers(path, ".sst")?, &numbers(logs, ".log")?) {
+            Some(tail) if tail.is_logged(logs)? => Ok(Some(end_of_edits(manifest, tail.kept))),
+            _ => Ok(None),
         }
     }
-    let (before, tail) = edits.split_at_checked(kept?)?;
-    let (before, tail) = (ManifestState::of(before)?, ManifestState::of(tail)?);
-    let flushed = before.min_log..tail.flushed_logs_end()?;
-    let has_inputs =
-        !tail.deleted_tables.is_empty() || logs.iter().any(|log| flushed.contains(log));
-    kept.filter(|_| before.is_complete && has_inputs)
+
+    /// Returns the edits that look abandoned, given the numbers of the files that exist.
+    fn of(edits: &[Vec<u8>], tables: &BTreeSet<u64>, logs: &BTreeSet<u64>) -> Option<Self> {
+        let (mut kept, mut has_input_tables) = (None, false);
+        for (position, edit) in edits.iter().enumerate().rev() {
+            let edit = ManifestState::of(std::slice::from_ref(edit))?;
+            let drops_family = edit.flushed_logs_end().is_none();
+            // A move to another level deletes and adds the same table.
+            let created = &edit.added_tables - &edit.deleted_tables;
+            if drops_family
+                || !created.is_disjoint(tables)
+                || !edit.deleted_tables.is_subset(tables)
+            {
+                break;
+            }
+            if !created.is_empty() {
+                kept = Some(position);
+                has_input_tables |= !edit.deleted_tables.is_empty();
+            }
+        }
+        let kept = kept?;
+        let (before, tail) = edits.split_at_checked(kept)?;
+        let (before, tail) = (ManifestState::of(before)?, ManifestState::of(tail)?);
+        let flushed = before.min_log..tail.flushed_logs_end()?;
+        let has_inputs = has_input_tables || logs.iter().any(|log| flushed.contains(log));
+        let has_synced_logs = before
+            .synced_logs
+            .range(before.min_log..)
+            .all(|log| logs.contains(log));
+        (before.is_complete && has_inputs && has_synced_logs).then_some(AbandonedTail {
+            kept,
+            before,
+            last_sequence: tail.last_sequence,
+        })
+    }
+
+    /// Returns whether the logs in `dir` have each write that the earlier tables lack.
+    fn is_logged(&self, dir: &Path) -> Result<bool> {
+        let (min_log, flushed) = (self.before.min_log, self.before.settled_sequence);
+        let logs = live_logs::scan(dir, min_log)?;
+        let needed = logs.iter().filter(|log| log.number >= min_log);
+        Ok(live_logs::join(needed, flushed).is_ok_and(|joined| {
+            self.last_sequence <= flushed
+                || joined
+                    .sequences
+                    .is_some_and(|logged| self.last_sequence < logged.end)
+        }))
+    }
 }
 
 /// Returns the length of the shortest start of a MANIFEST that has `count` edits.
@@ -217,7 +253,7 @@ fn end_of_edits(manifest: &[u8], count: usize) -> usize {
     low
 }
 
-/// Cuts off a torn or an [abandoned](abandoned_tail) tail. Returns `None` if there is none or if valid records follow, which is damage.
+/// Cuts off a torn or an [abandoned](AbandonedTail) tail. Returns `None` if there is none or if valid records follow, which is damage.
 ///
 /// # Errors
 /// [`Reason::Io`]: a file could not be read or cut.
@@ -229,7 +265,7 @@ pub(super) fn cut_torn_tail(path: &Path, logs: &Path) -> Result<Option<TornTail>
     let bytes = read(&manifest)?;
     let torn = wal_scan::torn_tail(&bytes);
     let whole = bytes.get(..torn.unwrap_or(bytes.len())).unwrap_or_default();
-    let Some(start) = abandoned_tail(whole, path, logs)?.or(torn) else {
+    let Some(start) = AbandonedTail::find(whole, path, logs)?.or(torn) else {
         return Ok(None);
     };
     let tail = TornTail {
@@ -290,7 +326,7 @@ mod tests {
             let mut edits = vec![add(4), vec![3, 6, 10, 5]];
             edits.extend(tail.iter().copied().cloned());
             let [tables, logs] = [tables, logs].map(|all| all.iter().copied().collect());
-            edits_before_abandoned(&edits, &tables, &logs)
+            AbandonedTail::of(&edits, &tables, &logs).map(|tail| tail.kept)
         };
         let compaction = [delete(4), add(7)].concat();
         assert_eq!(kept(&[&compaction], &[4], &[]), Some(2));
@@ -300,6 +336,12 @@ mod tests {
         let (flush, min_log) = ([vec![2, 6], add(7)].concat(), vec![10, 6]);
         assert_eq!(kept(&[&flush, &min_log], &[4], &[5, 6]), Some(2));
         assert_eq!(kept(&[&flush, &min_log], &[4], &[3, 6]), None);
+        let moved = [delete(4), add(4)].concat();
+        assert_eq!(kept(&[&flush, &min_log, &moved], &[4], &[5, 6]), Some(2));
+        assert_eq!(kept(&[&flush, &min_log, &moved], &[4], &[6]), None);
+        let log_synced = vec![0x87, 0x40, 4, 6, 2, 99, 1];
+        assert_eq!(kept(&[&log_synced, &flush], &[4], &[5, 6]), Some(3));
+        assert_eq!(kept(&[&log_synced, &flush], &[4], &[5]), None);
         let drop_family = vec![0xc8, 0x01, 1, 0xca, 0x01];
         for later in [delete(7), add(8), drop_family] {
             assert_eq!(kept(&[&flush, &later], &[4, 8], &[5, 6]), None);

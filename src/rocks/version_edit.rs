@@ -33,6 +33,8 @@ pub(crate) struct ManifestState {
     pub added_tables: BTreeSet<u64>,
     /// The numbers of all tables that an edit has deleted, or moved to another level.
     pub deleted_tables: BTreeSet<u64>,
+    /// The numbers of all logs whose sync an edit has recorded. RocksDB demands those from `min_log` on.
+    pub synced_logs: BTreeSet<u64>,
     /// For the id of each column family, the number of the first log whose writes are not in its tables. That of a
     /// family without later writes may be out of date.
     unflushed_logs: BTreeMap<u64, u64>,
@@ -63,6 +65,9 @@ impl ManifestState {
                 tag::DELETED_FILE => {
                     let _level = input.number()?;
                     self.deleted_tables.insert(input.number()?);
+                }
+                tag::WAL_ADDITION => {
+                    self.synced_logs.insert(Input(input.bytes()?).number()?);
                 }
                 other => input.skip(other)?,
             }
@@ -120,6 +125,8 @@ mod tag {
     /// Blobs and logs of versions before 6.16, whose values have no length.
     pub(super) const BLOB_FILE_ADDITION_DEPRECATED: u64 = DB_ID + 1;
     pub(super) const WAL_DELETION_DEPRECATED: u64 = DB_ID + 4;
+    /// Its bytes begin with the number of the log.
+    pub(super) const WAL_ADDITION: u64 = DB_ID + 6;
 }
 
 /// The unread rest of an edit.
@@ -149,11 +156,10 @@ impl Input<'_> {
         (0..count).try_for_each(|_| self.number().map(drop))
     }
 
-    /// Skips a length and as many bytes.
-    fn bytes(&mut self) -> Option<()> {
+    /// Reads a length and as many bytes.
+    fn bytes(&mut self) -> Option<&[u8]> {
         let len = usize::try_from(self.number()?).ok()?;
-        self.0 = self.0.get(len..)?;
-        Some(())
+        self.0.split_off(..len)
     }
 
     /// Skips the value of a tag that this module does not use.
@@ -162,11 +168,11 @@ impl Input<'_> {
             tag::PREV_LOG_NUMBER | tag::MAX_COLUMN_FAMILY | tag::IN_ATOMIC_GROUP => self.numbers(1),
             tag::COMPACT_CURSOR => {
                 self.numbers(1)?;
-                self.bytes()
+                self.bytes().map(drop)
             }
-            tag::COMPARATOR | tag::COLUMN_FAMILY_ADD => self.bytes(),
+            tag::COMPARATOR | tag::COLUMN_FAMILY_ADD => self.bytes().map(drop),
             tag::BLOB_FILE_ADDITION_DEPRECATED..=tag::WAL_DELETION_DEPRECATED => None,
-            ignorable if ignorable & tag::IGNORABLE != 0 => self.bytes(),
+            ignorable if ignorable & tag::IGNORABLE != 0 => self.bytes().map(drop),
             _ => None,
         }
     }
@@ -191,7 +197,7 @@ mod tests {
     use super::*;
     use crate::rocks::wal_scan;
 
-    /// A MANIFEST of RocksDB 11.8 with two families, a table, and added and deleted logs.
+    /// A MANIFEST of RocksDB 11.8 with two families, a table, and deleted logs.
     const MANIFEST: &[u8] = include_bytes!("../../tests/fixtures/format-1/db/MANIFEST-000010");
 
     #[test]

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use crate::common::{self, copy_live, copy_store, database_dir, entries, hard_state};
 use raft_rocks::internal::Reason;
@@ -316,13 +317,50 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         } else {
             std::fs::write(common::wal_files(&damaged).pop().unwrap(), "").unwrap();
         }
-        let manifest = || std::fs::read(manifest_of(&damaged)).unwrap();
-        let before = manifest();
-        let error = RaftMachineStorage::open(&damaged, options.clone()).unwrap_err();
-        assert!(!error.is_retryable(), "{error}");
-        assert!(manifest() == before, "the refusal changed the MANIFEST");
+        assert_refused_for_a_table(&damaged, &options);
 
         let opened = RaftMachineStorage::open(&failed, options.clone()).unwrap();
         assert_eq!(state(&opened, &options), (1..1, 3, 4));
     }
+}
+
+/// Checks that an open names a missing table, and does not change the MANIFEST even for a moment.
+fn assert_refused_for_a_table(dir: &Path, options: &StoreOptions) {
+    let manifest = std::fs::File::open(manifest_of(dir)).unwrap();
+    manifest.set_modified(UNIX_EPOCH).unwrap();
+    let error = RaftMachineStorage::open(dir, options.clone()).unwrap_err();
+    let modified = manifest_of(dir).metadata().unwrap().modified().unwrap();
+    assert_eq!(modified, UNIX_EPOCH, "the refusal wrote to the MANIFEST");
+    assert!(
+        !error.is_retryable() && error.to_string().contains(".sst"),
+        "{error}"
+    );
+}
+
+/// One log that waited to be recycled made an open undo several flushes. If the process died before the refusal had
+/// restored their edits, the store stayed unusable after its tables had returned.
+#[test]
+fn flushes_are_not_undone_if_only_the_last_log_exists() {
+    let root = tempfile::tempdir().unwrap();
+    let [live, killed] = ["live", "killed"].map(|name| root.path().join(name));
+    let storage = RaftMachineStorage::open(&live, StoreOptions::default()).unwrap();
+    for term in 1..=3 {
+        storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
+        storage.store().seal_segment().unwrap();
+        raft_rocks_testkit::settle(storage.store());
+    }
+    copy_live(storage.store(), &live, &killed);
+    let mut tables = storage.store().raw_database().live_files().unwrap();
+    tables.sort_by(|a, b| b.name.cmp(&a.name));
+    let move_newest = |from: &Path, to: &Path| {
+        for table in &tables[..2] {
+            let name = &table.name[1..];
+            std::fs::rename(from.join(name), to.join(name)).unwrap();
+        }
+    };
+    move_newest(&database_dir(&killed), root.path());
+    assert_refused_for_a_table(&killed, &StoreOptions::default());
+    move_newest(root.path(), &database_dir(&killed));
+    let opened = RaftMachineStorage::open(&killed, StoreOptions::default()).unwrap();
+    assert_eq!(opened.hard_state().term, 3);
 }
