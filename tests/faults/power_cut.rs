@@ -5,7 +5,7 @@
 //! which loses power with the first one, before it, or alone. One more thread writes batches of several groups,
 //! which must be whole. Another keeps the store sealing, moving and dropping segments.
 //!
-//! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (20), and `RAFT_ROCKS_SEED` repeats the random
+//! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (5), and `RAFT_ROCKS_SEED` repeats the random
 //! choices. `RAFT_ROCKS_CUT_FS` selects `ext4` (the default), `xfs` or `btrfs`.
 //! `RAFT_ROCKS_CUT_MEMTABLE` sets the memtable size, and `RAFT_ROCKS_CUT_KEEP=1` counts failures
 //! instead of stopping at the first.
