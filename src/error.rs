@@ -47,8 +47,9 @@ pub enum ErrorKind {
     NotFound,
     /// Another process or handle has the store open.
     Locked,
-    /// The disk or a quota has too little space to open the store. A write to the WAL that finds the disk full is
-    /// [`Failed`](Self::Failed), and one to a snapshot file is [`Io`](Self::Io).
+    /// The disk or a quota has too little space to open the store, or new entries would take the space that the next
+    /// open needs. A write to the WAL that finds the disk full is [`Failed`](Self::Failed), and one to a snapshot file
+    /// is [`Io`](Self::Io).
     StorageFull,
     /// The system has refused an operation, such as writing a snapshot file or starting a thread. The store is sound.
     Io,
@@ -96,7 +97,7 @@ impl Error {
                 ErrorKind::Io
             }
             Reason::Locked { .. } => ErrorKind::Locked,
-            Reason::NoSpace { .. } => ErrorKind::StorageFull,
+            Reason::NoSpace { .. } | Reason::NoSpaceForEntries { .. } => ErrorKind::StorageFull,
             Reason::StoreMissing { .. }
             | Reason::WalDirMissing { .. }
             | Reason::SnapshotNotStaged { .. } => ErrorKind::NotFound,
@@ -342,6 +343,20 @@ pub enum Reason {
         needed: u64,
         /// The bytes that the store could allocate. A quota or a lack of inodes can make them fewer
         /// than the disk has free.
+        free: u64,
+    },
+
+    /// The reserve is missing, and new entries would take the space that the next open needs.
+    #[error(
+        "disk nearly full: {free} bytes are free in {}, but these entries and the next open may need {needed}; \
+         compact the logs or free disk space, then write again", path.display()
+    )]
+    NoSpaceForEntries {
+        /// The directory on this disk.
+        path: PathBuf,
+        /// The space that the write has to find, in bytes.
+        needed: u64,
+        /// The free space, in bytes.
         free: u64,
     },
 

@@ -264,6 +264,10 @@ impl fmt::Debug for RaftStore {
 ///
 /// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`], after which its
 /// outcome is unknown and the store is poisoned. It returns [`ErrorKind::OutOfDate`] if the group was destroyed.
+///
+/// While the [reserve](StoreOptions::reserve_bytes) is missing, a write with entries returns [`ErrorKind::StorageFull`]
+/// if it would take the space that the next open needs. Nothing was written then. Compact the logs in a write without
+/// entries, or free disk space, and repeat the write. The space of compacted entries returns in the background.
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.

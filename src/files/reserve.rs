@@ -114,6 +114,23 @@ impl Reserve {
         self.is_missing() || free(&self.dir).is_ok_and(|free| free < bytes)
     }
 
+    /// Checks that an open has space after `bytes` more were written, if it cannot rely on the file.
+    ///
+    /// # Errors
+    /// [`Reason::NoSpaceForEntries`].
+    pub(crate) fn check_room(&self, bytes: u64) -> Result<()> {
+        let needed = bytes.saturating_add(OPEN_BYTES);
+        // A failed measurement is no reason to refuse a write.
+        let free = free(&self.dir).map_or(u64::MAX, |free| {
+            free.saturating_add(free_for_root(&self.dir) + self.present_bytes())
+        });
+        if free < needed && self.is_missing() {
+            let path = self.dir.clone();
+            return Err(Error(Reason::NoSpaceForEntries { path, needed, free }));
+        }
+        Ok(())
+    }
+
     pub(crate) fn has_quota(&self) -> bool {
         self.has_quota.load(Ordering::Relaxed)
     }
@@ -169,7 +186,7 @@ impl Reserve {
         if free < wanted {
             log::warn!(
                 "cannot create the reserve: {free} bytes are free, it needs twice its size of {}; \
-                 free some, or lower StoreOptions::reserve_bytes",
+                 compact the logs or free disk space",
                 self.bytes
             );
             return Ok(false);

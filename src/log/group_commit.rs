@@ -287,6 +287,19 @@ impl Drop for Reserved<'_> {
 }
 
 impl Reserved<'_> {
+    /// Checks that the disk has space for this write if it has entries. The caller has not locked a group yet.
+    ///
+    /// # Errors
+    /// [`Reason::NoSpaceForEntries`], [`Reason::Poisoned`]: nothing was or will be written.
+    #[inline]
+    pub(crate) fn check_space(&self, db: &Db, has_entries: impl FnOnce() -> bool) -> Result<()> {
+        if db.space.has_all_reserves() || !has_entries() {
+            return Ok(());
+        }
+        db.wal.check_poison()?;
+        db.space.admit_entries(self.commits.backlog().bytes as u64)
+    }
+
     #[inline]
     fn into_request(
         self,

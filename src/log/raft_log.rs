@@ -412,6 +412,7 @@ impl RaftLog {
         submission: Submission,
     ) -> Result<(Reserved<'_>, MutexGuard<'_, Keys>, Staged)> {
         let reserved = self.commits.reserve(write.estimated_len(), submission)?;
+        reserved.check_space(&self.db, || !write.entries.is_empty())?;
         let mut writer = self.writer.lock();
         self.check_alive()?;
         self.db.wal.check_poison()?;

@@ -194,6 +194,11 @@ impl Worker {
             if events.closed {
                 return self.finish(events.flushed);
             }
+            if events.refused_entries
+                && let Err(e) = db.space.seal_after_refusal(&db.wal)
+            {
+                log::warn!("cannot seal the newest segment: {e}");
+            }
             let load = self.load();
             self.reclaim(load);
             self.merge_small_tables();

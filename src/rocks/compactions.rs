@@ -32,6 +32,8 @@ pub(crate) struct TableEvents {
     /// Other raft records were deleted.
     pub deleted_records: bool,
     pub flushed: bool,
+    /// Entries were refused for lack of space.
+    pub refused_entries: bool,
     pub closed: bool,
 }
 
@@ -50,7 +52,8 @@ pub(super) struct Running<'a>(&'a Compactions);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        *self.0.restraint.lock() = Restraint::default();
+        let mut restraint = self.0.restraint.lock();
+        *restraint = Restraint::default();
         self.0.is_running.store(false, Ordering::SeqCst);
         self.0.ended.notify_all();
     }
@@ -105,9 +108,17 @@ impl Compactions {
 
     /// Restrains writes until the result is dropped.
     pub(super) fn start(&self, free_bytes_min: Option<u64>) -> Running<'_> {
-        self.restraint.lock().free_bytes_min = free_bytes_min;
+        let mut restraint = self.restraint.lock();
+        restraint.free_bytes_min = free_bytes_min;
         self.is_running.store(true, Ordering::SeqCst);
         Running(self)
+    }
+
+    /// Waits until no restraint applies, and runs `measure` before the next one starts.
+    pub(super) fn while_idle<T>(&self, measure: impl FnOnce() -> T) -> T {
+        let mut restraint = self.restraint.lock();
+        self.ended.wait_while(&mut restraint, |_| self.is_running());
+        measure()
     }
 
     /// Runs a flush of the store, which must not be taken for that of the compaction.

@@ -49,6 +49,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::Io { op: "create", path: path(), source: full() }), "nothing of the call's own; a partial file is removed"),
         (Error(Reason::Locked { path: path() }), NOTHING),
         (Error(Reason::NoSpace { path: path(), needed: 70_000_000, free: 4096 }), "perhaps files that the next open removes"),
+        (Error(Reason::NoSpaceForEntries { path: path(), needed: 70_000_000, free: 69_000_000 }), NOTHING),
         (Error(Reason::StoreMissing { path: path() }), NOTHING),
         (Error(Reason::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }), NOTHING),
         (Error(Reason::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }), NOTHING),

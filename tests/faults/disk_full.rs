@@ -14,8 +14,9 @@ use crate::common::{
 use crate::disk::{Disk, FileSystem};
 use parking_lot::Mutex;
 use raft::Storage;
+use raft::eraftpb::Entry;
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::{settle, until_blocking};
 
@@ -423,6 +424,88 @@ fn full_disk_is_left_by_compacting() {
             });
         });
     }
+}
+
+/// Appends entries to group 0.
+type Append = fn(&RaftStore, &[Entry]) -> raft_rocks::Result<()>;
+
+/// The three routes of a write.
+const APPENDS: [Append; 3] = [
+    |store, entries| store.group(0)?.append(entries),
+    |store, entries| store.group(0)?.batch().append(entries).submit(drop),
+    |store, entries| {
+        let group = store.group(0)?;
+        store.batch().push(group.batch().append(entries)).write()
+    },
+];
+
+fn next_mib(store: &RaftStore) -> Vec<Entry> {
+    let next = store.group(0).unwrap().log_range().end;
+    let entries = (next..next + 64).map(|index| entry(index, 1, vec![7; 16 << 10]));
+    entries.collect()
+}
+
+/// Checks that the refusal changes nothing, and returns the end of the log.
+fn append_until_refused(store: &RaftStore, append: Append) -> u64 {
+    loop {
+        let entries = next_mib(store);
+        if let Err(error) = append(store, &entries) {
+            assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
+            store.sync().unwrap();
+            assert_eq!(store.group(0).unwrap().log_range().end, entries[0].index);
+            return entries[0].index;
+        }
+    }
+}
+
+/// A node that only restarted after each error filled the space of the reserve with entries, and then did not open.
+#[test]
+fn entries_leave_the_space_that_the_next_open_needs() {
+    for append in APPENDS {
+        on_long_log(200, |disk, store| {
+            let mut store = reopen_full(disk, store);
+            for _ in 0..10 {
+                let end = append_until_refused(&store, append);
+                drop(store);
+                store = open_default(disk);
+                assert_eq!(store.group(0).unwrap().log_range(), 1..end);
+            }
+            append_until_refused(&store, append);
+            let storage = store.group(0).unwrap();
+            storage.set_hard_state(&hard_state(1, 2, 0)).unwrap();
+            compact_keeping(&storage, 64);
+            until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
+            append_mib(&storage, 70);
+        });
+    }
+}
+
+/// No table exists that could be dropped, and no further entry fills the memtable.
+#[test]
+fn compaction_of_unflushed_entries_ends_the_refusal() {
+    on_long_log(0, |disk, store| {
+        let store = reopen_full(disk, store);
+        let storage = store.group(0).unwrap();
+        for _ in 0..5 {
+            append_until_refused(&store, APPENDS[0]);
+            compact_keeping(&storage, 0);
+            until_blocking("an append", || storage.append(&next_mib(&store)).ok());
+        }
+    });
+}
+
+#[test]
+fn entries_leave_space_on_the_disk_of_the_logs() {
+    let disk = || Disk::new(FileSystem::Ext4, 512 << 20);
+    run_rounds("logs", disk, |disk, _| {
+        let dir = raft_rocks_testkit::scratch().unwrap();
+        let options = StoreOptions::default().with_wal_dir(disk.store());
+        let open = || RaftStore::open(dir.path(), options.clone()).unwrap();
+        drop(open());
+        disk.fill();
+        let end = append_until_refused(&open(), APPENDS[0]);
+        assert_eq!(open().group(0).unwrap().log_range(), 1..end);
+    });
 }
 
 #[test]

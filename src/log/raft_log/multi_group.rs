@@ -64,8 +64,8 @@ impl<'a> MultiGroupWrite<'a> {
     /// Reserves queue capacity, locks the groups, and validates and encodes all parts.
     ///
     /// # Errors
-    /// [`Reason::BatchRefused`], [`Reason::Poisoned`]: nothing was changed, and the staged snapshot files of all
-    /// parts are deleted.
+    /// [`Reason::BatchRefused`], [`Reason::NoSpaceForEntries`], [`Reason::Poisoned`]: nothing was changed, and the
+    /// staged snapshot files of all parts are deleted.
     pub(crate) fn stage(
         db: &Db,
         commits: &'a GroupCommit,
@@ -77,6 +77,9 @@ impl<'a> MultiGroupWrite<'a> {
             Part::Destroy(..) => DESTROY_BYTES,
         });
         let reserved = commits.reserve(sizes.sum(), Submission::Bounded)?;
+        let has_entries =
+            |part: &Part<'_>| matches!(part, Part::Write(_, write) if !write.entries.is_empty());
+        reserved.check_space(db, || parts.iter().any(has_entries))?;
         let logs = parts.iter().filter_map(|part| match part {
             Part::Write(log, _) => Some(*log),
             Part::Destroy(_, log) => *log,

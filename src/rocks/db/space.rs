@@ -8,6 +8,9 @@
 //! 4. If it may free nothing, it leaves the room for logs and flushes, too.
 //! 5. It never overlaps a checkpoint, during which RocksDB deletes no inputs.
 //! 6. It is cancelled only while the reserve exists, and does not delete the reserve once it is cancelled.
+//!
+//! While a reserve is missing, entries must leave the space that the next open needs, because a store that does not open
+//! cannot compact. Other writes may use this space: they are needed to vote, to apply entries and to compact.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -143,6 +146,50 @@ impl Space {
         self.reserves.first().is_some_and(Reserve::is_missing)
     }
 
+    #[inline]
+    pub(crate) fn has_all_reserves(&self) -> bool {
+        !self.reserves.iter().any(Reserve::is_missing)
+    }
+
+    /// Checks that the store can still open and compact after the queued writes, which include new entries.
+    ///
+    /// # Errors
+    /// As [`Reserve::check_room`].
+    #[cold]
+    pub(crate) fn admit_entries(&self, queued_bytes: u64) -> Result<()> {
+        // This is left for the other writes, and for moves out of mostly dead tables.
+        let margin = self.families.memtable_bytes_max() / 4 + METADATA_BYTES;
+        let check = || {
+            // The open writes its tables to the first device.
+            let tables = [self.families.memtable_bytes() + queued_bytes, 0];
+            let mut devices = self.reserves.iter().zip(tables);
+            devices.try_for_each(|(reserve, len)| reserve.check_room(queued_bytes + len + margin))
+        };
+        // A rewrite takes space only until its end.
+        let admitted = check().or_else(|_| self.compactions.while_idle(check));
+        admitted.inspect_err(|_| {
+            self.compactions
+                .update_events(|events| events.refused_entries = true);
+        })
+    }
+
+    /// Seals the newest segment if it has entries and its tables fit on the disk. The space of deleted entries returns
+    /// only from tables, and no segment fills up while entries are refused.
+    pub(crate) fn seal_after_refusal(&self, wal: &Wal) -> Result<()> {
+        let has_entries = self.families.names().iter().any(|family| {
+            let records = properties::NUM_ENTRIES_ACTIVE_MEM_TABLE;
+            has_segments(family) && self.families.property(family, records) > Some(0)
+        });
+        let flush = Estimate {
+            output_bytes: 0,
+            freed_bytes: Some(0),
+        };
+        match self.compactions.checkpoint.try_lock() {
+            Some(_no_checkpoint) if has_entries => self.with_space(flush, || wal.seal()),
+            _ => Ok(()),
+        }
+    }
+
     /// Creates missing reserves again if their disks have room.
     pub(crate) fn refill_reserves(&self) {
         // A manual compaction may need their space, and creates them at its end.
@@ -154,8 +201,7 @@ impl Space {
     /// Creates missing reserves if there is room, and returns whether none is missing. Writes wait
     /// meanwhile, because the attempt can take all free space for a moment. No rewrite may be running.
     pub(crate) fn restore_reserves(&self) -> bool {
-        let are_present = || !self.reserves.iter().any(Reserve::is_missing);
-        if !are_present()
+        if !self.has_all_reserves()
             && let Some(_no_checkpoint) = self.compactions.checkpoint.try_lock()
         {
             let _paused = self.compactions.start(Some(u64::MAX));
@@ -164,7 +210,7 @@ impl Space {
                 self.reserves.iter().for_each(Reserve::refill_if_missing);
             }
         }
-        are_present()
+        self.has_all_reserves()
     }
 
     pub(crate) fn is_nearly_full(&self) -> bool {
