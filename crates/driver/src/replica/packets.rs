@@ -21,7 +21,9 @@ impl<S: LogStore, R> Replica<S, R> {
         let checked = match &packet.body {
             // The key proves the origin.
             Body::Response(key, _) if key.incarnation == self.forwarded.incarnation => Ok(()),
-            Body::Response(..) => Err(Rejection::Other("response to an unknown request")),
+            Body::Response(..) => Err(Rejection::Other(
+                "they answer requests from before the start of this node, so no action is needed",
+            )),
             _ => self.book.check(&packet),
         };
         if let Err(error) = checked {
