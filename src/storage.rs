@@ -464,7 +464,7 @@ impl RaftMachineStorage {
 
     /// Stores `data`, the state machine's state at `index`, as the group's snapshot. `conf_state`
     /// is the configuration at that index. An `index` at or past the applied one is recorded as applied,
-    /// with its configuration.
+    /// with its configuration. An applied entry is committed, so a lower commit index is raised to `index`.
     ///
     /// # Errors
     /// Nothing was written after these errors:
