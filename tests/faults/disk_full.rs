@@ -480,6 +480,32 @@ fn entries_leave_the_space_that_the_next_open_needs() {
     }
 }
 
+/// Restarts left too little space to move the entries of an idle group, so the compaction of another freed nothing.
+#[test]
+fn entries_leave_the_space_that_a_move_needs() {
+    let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
+    run_rounds("idle group", disk, |disk, _| {
+        let mut store = open_default(disk);
+        for _ in 0..40 {
+            append_mib(&store.group(1).unwrap(), 2);
+            append_mib(&store.group(2).unwrap(), 3);
+        }
+        store = reopen_full(disk, store);
+        for _ in 0..10 {
+            append_until_refused(&store, APPENDS[0]);
+            drop(store);
+            store = open_default(disk);
+        }
+        let tables = || table_bytes(&database_dir(&disk.store()));
+        let before = tables();
+        compact_keeping(&store.group(2).unwrap(), 0);
+        until_blocking("the moves", || {
+            (tables() + (100 << 20) < before).then_some(())
+        });
+        until_blocking("an append", || APPENDS[0](&store, &next_mib(&store)).ok());
+    });
+}
+
 /// No table exists that could be dropped, and no further entry fills the memtable.
 #[test]
 fn compaction_of_unflushed_entries_ends_the_refusal() {

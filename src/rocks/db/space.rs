@@ -157,13 +157,17 @@ impl Space {
     /// As [`Reserve::check_room`].
     #[cold]
     pub(crate) fn admit_entries(&self, queued_bytes: u64) -> Result<()> {
-        // This is left for the other writes, and for moves out of mostly dead tables.
-        let margin = self.families.memtable_bytes_max() / 4 + METADATA_BYTES;
+        let segment = self.families.memtable_bytes_max();
+        let (for_log, for_other_writes) = (queued_bytes + METADATA_BYTES, segment / 4);
         let check = || {
-            // The open writes its tables to the first device.
-            let tables = [self.families.memtable_bytes() + queued_bytes, 0];
-            let mut devices = self.reserves.iter().zip(tables);
-            devices.try_for_each(|(reserve, len)| reserve.check_room(queued_bytes + len + margin))
+            let for_open = self.families.memtable_bytes() + queued_bytes;
+            // A move writes its entries twice, so it needs the size of a table of which half is live.
+            let (raft_tables, _) = self.families.table_file_bytes();
+            let margin = raft_tables.clamp(for_other_writes, segment);
+            // Only the first device has tables.
+            let needs = [for_open + margin, for_other_writes];
+            let mut devices = self.reserves.iter().zip(needs);
+            devices.try_for_each(|(reserve, bytes)| reserve.check_room(for_log + bytes))
         };
         // A rewrite takes space only until its end.
         let admitted = check().or_else(|_| self.compactions.while_idle(check));
