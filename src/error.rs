@@ -274,7 +274,8 @@ pub enum Reason {
 
     /// RocksDB failed. Whether a failed write reached the disk is known only after reopening.
     #[error(
-        "RocksDB cannot {op}: {source}; check the disk, and reopen the store after a failed write or sync"
+        "RocksDB cannot {op}: {source}; check the disk, and reopen the store after a failed write or sync; \
+         if the disk is full, also compact the logs or free space"
     )]
     Rocks {
         /// The operation.
