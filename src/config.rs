@@ -237,7 +237,8 @@ pub struct StoreOptions {
 
     /// Whether old write-ahead logs are overwritten, which spares each sync the file system's
     /// journal. A recycled log ends in old records, so only the sync marker distinguishes a damaged
-    /// last write from an interrupted one. Default: on.
+    /// last write from an interrupted one. It has no effect if the disk lacks the space for the
+    /// [reserve](Self::reserve_bytes) when the store is opened. Default: on.
     pub recycle_wal: bool,
 
     /// Size of a reserve file, in bytes, which an open deletes when the disk is full, so that the

@@ -349,7 +349,7 @@ pub enum Reason {
 
     /// The reserve is missing, and new entries would take the space that the next open needs.
     #[error(
-        "disk nearly full: {free} bytes are free in {}, but these entries and the next open may need {needed}; \
+        "disk nearly full: {free} bytes are free in {}, but these entries, a compaction and the next open may need {needed}; \
          compact the logs or free disk space, then write again", path.display()
     )]
     NoSpaceForEntries {

@@ -109,6 +109,12 @@ impl Reserve {
         *self.missing.lock()
     }
 
+    /// Returns whether the file is missing, or the disk has too little space for [`Reserve::refill`] to create it.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        let wanted = self.bytes.saturating_mul(FREE_TO_CREATE);
+        !self.is_whole() && self.lacks(wanted.saturating_sub(self.present_bytes()))
+    }
+
     /// Returns whether the file is missing, or fewer than `bytes` are free next to it.
     pub(crate) fn lacks(&self, bytes: u64) -> bool {
         self.is_missing() || free(&self.dir).is_ok_and(|free| free < bytes)

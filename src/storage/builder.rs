@@ -291,7 +291,8 @@ impl<'a> Batch<'a> {
     /// store can fill the queue at any time.
     ///
     /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
-    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group.
+    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. On a disk without the reserve, it waits
+    /// for a running compaction of tables before it refuses entries.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).

@@ -520,6 +520,24 @@ fn compaction_of_unflushed_entries_ends_the_refusal() {
     });
 }
 
+/// A recycled write-ahead log kept its space, so the refusal lasted until the next open.
+#[test]
+fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
+    let disk = || Disk::new(FileSystem::Ext4, 256 << 20);
+    run_rounds("small disk", disk, |disk, _| {
+        let store = open_default(disk);
+        assert_eq!(reserved(disk), 0);
+        let storage = store.group(0).unwrap();
+        for _ in 0..2 {
+            append_until_refused(&store, APPENDS[0]);
+            compact_keeping(&storage, 0);
+            for _ in 0..100 {
+                until_blocking("an append", || storage.append(&next_mib(&store)).ok());
+            }
+        }
+    });
+}
+
 #[test]
 fn entries_leave_space_on_the_disk_of_the_logs() {
     let disk = || Disk::new(FileSystem::Ext4, 512 << 20);
@@ -529,7 +547,11 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
         let open = || RaftStore::open(dir.path(), options.clone()).unwrap();
         drop(open());
         disk.fill();
-        let end = append_until_refused(&open(), APPENDS[0]);
+        let store = open();
+        // The space of the reserve would suffice forever, because each flush deletes a log.
+        disk.make_room(disk.fill() - (50 << 20));
+        let end = append_until_refused(&store, APPENDS[0]);
+        drop(store);
         assert_eq!(open().group(0).unwrap().log_range(), 1..end);
     });
 }

@@ -135,7 +135,10 @@ impl Db {
         let open = || {
             // A failed attempt returns their space at once.
             let old_logs = old_logs.take();
-            let opened = Db::open_database(dir, &path, &logs, options, is_nearly_full());
+            // Without a reserve, only free space admits entries, and a recycled log never frees its space.
+            let mut options = options.clone();
+            options.recycle_wal &= !reserves.last().is_some_and(Reserve::is_unavailable);
+            let opened = Db::open_database(dir, &path, &logs, &options, is_nearly_full());
             let opened = opened.map_err(|e| rocksdb_version::explain(&path, &logs, e));
             Ok((
                 opened.map_err(|e| lost_tables::explain(&path, &logs, e))?,
