@@ -4,10 +4,67 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The most bytes between two syncs.
 const PART_LEN: usize = 4 << 20;
+
+/// The logs have no backlog once none has synced for this long.
+const IDLE_TIME: Duration = Duration::from_millis(1);
+
+/// The stores of a process share this, because they usually share a disk.
+pub(crate) static LOG_ACTIVITY: LogActivity = LogActivity::new();
+
+/// The syncs of write-ahead logs, to which large files give way.
+///
+/// A sync that waits behind a part of a large file delays the appends after it. If the next part followed at once, a
+/// slow disk would serve one append per part, and the backlog would grow until the end of the file.
+#[derive(Debug)]
+pub(crate) struct LogActivity(Mutex<Syncs>);
+
+#[derive(Debug)]
+struct Syncs {
+    running: usize,
+    last_end: Option<Instant>,
+}
+
+/// Counts as a running sync until it is dropped.
+pub(crate) struct LogSync<'a>(&'a LogActivity);
+
+impl Drop for LogSync<'_> {
+    fn drop(&mut self) {
+        let mut syncs = self.0.0.lock();
+        syncs.running -= 1;
+        syncs.last_end = Some(Instant::now());
+    }
+}
+
+impl LogActivity {
+    const fn new() -> Self {
+        LogActivity(Mutex::new(Syncs {
+            running: 0,
+            last_end: None,
+        }))
+    }
+
+    pub(crate) fn begin_sync(&self) -> LogSync<'_> {
+        self.0.lock().running += 1;
+        LogSync(self)
+    }
+
+    /// Returns how long to wait before the next look, or `None` if the logs are idle or the deadline has come.
+    fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
+        let syncs = self.0.lock();
+        let busy_until = match syncs.running {
+            0 => syncs.last_end?,
+            _ => now,
+        };
+        let end = deadline.min(busy_until + IDLE_TIME);
+        (now < end).then(|| end - now)
+    }
+}
 
 /// A file that is synced part by part. After a single sync at the end, each sync of the write-ahead log would wait
 /// until the disk has the whole file.
@@ -16,15 +73,33 @@ const PART_LEN: usize = 4 << 20;
 /// 1. At most [`PART_LEN`] bytes are unsynced.
 /// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may succeed although
 ///    the kernel has dropped pages.
+/// 3. A part waits for busy logs, but no longer than the previous part took. The file thus gets half of the disk's time.
 #[derive(Debug)]
 pub(crate) struct IncrementalFile {
     file: File,
     unsynced: usize,
+    /// The time from which the next part no longer waits for the logs.
+    deadline: Instant,
 }
 
 impl IncrementalFile {
     pub(crate) fn new(file: File) -> Self {
-        IncrementalFile { file, unsynced: 0 }
+        IncrementalFile {
+            file,
+            unsynced: 0,
+            deadline: Instant::now(),
+        }
+    }
+
+    fn sync_part(&mut self) -> io::Result<()> {
+        while let Some(pause) = LOG_ACTIVITY.pause(Instant::now(), self.deadline) {
+            std::thread::park_timeout(pause);
+        }
+        let start = Instant::now();
+        self.file.sync_data()?;
+        self.deadline = Instant::now() + start.elapsed();
+        self.unsynced = 0;
+        Ok(())
     }
 
     pub(crate) fn sync_all(&self) -> io::Result<()> {
@@ -35,8 +110,7 @@ impl IncrementalFile {
 impl Write for IncrementalFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.unsynced == PART_LEN {
-            self.file.sync_data()?;
-            self.unsynced = 0;
+            self.sync_part()?;
         }
         let part = bytes.get(..PART_LEN - self.unsynced).unwrap_or(bytes);
         let written = self.file.write(part)?;
@@ -106,6 +180,21 @@ mod tests {
         std::fs::write(&from, &bytes).unwrap();
         copy(&from, &to).unwrap();
         assert!(std::fs::read(to).unwrap() == bytes);
+    }
+
+    #[test]
+    fn parts_wait_for_busy_logs_until_their_deadline() {
+        let (logs, start) = (LogActivity::new(), Instant::now());
+        let far = start + Duration::from_secs(3600);
+        assert_eq!(logs.pause(start, far), None);
+        let [first, second] = [logs.begin_sync(), logs.begin_sync()];
+        drop(first);
+        assert_eq!(logs.pause(far - 2 * IDLE_TIME, far), Some(IDLE_TIME));
+        assert_eq!(logs.pause(far - IDLE_TIME / 2, far), Some(IDLE_TIME / 2));
+        assert_eq!(logs.pause(far, far), None);
+        drop(second);
+        assert!(logs.pause(start, far).is_some());
+        assert_eq!(logs.pause(Instant::now() + IDLE_TIME, far), None);
     }
 
     /// The null device accepts writes, but no sync.

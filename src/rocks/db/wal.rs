@@ -19,6 +19,7 @@ use super::state_family::States;
 use super::wal_length::WalLength;
 use super::wal_switch::WalSwitch;
 use crate::error::{Error, Reason, Result, RocksOp};
+use crate::files::incremental::LOG_ACTIVITY;
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
@@ -300,6 +301,7 @@ impl Wal {
     pub(crate) fn sync(&self) -> Result<()> {
         let syncing = self.syncing.lock();
         self.check_poison()?;
+        let _busy = LOG_ACTIVITY.begin_sync();
         // Read before the sync, which may miss concurrent writes.
         let covered = self.families.rocks.latest_sequence_number();
         let synced = self
