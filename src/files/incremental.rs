@@ -137,7 +137,7 @@ pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
 pub(crate) struct Deletion(Option<File>);
 
 impl Deletion {
-    const PART_LEN: u64 = 1 << 20;
+    pub(crate) const PART_LEN: u64 = 1 << 20;
 
     /// Keeps the space of a file that is about to be deleted, and that nobody reads after that.
     pub(crate) fn prepare(path: &Path) -> Self {
@@ -151,12 +151,19 @@ impl Deletion {
         )
     }
 
+    /// Returns the file if it is large and no longer has a name.
+    pub(crate) fn into_unlinked(self) -> Option<File> {
+        self.0
+            .filter(|file| file.metadata().is_ok_and(|file| file.nlink() == 0))
+    }
+
     /// Frees the space, unless the file still has a name, for example in a backup. The rest is freed at once after an
     /// error, and when the store's `written_bytes` have grown by half of the file: deletions must outpace writes.
     pub(crate) fn finish(self, written_bytes: impl Fn() -> u64) {
-        let Some(file) = self.0 else { return };
-        let deleted = file.metadata().ok().filter(|file| file.nlink() == 0);
-        let len = deleted.map_or(0, |file| file.len());
+        let Some(file) = self.into_unlinked() else {
+            return;
+        };
+        let len = file.metadata().map_or(0, |file| file.len());
         let written_max = written_bytes() + len / 2;
         for parts in (0..len / Self::PART_LEN).rev() {
             let start = Instant::now();

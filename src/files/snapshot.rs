@@ -17,6 +17,7 @@
 //!    its group is opened: no record names it.
 //! 5. The names of all files are in memory, so that only the open of the store lists the directory.
 
+mod deleter;
 pub(crate) mod reader;
 pub(crate) mod writer;
 
@@ -30,6 +31,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use prost::Message;
 
+use self::deleter::Deleter;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
@@ -126,6 +128,7 @@ struct Retention {
     holds: usize,
     /// Files to delete after the last hold.
     pending: Vec<PathBuf>,
+    deleter: Deleter,
 }
 
 /// Delays the deletion of files, so that a copy of the records still finds all their files.
@@ -138,10 +141,9 @@ impl Drop for Hold {
         let mut retention = self.retention.lock();
         retention.holds -= 1;
         if retention.holds == 0 {
-            retention
-                .pending
-                .drain(..)
-                .for_each(|path| remove_or_warn(&path));
+            for path in std::mem::take(&mut retention.pending) {
+                retention.deleter.remove(&path);
+            }
         }
     }
 }
@@ -187,7 +189,7 @@ impl SnapshotDir {
         let path = self.path.join(name);
         let mut retention = self.retention.lock();
         if retention.holds == 0 {
-            remove_or_warn(&path);
+            retention.deleter.remove(&path);
         } else {
             retention.pending.push(path);
         }
@@ -233,6 +235,7 @@ impl SnapshotDir {
     /// Creates a file under a name that is new since the store was opened.
     fn create(&self, id: SnapshotId) -> Result<(BufWriter<IncrementalFile>, String)> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
+        self.retention.lock().deleter.release(id.group);
         loop {
             let SnapshotId { group, index, term } = id;
             let number = NEXT.fetch_add(1, Ordering::Relaxed);

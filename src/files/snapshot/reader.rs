@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::{
     CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, HEADER_LEN, SnapshotDir, SnapshotId, SnapshotReference,
-    chunk_crc, encode_end, encode_header, reference_of,
+    chunk_crc, deleter, encode_end, encode_header, reference_of,
 };
 use crate::error::{CorruptionKind, Error, Result};
 use crate::format::record;
@@ -58,7 +58,8 @@ impl SnapshotReader {
             index: record.index,
             term: record.term,
         };
-        let opened = File::open(&path).map_err(|e| match e.kind() {
+        let opened = File::open(&path).and_then(deleter::pin);
+        let opened = opened.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => corrupt(
                 &path,
                 "the file that the snapshot record names",

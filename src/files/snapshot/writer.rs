@@ -8,7 +8,7 @@ use raft::eraftpb;
 
 use super::{
     CHUNK_BYTES, FINAL_SUFFIX, SnapshotDir, SnapshotId, SnapshotReference, TMP_SUFFIX, chunk_crc,
-    encode_end, encode_header, reference_of, remove_or_warn,
+    encode_end, encode_header, reference_of,
 };
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -19,6 +19,7 @@ use crate::format::record;
 
 /// Writes a snapshot's data to a file: [`io::Write`], then [`finish`](SnapshotWriter::finish).
 /// Deletes the file when it is dropped earlier. Syncs after each 4 MiB, so that appends never wait for more.
+/// It pauses for the syncs of busy stores in this process, which can halve its speed.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     dir: SnapshotDir,
@@ -163,7 +164,7 @@ impl Drop for SnapshotWriter {
         self.dir.forget(&format!("{}{TMP_SUFFIX}", self.name));
         if !self.finished {
             self.dir.forget(&format!("{}{FINAL_SUFFIX}", self.name));
-            remove_or_warn(&self.tmp_path());
+            self.dir.retention.lock().deleter.remove(&self.tmp_path());
         }
     }
 }

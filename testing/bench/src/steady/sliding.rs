@@ -35,7 +35,7 @@ pub struct Paced {
     /// Rate of the appends, each with 32 entries of 4 KiB
     #[arg(long, value_name = "MIB", default_value_t = 25, value_parser = value_parser!(u64).range(1..=MIB))]
     mib_per_second: u64,
-    /// Write a snapshot of this size after a sixth of the run, and report only the appends beside it
+    /// Write a snapshot of this size after a sixth of the run, and report the percentiles of the appends beside it
     #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(1..=MIB))]
     snapshot_mib: Option<u64>,
 }
@@ -70,6 +70,17 @@ impl Paced {
             Ok((load.write(contender, dir)?, snapshot.map(join).transpose()?))
         })?;
         if let Some(snapshot) = snapshot {
+            // The snapshot is deleted at its end, and its space may return later.
+            let later = written
+                .appends
+                .iter()
+                .filter(|append| append.start >= snapshot.end);
+            if let Some(longest) = later.map(|append| append.end - append.start).max() {
+                written.figures.add(
+                    "maximum after the snapshot, ms",
+                    longest.as_secs_f64() * 1e3,
+                );
+            }
             written
                 .appends
                 .retain(|append| snapshot.contains(&append.start));
