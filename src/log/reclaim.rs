@@ -65,6 +65,7 @@ impl Reclaimer {
             rewrites: Attempts::default(),
             zero_rewrites: Attempts::default(),
             merges: Backoff::default(),
+            seals: Backoff::default(),
             refills: Backoff::default(),
             has_dropped: false,
             rechecks: Backoff::default(),
@@ -164,6 +165,7 @@ struct Worker {
     rewrites: Attempts,
     zero_rewrites: Attempts,
     merges: Backoff,
+    seals: Backoff,
     refills: Backoff,
     /// Whether a damaged table may have been dropped since the last look for damage.
     has_dropped: bool,
@@ -194,10 +196,10 @@ impl Worker {
             if events.closed {
                 return self.finish(events.flushed);
             }
-            if events.refused_entries
-                && let Err(e) = db.space.seal_after_refusal(&db.wal)
-            {
-                log::warn!("cannot seal the newest segment: {e}");
+            if events.refused_entries && self.seals.is_over() {
+                self.seals.record(db.space.seal_after_refusal(&db.wal));
+                // A writer is waiting, so the pauses do not grow.
+                self.seals.shorten();
             }
             let load = self.load();
             self.reclaim(load);

@@ -520,6 +520,22 @@ fn compaction_of_unflushed_entries_ends_the_refusal() {
     });
 }
 
+/// Other files have left less space than the memtables take. The store counted their deleted entries, and never flushed.
+#[test]
+fn deleted_entries_need_no_space_for_their_flush() {
+    for group in [0, 1] {
+        on_long_log(0, |disk, store| {
+            let store = reopen_full(disk, store);
+            let storage = store.group(group).unwrap();
+            append_mib(&storage, 40);
+            disk.make_room(disk.fill() - (10 << 20));
+            append_until_refused(&store, APPENDS[0]);
+            compact_keeping(&storage, 64);
+            until_blocking("an append", || APPENDS[0](&store, &next_mib(&store)).ok());
+        });
+    }
+}
+
 /// A recycled write-ahead log kept its space, so the refusal lasted until the next open.
 #[test]
 fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rocksdb::properties::{self, PropName};
-use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions};
+use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions, ReadTier};
 
 use super::claim::FamilyClaim;
 use crate::config::{
@@ -165,6 +165,47 @@ impl Families {
         sizes.sum()
     }
 
+    /// Returns the most that a flush of all memtables writes. It reads the unflushed entries, because a flush leaves out
+    /// the deleted ones.
+    pub(super) fn measure_flush(&self) -> u64 {
+        let sizes = self.names().iter().map(|family| {
+            let all = self.property(family, properties::CUR_SIZE_ALL_MEM_TABLES);
+            let live = self.live_memtable_bytes(family);
+            all.unwrap_or(0).min(live.unwrap_or(u64::MAX))
+        });
+        sizes.sum()
+    }
+
+    /// Returns `None` for a family without segments, and if a reader or a running flush may keep deleted entries.
+    fn live_memtable_bytes(&self, family: &str) -> Option<u64> {
+        /// Covers the key of a record or a deletion, and its part of the index.
+        const RECORD_BYTES: u64 = 128;
+        if !has_segments(family) {
+            return None;
+        }
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::Memtable);
+        let mut rows = self
+            .rocks
+            .raw_iterator_cf_opt(&self.rocks.cf_handle(family)?, options);
+        // A reader that begins after the iterator keeps no entry that the iterator skips.
+        let keepers = [
+            properties::NUM_SNAPSHOTS,
+            properties::NUM_IMMUTABLE_MEM_TABLE,
+        ];
+        if keepers.map(|count| self.property(family, count)) != [Some(0); 2] {
+            return None;
+        }
+        let mut bytes =
+            RECORD_BYTES * self.property(family, properties::NUM_DELETES_ACTIVE_MEM_TABLE)?;
+        rows.seek_to_first();
+        while let Some(value) = rows.value() {
+            bytes += RECORD_BYTES + value.len() as u64;
+            rows.next();
+        }
+        rows.status().ok().map(|()| bytes)
+    }
+
     /// Returns the size of the raft families' table files and that of the application's, with replaced ones that
     /// a reader still holds.
     pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
@@ -249,4 +290,27 @@ pub(super) fn scan_options(count: u64) -> ReadOptions {
         options.set_readahead_size(READAHEAD_LEN);
     }
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Db;
+    use super::*;
+
+    #[test]
+    fn flush_is_measured_without_deleted_entries_unless_a_reader_keeps_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+        let rocks = &db.families.rocks;
+        let family = rocks.cf_handle(SEGMENT_COLUMN_FAMILY).unwrap();
+        let put = |key| rocks.put_cf(&family, [key; 32], vec![0; 1 << 20]).unwrap();
+        put(9);
+        rocks.flush_cf(&family).unwrap();
+        (0..5).for_each(put);
+        let reader = rocks.snapshot();
+        rocks.delete_range_cf(&family, [0; 32], [3; 32]).unwrap();
+        assert_eq!(db.families.measure_flush() >> 20, 5);
+        drop(reader);
+        assert_eq!(db.families.measure_flush() >> 20, 2);
+    }
 }

@@ -178,8 +178,9 @@ impl Space {
     }
 
     /// Seals the newest segment if it has entries and its tables fit on the disk. The space of deleted entries returns
-    /// only from tables, and no segment fills up while entries are refused.
-    pub(crate) fn seal_after_refusal(&self, wal: &Wal) -> Result<()> {
+    /// only from tables, and no segment fills up while entries are refused. Returns whether it has sealed one.
+    pub(crate) fn seal_after_refusal(&self, wal: &Wal) -> Result<bool> {
+        let before = wal.switches();
         let has_entries = self.families.names().iter().any(|family| {
             let records = properties::NUM_ENTRIES_ACTIVE_MEM_TABLE;
             has_segments(family) && self.families.property(family, records) > Some(0)
@@ -188,10 +189,10 @@ impl Space {
             output_bytes: 0,
             freed_bytes: Some(0),
         };
-        match self.compactions.checkpoint.try_lock() {
-            Some(_no_checkpoint) if has_entries => self.with_space(flush, || wal.seal()),
-            _ => Ok(()),
+        if has_entries && let Some(_no_checkpoint) = self.compactions.checkpoint.try_lock() {
+            self.with_space(flush, || wal.seal())?;
         }
+        Ok(wal.switches() > before)
     }
 
     /// Creates missing reserves again if their disks have room.
@@ -368,7 +369,12 @@ impl Space {
         work: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let output = estimate.output_bytes;
-        let needed = output + self.families.memtable_bytes() + METADATA_BYTES;
+        let flush = if self.lacks_reserve() {
+            self.families.measure_flush()
+        } else {
+            self.families.memtable_bytes()
+        };
+        let needed = output + flush + METADATA_BYTES;
         let (reserve, wanted) = if let Some(freed) = estimate.freed_bytes {
             (self.reserve_for(freed), needed)
         } else {
