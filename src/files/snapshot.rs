@@ -195,6 +195,10 @@ impl SnapshotDir {
         }
     }
 
+    fn knows(&self, group: u64, name: &str) -> bool {
+        self.names.lock().contains(&(group, name.to_owned()))
+    }
+
     fn forget(&self, name: &str) {
         if let Some(group) = group_of_file(name) {
             self.names.lock().remove(&(group, name.to_owned()));

@@ -118,13 +118,23 @@ impl SnapshotWriter {
     /// Syncs the file and renames it to its final name.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`]: the file is deleted.
+    /// [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was destroyed: the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)
             .map_err(|e| Error::io("write", &tmp, e))?;
         let name = format!("{}{FINAL_SUFFIX}", self.name);
-        fs::rename(&tmp, self.dir.path.join(&name)).map_err(|e| Error::io("rename", &tmp, e))?;
+        fs::rename(&tmp, self.dir.path.join(&name)).map_err(|e| {
+            if self
+                .dir
+                .knows(self.id.group, &format!("{}{TMP_SUFFIX}", self.name))
+            {
+                return Error::io("rename", &tmp, e);
+            }
+            Error(Reason::GroupDestroyed {
+                group: self.id.group,
+            })
+        })?;
         self.finished = true;
         let staged = StagedSnapshot {
             dir: self.dir.clone(),
@@ -297,6 +307,17 @@ pub(super) mod tests {
         assert!(writer.write(&noise(CHUNK_BYTES)).is_err());
         assert!(writer.finish().is_err());
         assert_eq!(fs::read_dir(&dir.path).unwrap().count(), 1, "the lock");
+    }
+
+    #[test]
+    fn finish_tells_a_destroyed_group_from_a_lost_file() {
+        use crate::error::ErrorKind;
+        let (_temp, dir) = temp();
+        let [lost, destroyed] = [writer(&dir), writer(&dir)];
+        fs::remove_file(lost.tmp_path()).unwrap();
+        assert_eq!(lost.finish().unwrap_err().kind(), ErrorKind::Io);
+        dir.remove_of_group(ID.group, None);
+        assert_eq!(destroyed.finish().unwrap_err().kind(), ErrorKind::OutOfDate);
     }
 
     #[test]
