@@ -31,11 +31,11 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use prost::Message;
 
-use self::deleter::Deleter;
+use self::deleter::{Deleter, remove_or_warn};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir, remove_file};
+use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir};
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 
@@ -126,8 +126,8 @@ pub(crate) struct SnapshotDir {
 #[derive(Debug, Default)]
 struct Retention {
     holds: usize,
-    /// Files to delete after the last hold.
-    pending: Vec<PathBuf>,
+    /// Files to delete after the last hold, with their groups.
+    pending: Vec<(PathBuf, Option<u64>)>,
     deleter: Deleter,
 }
 
@@ -141,8 +141,8 @@ impl Drop for Hold {
         let mut retention = self.retention.lock();
         retention.holds -= 1;
         if retention.holds == 0 {
-            for path in std::mem::take(&mut retention.pending) {
-                retention.deleter.remove(&path);
+            for (path, group) in std::mem::take(&mut retention.pending) {
+                retention.deleter.remove(&path, group);
             }
         }
     }
@@ -189,9 +189,9 @@ impl SnapshotDir {
         let path = self.path.join(name);
         let mut retention = self.retention.lock();
         if retention.holds == 0 {
-            retention.deleter.remove(&path);
+            retention.deleter.remove(&path, group_of_file(name));
         } else {
-            retention.pending.push(path);
+            retention.pending.push((path, group_of_file(name)));
         }
     }
 
@@ -320,12 +320,6 @@ fn group_of_file(name: &str) -> Option<u64> {
     let group = parts.next().filter(|hex| hex.len() == 16)?;
     let group = u64::from_str_radix(group, 16).ok()?;
     (parts.count() == 3).then_some(group)
-}
-
-fn remove_or_warn(path: &Path) {
-    if let Err(e) = remove_file(path) {
-        log::warn!("{e}");
-    }
 }
 
 fn encode_header(id: SnapshotId) -> [u8; HEADER_LEN] {

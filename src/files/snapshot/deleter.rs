@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::{group_of_file, remove_or_warn};
+use crate::files::fs::remove_file;
 use crate::files::incremental::Deletion;
 use crate::files::reserve;
 use crate::thread::spawn;
@@ -50,9 +50,9 @@ struct Unlinked {
 }
 
 impl Deleter {
-    /// Deletes a file, and only logs a failure.
-    pub(super) fn remove(&self, path: &Path) {
-        let Some(file) = Unlinked::new(path).filter(Unlinked::may_wait) else {
+    /// Deletes a file, and only logs a failure. A file without a group is freed at once.
+    pub(super) fn remove(&self, path: &Path, group: Option<u64>) {
+        let Some(file) = Unlinked::new(path, group).filter(Unlinked::may_wait) else {
             return;
         };
         let mut queue = self.0.lock();
@@ -93,11 +93,11 @@ impl Queue {
 
 impl Unlinked {
     /// Deletes the name of a file, and returns the file if it is large and has no other name.
-    fn new(path: &Path) -> Option<Self> {
+    fn new(path: &Path, group: Option<u64>) -> Option<Self> {
         let deletion = Deletion::prepare(path);
         remove_or_warn(path);
         Some(Unlinked {
-            group: group_of_file(path.file_name()?.to_str()?)?,
+            group: group?,
             dir: path.parent()?.to_owned(),
             file: deletion.into_unlinked()?,
         })
@@ -120,6 +120,12 @@ impl Unlinked {
         let rest = len.checked_sub(Deletion::PART_LEN)?;
         self.file.set_len(rest).ok()?;
         Some(start.elapsed())
+    }
+}
+
+pub(super) fn remove_or_warn(path: &Path) {
+    if let Err(e) = remove_file(path) {
+        log::warn!("{e}");
     }
 }
 
@@ -190,7 +196,7 @@ mod tests {
     fn file_cannot_be_pinned_after_its_deletion() {
         let (_temp, dir) = temp();
         let (path, file) = large_file(dir.path());
-        Unlinked::new(&path).unwrap().shorten().unwrap();
+        Unlinked::new(&path, Some(3)).unwrap().shorten().unwrap();
         assert_eq!(pin(file).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
 
@@ -199,7 +205,7 @@ mod tests {
         let (_temp, dir) = temp();
         let (path, _) = large_file(dir.path());
         std::fs::hard_link(&path, dir.path().join("backup")).unwrap();
-        assert!(Unlinked::new(&path).is_none() && !path.exists());
+        assert!(Unlinked::new(&path, Some(3)).is_none() && !path.exists());
     }
 
     #[test]
@@ -209,7 +215,7 @@ mod tests {
         let delete_pinned = || {
             let (path, file) = large_file(dir.path());
             let pinned = pin(file).unwrap();
-            dir.retention.lock().deleter.remove(&path);
+            dir.retention.lock().deleter.remove(&path, Some(3));
             pinned
         };
         let _pinned: Vec<_> = (0..=FILES_MAX).map(|_| delete_pinned()).collect();

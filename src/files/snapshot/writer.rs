@@ -174,7 +174,8 @@ impl Drop for SnapshotWriter {
         self.dir.forget(&format!("{}{TMP_SUFFIX}", self.name));
         if !self.finished {
             self.dir.forget(&format!("{}{FINAL_SUFFIX}", self.name));
-            self.dir.retention.lock().deleter.remove(&self.tmp_path());
+            let deleter = &self.dir.retention.lock().deleter;
+            deleter.remove(&self.tmp_path(), Some(self.id.group));
         }
     }
 }
