@@ -93,7 +93,11 @@ impl IncrementalFile {
 
     fn sync_part(&mut self) -> io::Result<()> {
         while let Some(pause) = LOG_ACTIVITY.pause(Instant::now(), self.deadline) {
-            std::thread::park_timeout(pause);
+            #[allow(
+                clippy::disallowed_methods,
+                reason = "parking could consume a wake-up of the caller's thread"
+            )]
+            std::thread::sleep(pause);
         }
         let start = Instant::now();
         self.file.sync_data()?;
