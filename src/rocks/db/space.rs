@@ -386,12 +386,12 @@ impl Space {
         let mut fits = lacking <= reserved + of_root;
         // Only an allocation reveals a quota. A smaller output is no greater risk than a flush.
         let is_doubtful = self.has_quota() || output > self.families.memtable_bytes_max();
-        let exceeds_quota = lacking == 0 && is_doubtful && !self.can_allocate(needed);
+        let exceeds_quota = lacking == 0 && is_doubtful && !self.can_allocate(needed, flush);
         if exceeds_quota {
             // The quota must have room for the output now, and for the reserve afterwards.
             let for_output = needed.saturating_sub(reserved);
             let for_reserve = reserved.saturating_sub(estimate.freed_bytes.unwrap_or(0));
-            fits = reserved > 0 && self.can_allocate(for_output.max(for_reserve));
+            fits = reserved > 0 && self.can_allocate(for_output.max(for_reserve), flush);
             (lacking, of_root) = (needed, 0);
         }
         if !fits {
@@ -432,13 +432,13 @@ impl Space {
         self.reserves.first().is_some_and(Reserve::has_quota)
     }
 
-    /// Allocates and frees `bytes`, which include the next flush. Where little else is free, writes
+    /// Allocates and frees `bytes`, which include `flush_bytes` for the next flush. Where little else is free, writes
     /// wait meanwhile, and a running flush keeps its part.
-    fn can_allocate(&self, mut bytes: u64) -> bool {
+    fn can_allocate(&self, mut bytes: u64, flush_bytes: u64) -> bool {
         let is_tight = self.has_quota() || self.families.free_bytes() < bytes + self.write_room();
         let _paused = is_tight.then(|| self.compactions.start(Some(u64::MAX)));
         if is_tight && self.families.table_stats().is_flushing {
-            bytes = bytes.saturating_sub(self.families.memtable_bytes());
+            bytes = bytes.saturating_sub(flush_bytes);
         }
         reserve::can_allocate(self.families.path(), bytes)
     }
