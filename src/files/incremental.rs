@@ -73,7 +73,7 @@ impl LogActivity {
 /// 1. At most [`PART_LEN`] bytes are unsynced.
 /// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may succeed although
 ///    the kernel has dropped pages.
-/// 3. A part waits for busy logs, but no longer than the previous part took. The file thus gets half of the disk's time.
+/// 3. A part waits for busy logs, but no longer than the previous part took. The pauses thus take at most half of the time.
 #[derive(Debug)]
 pub(crate) struct IncrementalFile {
     file: File,
@@ -143,7 +143,7 @@ pub(crate) struct Deletion(Option<File>);
 impl Deletion {
     pub(crate) const PART_LEN: u64 = 1 << 20;
 
-    /// Keeps the space of a file that is about to be deleted, and that nobody reads after that.
+    /// Keeps the space of a file that is about to be deleted. Nobody may read the file once it is shortened.
     pub(crate) fn prepare(path: &Path) -> Self {
         let is_large = path
             .metadata()

@@ -31,8 +31,8 @@ const READER_PAUSE: Duration = Duration::from_millis(10);
 /// 1. A file is shortened only if it has no name, and only under its exclusive lock. Readers hold the shared lock, which
 ///    also protects those in other processes and those of a restored backup with the same file.
 /// 2. A file is closed before its group writes the next one, so a group needs no space for a third snapshot.
-/// 3. A file is also closed after any error, on a nearly full disk, and when the deleter is dropped. The system then
-///    frees the rest at once, as it does after a crash.
+/// 3. A file is also closed after any error, if less than [`FREE_BYTES_MIN`] is free, and when the deleter is dropped.
+///    The system then frees the rest at once, as it does after a crash.
 #[derive(Debug, Default)]
 pub(super) struct Deleter(Arc<Mutex<Queue>>);
 

@@ -135,7 +135,8 @@ impl Db {
         let open = || {
             // A failed attempt returns their space at once.
             let old_logs = old_logs.take();
-            // Without a reserve, only free space admits entries, and a recycled log never frees its space.
+            // Without a reserve, entries are refused until enough space is free, but a recycled log keeps its space.
+            // The last reserve is the one on the disk of the logs.
             let mut options = options.clone();
             options.recycle_wal &= !reserves.last().is_some_and(Reserve::is_unavailable);
             let opened = Db::open_database(dir, &path, &logs, &options, is_nearly_full());
