@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 /// The most bytes between two syncs.
 const PART_LEN: usize = 4 << 20;
@@ -22,7 +22,10 @@ pub(crate) static LOG_ACTIVITY: LogActivity = LogActivity::new();
 /// A sync that waits behind a part of a large file delays the appends after it. If the next part followed at once, a
 /// slow disk would serve one append per part, and the backlog would grow until the end of the file.
 #[derive(Debug)]
-pub(crate) struct LogActivity(Mutex<Syncs>);
+pub(crate) struct LogActivity {
+    syncs: Mutex<Syncs>,
+    ended: Condvar,
+}
 
 #[derive(Debug)]
 struct Syncs {
@@ -35,28 +38,42 @@ pub(crate) struct LogSync<'a>(&'a LogActivity);
 
 impl Drop for LogSync<'_> {
     fn drop(&mut self) {
-        let mut syncs = self.0.0.lock();
+        let mut syncs = self.0.syncs.lock();
         syncs.running -= 1;
         syncs.last_end = Some(Instant::now());
+        self.0.ended.notify_all();
     }
 }
 
 impl LogActivity {
     const fn new() -> Self {
-        LogActivity(Mutex::new(Syncs {
-            running: 0,
-            last_end: None,
-        }))
+        LogActivity {
+            syncs: Mutex::new(Syncs {
+                running: 0,
+                last_end: None,
+            }),
+            ended: Condvar::new(),
+        }
     }
 
     pub(crate) fn begin_sync(&self) -> LogSync<'_> {
-        self.0.lock().running += 1;
+        self.syncs.lock().running += 1;
         LogSync(self)
+    }
+
+    fn wait_until_idle(&self, deadline: Instant) {
+        while let Some(pause) = self.pause(Instant::now(), deadline) {
+            let mut syncs = self.syncs.lock();
+            match syncs.running {
+                0 => self.ended.wait_for(&mut syncs, pause),
+                _ => self.ended.wait_until(&mut syncs, deadline),
+            };
+        }
     }
 
     /// Returns how long to wait before the next look, or `None` if the logs are idle or the deadline has come.
     fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
-        let syncs = self.0.lock();
+        let syncs = self.syncs.lock();
         let busy_until = match syncs.running {
             0 => syncs.last_end?,
             _ => now,
@@ -92,13 +109,7 @@ impl IncrementalFile {
     }
 
     fn sync_part(&mut self) -> io::Result<()> {
-        while let Some(pause) = LOG_ACTIVITY.pause(Instant::now(), self.deadline) {
-            #[allow(
-                clippy::disallowed_methods,
-                reason = "parking could consume a wake-up of the caller's thread"
-            )]
-            std::thread::sleep(pause);
-        }
+        LOG_ACTIVITY.wait_until_idle(self.deadline);
         let start = Instant::now();
         self.file.sync_data()?;
         self.deadline = Instant::now() + start.elapsed();
