@@ -7,7 +7,7 @@ use crate::common::{
     hard_state, snapshot, table_bytes, tamper, unsynced,
 };
 use raft_rocks::internal::{STATE_COLUMN_FAMILY, ScrubPosition};
-use raft_rocks::{MemoryBudget, RaftStore, StoreOptions, VerifyOnOpen, keys};
+use raft_rocks::{MemoryBudget, RaftStore, StoreOptions, VerifyOnOpen, keys, record};
 use raft_rocks_testkit::{GROUP_ZERO_FAMILY, SEGMENT_FAMILY, scratch, settle, until_blocking};
 
 const MIB: u64 = 1 << 20;
@@ -98,6 +98,33 @@ fn short_logs_reach_no_table() {
     }
     seal(&store);
     assert!(table_bytes(&database_dir(dir.path())) < 64 << 10);
+}
+
+/// A group is verified when it is opened, but its entries can be dropped or moved before.
+#[test]
+fn entries_after_a_wrong_last_index_are_kept_and_reported() {
+    for id in [0, 1] {
+        let dir = scratch().unwrap();
+        let store = RaftStore::open(&dir, options()).unwrap();
+        store.group(id).unwrap().append(&entries(1..10, 1)).unwrap();
+        append_mib(&store.group(2).unwrap(), 6);
+        store.close().unwrap();
+        let key = keys::entry(id, 10);
+        tamper(dir.path(), |db| {
+            let mut value = Vec::new();
+            record::encode_entry(id, &entry(10, 1, "x"), &mut value).unwrap();
+            db.put(&key, value).unwrap();
+        });
+        let store = RaftStore::open(&dir, options()).unwrap();
+        compact_keeping(&store.group(2).unwrap(), 0);
+        settle(&store);
+        store.close().unwrap();
+        reclaim_all(dir.path());
+
+        let store = RaftStore::open(&dir, options()).unwrap();
+        let error = store.group(id).expect_err("the entry is gone");
+        assert!(error.to_string().contains(&keys::display(&key)), "{error}");
+    }
 }
 
 /// The terms are equal, so that only the segment map tells the entries apart.

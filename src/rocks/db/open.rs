@@ -384,5 +384,5 @@ fn upgrade(wal: &Wal, tables: &mut Tables, old: StoreFormat, may_move_states: bo
     }
     map.iter().for_each(|map| changes.append(map.data()));
     tables.write_format(wal, changes, &format)?;
-    tables.find_segments(tables.health.is_for_tools())
+    tables.find_segments()
 }

@@ -62,7 +62,7 @@ impl Tables {
             compress_bytes_min,
         };
         tables.states = tables.find_states()?;
-        tables.find_segments(health.is_for_tools())?;
+        tables.find_segments()?;
         tables.health = Arc::clone(health);
         Ok(tables)
     }

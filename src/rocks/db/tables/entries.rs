@@ -22,18 +22,14 @@ use crate::rocks::segments::map::{Extent, SegmentMap, Span, UNSEGMENTED};
 impl Tables {
     /// Loads the segments if the store has some. Without a readable format record, as tools may find a store, they are
     /// in use unless their map is empty.
-    pub(in crate::rocks::db) fn find_segments(&mut self, is_for_tools: bool) -> Result<()> {
+    pub(in crate::rocks::db) fn find_segments(&mut self) -> Result<()> {
         if self.states.is_none() {
             return Ok(());
         }
         self.segments = match self.format() {
-            Ok(Some(format)) => format
-                .has_segments
-                .then(|| load(self, is_for_tools))
-                .transpose()?,
+            Ok(Some(format)) => format.has_segments.then(|| load(self)).transpose()?,
             _ if self.families.handle(SEGMENT_COLUMN_FAMILY).is_err() => None,
-            _ => Some(load(self, is_for_tools)?)
-                .filter(|found| found.map.lock().groups().next().is_some()),
+            _ => Some(load(self)?).filter(|found| found.map.lock().groups().next().is_some()),
         };
         Ok(())
     }
@@ -47,7 +43,7 @@ impl Tables {
         let written = writer.write(batches, self.states.as_ref(), self.segments.as_ref());
         if let (Err(e), Some(segments)) = (&written, &self.segments)
             && !matches!(e, Error(Reason::Poisoned { .. }))
-            && let Ok(map) = load_map(self, false)
+            && let Ok(map) = load_map(self)
         {
             // The map may be ahead of RocksDB, and a poisoned store is still read.
             *segments.map.lock() = map;
@@ -145,7 +141,7 @@ impl Entries<'_> {
                     flow = visit(key, value)?;
                     Ok(flow)
                 })?;
-            let mut visit_entry = |index, value: &[u8]| {
+            let visit_entry = |index, value: &[u8]| {
                 keys::set_index(&mut key, index);
                 visit(&key, value)
             };
@@ -154,47 +150,14 @@ impl Entries<'_> {
                     caches: true,
                     ..self
                 })
-                .scan(group, indexes.clone(), &mut visit_entry)?
+                .scan(group, indexes, visit_entry)?
                 .is_break()
-                || self
-                    .scan_past_the_end(group, indexes, visit_entry)?
-                    .is_break()
             {
                 return Ok(());
             }
             from = keys::entries_end(group);
         }
         self.tables.scan_unsegmented(&from, high, 0, visit)
-    }
-
-    /// Visits the first key after the open extent of a group. There is one only if the last index is wrong.
-    fn scan_past_the_end(
-        self,
-        group: u64,
-        indexes: Range<u64>,
-        mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<ControlFlow<()>> {
-        let last = self.segments.map.lock().extents(group).last().copied();
-        let Some(open) = last.filter(|last| last.is_open && indexes.contains(&last.end)) else {
-            return Ok(ControlFlow::Continue(()));
-        };
-        let mut visited = Ok(ControlFlow::Continue(()));
-        let scanned = Rows::new(
-            self.tables,
-            group,
-            open.segment,
-            open.end..indexes.end,
-            true,
-        )?
-        .visit(|index, value| {
-            visited = visit(index, value);
-            Ok(ControlFlow::Break(()))
-        });
-        match scanned {
-            Err(e) if !e.is_damage() => Err(e),
-            // A damaged block after the log belongs to another group.
-            _ => visited,
-        }
     }
 
     /// Returns the groups and indexes of the entries that can lie in `[low, high)`, in the order of their keys. The map
@@ -346,15 +309,15 @@ fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
     error
 }
 
-/// Reads the segment map and chooses the next segment. `is_for_tools` is that of [`load_map`].
+/// Reads the segment map and chooses the next segment.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`]: a family is not open. Otherwise as [`load_map`].
-fn load(tables: &Tables, is_for_tools: bool) -> Result<Segments> {
+fn load(tables: &Tables) -> Result<Segments> {
     let families = &tables.families;
     families.handle(GROUP_ZERO_COLUMN_FAMILY)?;
     families.handle(SEGMENT_COLUMN_FAMILY)?;
-    let mut map = load_map(tables, is_for_tools)?;
+    let mut map = load_map(tables)?;
     let mut newest = map
         .all()
         .map(|(_, extent)| extent.segment)
@@ -394,12 +357,12 @@ fn load(tables: &Tables, is_for_tools: bool) -> Result<Segments> {
     })
 }
 
-/// Reads the segment map. An open extent ends with the last index of its group. Its keys decide if that record is
-/// damaged, and for tools, which may have to repair it.
+/// Reads the segment map. An open extent ends with the last index of its group, or with its last key if that is later.
+/// Entries after a wrong last index are thus live: they are not dropped, and the open of their group reports them.
 ///
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is damaged or unreadable. The map is never guessed.
-fn load_map(tables: &Tables, is_for_tools: bool) -> Result<SegmentMap> {
+fn load_map(tables: &Tables) -> Result<SegmentMap> {
     let (mut map, states, all) = (SegmentMap::default(), tables.read_states()?, keys::EXTENTS);
     tables.scan_in(
         STATE_COLUMN_FAMILY,
@@ -426,15 +389,14 @@ fn load_map(tables: &Tables, is_for_tools: bool) -> Result<SegmentMap> {
                     last.as_ref()
                         .map_or(0, |last| last.last_index.saturating_add(1)),
                 );
-                if is_for_tools || last.is_none() {
-                    let scanned = Rows::new(tables, group, extent.segment, end..u64::MAX, true)?
-                        .visit(|index, _| {
-                            end = index + 1;
-                            Ok(ControlFlow::Continue(()))
-                        });
-                    if last.is_none() {
-                        scanned.map(drop)?;
-                    }
+                let later = Rows::new(tables, group, extent.segment, end..u64::MAX, true)?;
+                let scanned = later.visit(|index, _| {
+                    end = index + 1;
+                    Ok(ControlFlow::Continue(()))
+                });
+                // An unreadable block fails only the groups that have entries in it.
+                if last.is_none() {
+                    scanned.map(drop)?;
                 }
                 extent = extent.resized(first..end);
             }
