@@ -7,7 +7,7 @@
 // IO_SHIM_FAULT   what: eio, enospc, full (from there on), die, short (half a write, then death)
 // IO_SHIM_MARK    a file outside of it, made when that happens: the name of the thread
 // IO_SHIM_DURABLE a directory outside of it: what a power cut would leave, see below
-// IO_SHIM_SECONDS after which a process that hangs is ended by SIGALRM
+// IO_SHIM_SECONDS after which a process that hangs prints the stacks of its threads and ends
 //
 // Points are numbered for each function and kind of file apart, because background threads
 // write between the others: the seventeenth write to a log stays the seventeenth.
@@ -20,8 +20,11 @@
 #include <dirent.h>
 #include <dlfcn.h>
 #include <errno.h>
+#include <execinfo.h>
 #include <fcntl.h>
 #include <pthread.h>
+#include <semaphore.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -59,6 +62,29 @@ static void escaped(const char *what) {
     _exit(ESCAPED);
 }
 
+static sem_t printed;
+
+static void print_stack(int number) {
+    void *frames[24];
+    backtrace_symbols_fd(frames, backtrace(frames, 24), 2);
+    sem_post(&printed);
+}
+
+// These calls are not safe in a signal handler, so a second alarm ends the process if one of them blocks.
+static void report_hang(int number) {
+    alarm(10);
+    sem_init(&printed, 0, 0);
+    signal(SIGUSR2, print_stack);
+    DIR *threads = opendir("/proc/self/task");
+    for (struct dirent *thread; threads && (thread = readdir(threads));) {
+        int id = atoi(thread->d_name);
+        if (!id) continue;
+        dprintf(2, "thread %d:\n", id);
+        if (!syscall(SYS_tgkill, getpid(), id, SIGUSR2)) sem_wait(&printed);
+    }
+    raise(number);
+}
+
 __attribute__((constructor)) static void start(void) {
     const char *kind = getenv("IO_SHIM_FAULT"), *trace = getenv("IO_SHIM_TRACE");
     const char *seconds = getenv("IO_SHIM_SECONDS");
@@ -71,7 +97,11 @@ __attribute__((constructor)) static void start(void) {
             if (!strcmp(kind, names[n])) fault = n;
     }
     if (trace) trace_fd = REAL(open)(trace, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0644);
-    if (seconds) alarm(atoi(seconds));
+    if (seconds) {
+        struct sigaction once = {.sa_handler = report_hang, .sa_flags = SA_RESETHAND | SA_NODEFER};
+        sigaction(SIGALRM, &once, NULL);
+        alarm(atoi(seconds));
+    }
     root = getenv("IO_SHIM_ROOT");
     root_len = root ? strlen(root) : 0;
 }
