@@ -84,6 +84,14 @@ pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
+fn io_remedy(error: &std::io::Error) -> &'static str {
+    if is_out_of_space(error) {
+        "free space on this disk or enlarge it"
+    } else {
+        "check the disk and its permissions"
+    }
+}
+
 impl Error {
     /// Returns the kind of the error.
     pub fn kind(&self) -> ErrorKind {
@@ -232,7 +240,7 @@ impl Error {
 #[non_exhaustive]
 pub enum Reason {
     /// A file operation outside RocksDB failed, such as reading a log or writing a snapshot.
-    #[error("cannot {op} {}: {source}; check the disk and its permissions, then try again", path.display())]
+    #[error("cannot {op} {}: {source}; {}, then try again", path.display(), io_remedy(source))]
     Io {
         /// The operation, as a verb: `"create"`, `"sync"`.
         op: &'static str,
