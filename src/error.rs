@@ -86,7 +86,7 @@ pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
 
 fn io_remedy(error: &std::io::Error) -> &'static str {
     if is_out_of_space(error) {
-        "free space on this disk or enlarge it"
+        "free space, or enlarge the disk or its quota"
     } else {
         "check the disk and its permissions"
     }
