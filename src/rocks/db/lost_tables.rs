@@ -55,9 +55,10 @@ fn describe(path: &Path, logs: &Path) -> Result<String> {
         for (group, extent) in segments.map.lock().live_in(&span) {
             logs.entry(group).or_insert(extent.first..extent.end).end = extent.end;
         }
+        let groups = if logs.len() == 1 { "group" } else { "groups" };
         let _ = write!(
             text,
-            "; {} had live entries of {} groups",
+            "; {} had live entries of {} {groups}",
             table.name.trim_start_matches('/'),
             logs.len()
         );
