@@ -100,21 +100,27 @@ fn short_logs_reach_no_table() {
     assert!(table_bytes(&database_dir(dir.path())) < 64 << 10);
 }
 
+/// Creates a store in which group `id` has an entry after its last index, and group 2 a long log. Returns the entry's key.
+fn store_with_a_wrong_last_index(dir: &Path, id: u64) -> String {
+    let store = RaftStore::open(dir, options()).unwrap();
+    store.group(id).unwrap().append(&entries(1..10, 1)).unwrap();
+    append_mib(&store.group(2).unwrap(), 6);
+    store.close().unwrap();
+    let key = keys::entry(id, 10);
+    tamper(dir, |db| {
+        let mut value = Vec::new();
+        record::encode_entry(id, &entry(10, 1, "x"), &mut value).unwrap();
+        db.put(&key, value).unwrap();
+    });
+    keys::display(&key)
+}
+
 /// A group is verified when it is opened, but its entries can be dropped or moved before.
 #[test]
 fn entries_after_a_wrong_last_index_are_kept_and_reported() {
     for id in [0, 1] {
         let dir = scratch().unwrap();
-        let store = RaftStore::open(&dir, options()).unwrap();
-        store.group(id).unwrap().append(&entries(1..10, 1)).unwrap();
-        append_mib(&store.group(2).unwrap(), 6);
-        store.close().unwrap();
-        let key = keys::entry(id, 10);
-        tamper(dir.path(), |db| {
-            let mut value = Vec::new();
-            record::encode_entry(id, &entry(10, 1, "x"), &mut value).unwrap();
-            db.put(&key, value).unwrap();
-        });
+        let key = store_with_a_wrong_last_index(dir.path(), id);
         let store = RaftStore::open(&dir, options()).unwrap();
         compact_keeping(&store.group(2).unwrap(), 0);
         settle(&store);
@@ -123,8 +129,25 @@ fn entries_after_a_wrong_last_index_are_kept_and_reported() {
 
         let store = RaftStore::open(&dir, options()).unwrap();
         let error = store.group(id).expect_err("the entry is gone");
-        assert!(error.to_string().contains(&keys::display(&key)), "{error}");
+        assert!(error.to_string().contains(&key), "{error}");
     }
+}
+
+#[test]
+fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
+    let dir = scratch().unwrap();
+    let key = store_with_a_wrong_last_index(dir.path(), 1);
+    let store = RaftStore::open(&dir, options()).unwrap();
+    settle(&store);
+    let table = tables_of(&store, SEGMENT_FAMILY).pop().unwrap();
+    store.close().unwrap();
+
+    flip(&table, 10);
+    let store = RaftStore::open(&dir, options()).unwrap();
+    settle(&store);
+    flip(&table, 10);
+    let error = store.group(1).expect_err("the read was not repeated");
+    assert!(error.to_string().contains(&key), "{error}");
 }
 
 /// The terms are equal, so that only the segment map tells the entries apart.

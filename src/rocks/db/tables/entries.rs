@@ -141,7 +141,7 @@ impl Entries<'_> {
                     flow = visit(key, value)?;
                     Ok(flow)
                 })?;
-            let visit_entry = |index, value: &[u8]| {
+            let mut visit_entry = |index, value: &[u8]| {
                 keys::set_index(&mut key, index);
                 visit(&key, value)
             };
@@ -150,14 +150,48 @@ impl Entries<'_> {
                     caches: true,
                     ..self
                 })
-                .scan(group, indexes, visit_entry)?
+                .scan(group, indexes.clone(), &mut visit_entry)?
                 .is_break()
+                || self
+                    .scan_past_the_end(group, indexes, visit_entry)?
+                    .is_break()
             {
                 return Ok(());
             }
             from = keys::entries_end(group);
         }
         self.tables.scan_unsegmented(&from, high, 0, visit)
+    }
+
+    /// Visits the first key after the open extent of a group. There is one only if the last index is wrong and
+    /// [`load_map`] could not read the key. Otherwise that read has usually left the block in the cache.
+    fn scan_past_the_end(
+        self,
+        group: u64,
+        indexes: Range<u64>,
+        mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
+    ) -> Result<ControlFlow<()>> {
+        let last = self.segments.map.lock().extents(group).last().copied();
+        let Some(open) = last.filter(|last| last.is_open && indexes.contains(&last.end)) else {
+            return Ok(ControlFlow::Continue(()));
+        };
+        let mut visited = Ok(ControlFlow::Continue(()));
+        let scanned = Rows::new(
+            self.tables,
+            group,
+            open.segment,
+            open.end..indexes.end,
+            true,
+        )?
+        .visit(|index, value| {
+            visited = visit(index, value);
+            Ok(ControlFlow::Break(()))
+        });
+        match scanned {
+            Err(e) if !e.is_damage() => Err(e),
+            // A damaged block after the log belongs to another group.
+            _ => visited,
+        }
     }
 
     /// Returns the groups and indexes of the entries that can lie in `[low, high)`, in the order of their keys. The map
@@ -394,7 +428,7 @@ fn load_map(tables: &Tables) -> Result<SegmentMap> {
                     end = index + 1;
                     Ok(ControlFlow::Continue(()))
                 });
-                // An unreadable block fails only the groups that have entries in it.
+                // One unreadable block must not refuse the whole store. The open of the group repeats this read.
                 if last.is_none() {
                     scanned.map(drop)?;
                 }
