@@ -164,7 +164,7 @@ impl Entries<'_> {
     }
 
     /// Visits the first key after the open extent of a group. There is one only if the last index is wrong and
-    /// [`load_map`] could not read the key. Otherwise that read has usually left the block in the cache.
+    /// [`load_map`] could not read the key. This seek is usually cheap, because `load_map` has cached the block.
     fn scan_past_the_end(
         self,
         group: u64,
