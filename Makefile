@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup nemesis-program demo test check book openapi fuzz sim nemesis sharded damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo test check book openapi fuzz sim nemesis sharded corruption damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -103,12 +103,15 @@ nemesis: nemesis-program ## Checks 200 histories of real clusters under faults (
 sharded: nemesis-program ## Checks 50 histories of the sharded counter: 64 groups under faults and moves (SHARDED="--histories 5")
 	@$(STAGE) "nemesis: hosts of many groups under faults" $(NEMESIS_PROGRAM) sharded $(SHARDED)
 
-damage: nemesis-program ## Damages files of one node of three, 10,000 times (DAMAGE="--cases 300 --processes"), then checks IMPORT_SEEDS imports per source
-	@$(STAGE) "damage to one node of three" $(NEMESIS_PROGRAM) damage $(or $(DAMAGE),--cases 10000)
+corruption: nemesis-program ## Corrupts files of one node of three, 10,000 times (CORRUPTION="--cases 300 --processes"), then checks IMPORT_SEEDS imports per source
+	@$(STAGE) "corruption of one node of three" $(NEMESIS_PROGRAM) corruption $(or $(CORRUPTION),--cases 10000)
 	@$(STAGE) "imports against a model" env RAFT_ROCKS_IMPORT_SEEDS=$(IMPORT_SEEDS) $(CAMPAIGN) --test import --test copies equals_the_model
-	@$(STAGE) "the tool on damaged stores" env RAFT_ROCKS_CTL_CASES=500 $(CAMPAIGN) --test damaged
+	@$(STAGE) "the tool on corrupt stores" env RAFT_ROCKS_CTL_CASES=500 $(CAMPAIGN) --test corrupt
 
-crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and damaged files (needs root); CRASH_ROUNDS scales it
+damage: CORRUPTION ?= $(DAMAGE)
+damage: corruption
+
+crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and corrupt files (needs root); CRASH_ROUNDS scales it
 	@$(STAGE) "fault harness" $(NEMESIS_PROGRAM) crash --rounds $(CRASH_ROUNDS) $(CRASH)
 	@$(if $(CRASH),,$(STAGE) "kills, a second disk and openraft" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) \
 		RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) $(CAMPAIGN) --test faults --test crashes \

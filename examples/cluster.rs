@@ -310,7 +310,7 @@ fn demonstrate() -> Result<()> {
     };
     let ask = |id, command: String| request(address_of(id, &addresses)?, &command);
 
-    // The founders of a new cluster get their stores once, all with the same voters and state.
+    // The initial members of a new cluster get their stores once, all with the same voters and state.
     for id in 1..=3 {
         let dir = dir.path().join(format!("node-{id}"));
         RaftMachineStorage::open(dir, StoreOptions::default())?.bootstrap(([1, 2, 3], []), b"")?;

@@ -29,7 +29,7 @@ fn propose_one(dir: &std::path::Path, value: &str) -> Result<Option<String>, Box
     options.column_families = vec!["values".to_owned()];
     let storage = RaftMachineStorage::open(dir, options)?;
     if storage.conf_state() == ConfState::default() {
-        // Only on the first start, and with the same arguments on each founder. A node that joins starts empty.
+        // Only on the first start, and with the same arguments on each initial member. A node that joins starts empty.
         storage.bootstrap((vec![1], vec![]), b"")?;
     }
 

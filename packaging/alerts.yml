@@ -93,14 +93,14 @@ groups:
           description: Free space now. The node stops when the disk is full.
           runbook: docs/reference/stores.md#full-disk
 
-      - alert: RaftRocksStoreDamaged
-        expr: raft_rocks_server_store_damaged == 1
+      - alert: RaftRocksStoreCorrupt
+        expr: raft_rocks_server_store_corrupt == 1
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }}: the store is damaged and cannot be replaced yet"
+          summary: "{{ $labels.instance }}: the store is corrupt and cannot be replaced yet"
           description: Start the other members, so that the node can copy their data. Then check its disk.
-          runbook: docs/reference/operations.md#damaged-and-lost-disks
+          runbook: docs/reference/operations.md#corrupt-and-lost-disks
 
       - alert: RaftRocksNodesDiffer
         expr: raft_rocks_server_differing_members > 0
@@ -109,7 +109,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} other members have another state"
           description: Find the wrong node by its data, stop it, delete its store and start it again.
-          runbook: docs/reference/operations.md#damaged-and-lost-disks
+          runbook: docs/reference/operations.md#corrupt-and-lost-disks
 
       - alert: RaftRocksClockWrong
         expr: raft_rocks_server_clock_ahead_seconds != 0

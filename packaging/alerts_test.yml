@@ -19,7 +19,7 @@ tests:
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="+Inf"}', values: 0+99x45 }
       - { series: 'raft_rocks_server_disk_free_bytes{job="raft-rocks", instance="a"}', values: 8e9x10 9e8 8e9x34 }
       - { series: 'raft_rocks_server_data_bytes{job="raft-rocks", instance="a"}', values: 5e9x10 9e9x5 5e9x30 }
-      - { series: 'raft_rocks_server_store_damaged{job="raft-rocks", instance="a"}', values: 0x10 1x2 0x33 }
+      - { series: 'raft_rocks_server_store_corrupt{job="raft-rocks", instance="a"}', values: 0x10 1x2 0x33 }
       - { series: 'raft_rocks_server_differing_members{job="raft-rocks", instance="a"}', values: 0x10 1x9 0x26 }
       - { series: 'raft_rocks_server_clock_ahead_seconds{job="raft-rocks", instance="a"}', values: 0x10 2x3 0x32 }
       - { series: 'raft_rocks_server_clocks_disagree{job="raft-rocks", instance="a"}', values: 0x10 1 0x34 }
@@ -43,7 +43,7 @@ tests:
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="+Inf"}', values: 0+99x20 }
       - { series: 'raft_rocks_server_disk_free_bytes{job="raft-rocks", instance="a"}', values: 9e8x20 }
       - { series: 'raft_rocks_server_data_bytes{job="raft-rocks", instance="a"}', values: 1e9x20 }
-      - { series: 'raft_rocks_server_store_damaged{job="raft-rocks", instance="a"}', values: 1x20 }
+      - { series: 'raft_rocks_server_store_corrupt{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_differing_members{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_clock_ahead_seconds{job="raft-rocks", instance="a"}', values: -1x20 }
       - { series: 'raft_rocks_server_clocks_disagree{job="raft-rocks", instance="a"}', values: 1x20 }
@@ -61,7 +61,7 @@ tests:
           - { labels: '{alertname="RaftRocksDiskSlow", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskSpaceLow", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskAlmostFull", instance="a"}', value: 1 }
-          - { labels: '{alertname="RaftRocksStoreDamaged", instance="a"}', value: 1 }
+          - { labels: '{alertname="RaftRocksStoreCorrupt", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksNodesDiffer", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksClockWrong", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksClocksDisagree", instance="a"}', value: 1 }

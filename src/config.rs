@@ -44,12 +44,12 @@ pub enum FsyncPolicy {
 /// distinguishes a log that lost synced records from one whose last write was interrupted.
 ///
 /// The file is written after each sync of the log and survives a killed process. The policies
-/// differ in what disk damage is detected after a power cut. A power cut alone loses no
+/// differ in what disk corruption is detected after a power cut. A power cut alone loses no
 /// acknowledged write under either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncMarkerPolicy {
-    /// In the background within about a second, and at close. After a power cut, damage to records
+    /// In the background within about a second, and at close. After a power cut, corruption to records
     /// of the last second is mistaken for an interrupted write, and they are dropped.
     #[default]
     Background,
@@ -61,7 +61,7 @@ pub enum SyncMarkerPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum VerifyOnOpen {
-    /// [`Quick`](Self::Quick) under [`DamagePolicy::Continue`], otherwise
+    /// [`Quick`](Self::Quick) under [`CorruptionPolicy::Continue`], otherwise
     /// [`Full`](Self::Full).
     #[default]
     Auto,
@@ -69,59 +69,59 @@ pub enum VerifyOnOpen {
     Full,
     /// What a node needs to start: the states, the metadata, the entries that are not applied, and the snapshot file
     /// unless later entries are applied. Of the other entries it reads the first, the last, and about twenty for each
-    /// change of the term. If damage was found in the group or in a table before, the open reads everything.
+    /// change of the term. If corruption was found in the group or in a table before, the open reads everything.
     Quick,
 }
 
-/// What a store does about damaged entries and snapshots. Under both policies, no read returns damaged data.
+/// What a store does about corrupt entries and snapshots. Under both policies, no read returns corrupt data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum DamagePolicy {
-    /// The open of a group verifies its whole log, and refuses a damaged one. If raft-rs later reads a damaged entry,
+pub enum CorruptionPolicy {
+    /// The open of a group verifies its whole log, and refuses a corrupt one. If raft-rs later reads a corrupt entry,
     /// it gets an error, at which it panics.
     #[default]
     Stop,
     /// Groups [open quickly](VerifyOnOpen::Quick), and a thread [scrubs](StoreOptions::scrub_bytes_per_second) the store.
     /// A leader that cannot read the entries for a follower goes on without sending them.
     ///
-    /// **The application has to act.** It learns of damage from [`StoreOptions::on_damage`] or
+    /// **The application has to act.** It learns of corruption from [`StoreOptions::on_corruption`] or
     /// [`RaftStore::health`](crate::RaftStore::health). It then transfers the leadership, and repairs or replaces the node.
     Continue,
 }
 
-/// Damage that a read of an open store has found; see [`StoreOptions::on_damage`] and [`Health`](crate::Health).
+/// Corruption that a read of an open store has found; see [`StoreOptions::on_corruption`] and [`Health`](crate::Health).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct DamageReport {
+pub struct CorruptionReport {
     /// The group whose entries or snapshot cannot be read. `None` for a table, which can hold the data of any group
     /// or of the application.
     pub group: Option<u64>,
-    /// The column family of a damaged table, or `None` for the damage of a group.
+    /// The column family of a corrupt table, or `None` for the corruption of a group.
     pub family: Option<String>,
     /// The text of the error.
     pub cause: String,
 }
 
-/// The callback of [`StoreOptions::on_damage`].
+/// The callback of [`StoreOptions::on_corruption`].
 #[derive(Clone)]
-pub struct DamageCallback(Arc<dyn Fn(&DamageReport) + Send + Sync>);
+pub struct CorruptionCallback(Arc<dyn Fn(&CorruptionReport) + Send + Sync>);
 
-impl DamageCallback {
+impl CorruptionCallback {
     /// Wraps a function.
-    pub fn new(callback: impl Fn(&DamageReport) + Send + Sync + 'static) -> Self {
-        DamageCallback(Arc::new(callback))
+    pub fn new(callback: impl Fn(&CorruptionReport) + Send + Sync + 'static) -> Self {
+        CorruptionCallback(Arc::new(callback))
     }
 
-    pub(crate) fn call(&self, report: &DamageReport) {
+    pub(crate) fn call(&self, report: &CorruptionReport) {
         if catch_unwind(AssertUnwindSafe(|| (self.0)(report))).is_err() {
-            log::error!("the damage callback panicked; its report is lost");
+            log::error!("the corruption callback panicked; its report is lost");
         }
     }
 }
 
-impl fmt::Debug for DamageCallback {
+impl fmt::Debug for CorruptionCallback {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DamageCallback")
+        f.write_str("CorruptionCallback")
     }
 }
 
@@ -160,24 +160,24 @@ pub struct StoreOptions {
     /// When the sync marker is synced. Default: [`SyncMarkerPolicy::Background`].
     pub sync_marker: SyncMarkerPolicy,
 
-    /// Whether a node stops at damage or continues. Default: [`DamagePolicy::Stop`].
-    pub damage_policy: DamagePolicy,
+    /// Whether a node stops at corruption or continues. Default: [`CorruptionPolicy::Stop`].
+    pub corruption_policy: CorruptionPolicy,
 
     /// Which records an open reads. Default: [`VerifyOnOpen::Auto`], which follows
-    /// [`damage_policy`](Self::damage_policy).
+    /// [`corruption_policy`](Self::corruption_policy).
     pub verify: VerifyOnOpen,
 
-    /// A callback for damage. It gets the first damage that a read finds in each open group and in each column family,
+    /// A callback for corruption. It gets the first corruption that a read finds in each open group and in each column family,
     /// before the read returns. It changes nothing else about the store. Default: `None`.
     ///
     /// The callback runs on the reading thread, which may be raft's. It must not block, call the store, or own a handle
     /// of it.
-    pub on_damage: Option<DamageCallback>,
+    pub on_corruption: Option<CorruptionCallback>,
 
     /// The rate of the scrub, a thread that repeatedly reads all SST files, and then the log and the snapshot of each
-    /// open group. Default: `None`, which is 1 MiB/s under [`DamagePolicy::Continue`], and no scrub otherwise.
+    /// open group. Default: `None`, which is 1 MiB/s under [`CorruptionPolicy::Continue`], and no scrub otherwise.
     ///
-    /// The scrub runs at full speed after another read has found damage, and [on
+    /// The scrub runs at full speed after another read has found corruption, and [on
     /// request](crate::RaftStore::request_scrub). With `Some(0)` it runs only in these two cases.
     pub scrub_bytes_per_second: Option<u64>,
 
@@ -236,7 +236,7 @@ pub struct StoreOptions {
     pub wal_dir: Option<PathBuf>,
 
     /// Whether old write-ahead logs are overwritten, which spares each sync the file system's
-    /// journal. A recycled log ends in old records, so only the sync marker distinguishes a damaged
+    /// journal. A recycled log ends in old records, so only the sync marker distinguishes a corrupt
     /// last write from an interrupted one. It has no effect if the disk lacks the space for the
     /// [reserve](Self::reserve_bytes) when the store is opened. Default: on.
     pub recycle_wal: bool,
@@ -259,7 +259,7 @@ pub struct StoreOptions {
     /// hold with them. Values that are known to lose data stay refused. Default: none.
     pub accepted_db_options: Vec<String>,
 
-    /// Whether RocksDB compacts tables. A compaction that finds a damaged one stops all writes.
+    /// Whether RocksDB compacts tables. A compaction that finds a corrupt one stops all writes.
     pub(crate) compacts_tables: bool,
 }
 
@@ -268,9 +268,9 @@ impl Default for StoreOptions {
         StoreOptions {
             fsync: FsyncPolicy::Always,
             sync_marker: SyncMarkerPolicy::Background,
-            damage_policy: DamagePolicy::Stop,
+            corruption_policy: CorruptionPolicy::Stop,
             verify: VerifyOnOpen::Auto,
-            on_damage: None,
+            on_corruption: None,
             scrub_bytes_per_second: None,
             entry_cache_bytes: 32 << 20,
             write_queue_bytes: 64 << 20,
@@ -333,7 +333,7 @@ impl StoreOptions {
     setters! {
         with_fsync, fsync: FsyncPolicy;
         with_sync_marker, sync_marker: SyncMarkerPolicy;
-        with_damage_policy, damage_policy: DamagePolicy;
+        with_corruption_policy, corruption_policy: CorruptionPolicy;
         with_verify, verify: VerifyOnOpen;
         with_scrub_bytes_per_second, scrub_bytes_per_second: Option<u64>;
         with_entry_cache_bytes, entry_cache_bytes: usize;
@@ -347,13 +347,13 @@ impl StoreOptions {
         with_statistics, statistics: bool;
     }
 
-    /// Sets [`on_damage`](Self::on_damage).
+    /// Sets [`on_corruption`](Self::on_corruption).
     #[must_use]
-    pub fn with_on_damage(
+    pub fn with_on_corruption(
         mut self,
-        callback: impl Fn(&DamageReport) + Send + Sync + 'static,
+        callback: impl Fn(&CorruptionReport) + Send + Sync + 'static,
     ) -> Self {
-        self.on_damage = Some(DamageCallback::new(callback));
+        self.on_corruption = Some(CorruptionCallback::new(callback));
         self
     }
 
@@ -405,13 +405,13 @@ impl StoreOptions {
         options
     }
 
-    pub(crate) fn continues_after_damage(&self) -> bool {
-        self.damage_policy == DamagePolicy::Continue
+    pub(crate) fn continues_after_corruption(&self) -> bool {
+        self.corruption_policy == CorruptionPolicy::Continue
     }
 
     pub(crate) fn opens_quickly(&self) -> bool {
         match self.verify {
-            VerifyOnOpen::Auto => self.continues_after_damage(),
+            VerifyOnOpen::Auto => self.continues_after_corruption(),
             VerifyOnOpen::Full => false,
             VerifyOnOpen::Quick => true,
         }
@@ -420,7 +420,7 @@ impl StoreOptions {
     /// Returns the bytes per second of the background scrub, `None` without one.
     pub(crate) fn scrub_rate(&self) -> Option<u64> {
         let default = self
-            .continues_after_damage()
+            .continues_after_corruption()
             .then_some(SCRUB_BYTES_PER_SECOND);
         self.scrub_bytes_per_second.or(default)
     }

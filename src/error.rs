@@ -57,7 +57,7 @@ pub enum ErrorKind {
     /// on the disk is unknown, so the store is then *poisoned*: it refuses all later writes with this kind. Stop the
     /// node, drop all handles, and open the store again.
     Failed,
-    /// Stored data is damaged, or acknowledged writes are lost. The store has to be repaired or replaced.
+    /// Stored data is corrupt, or acknowledged writes are lost. The store has to be repaired or replaced.
     Corruption,
     /// This version cannot read the store, because another version of the crate or of RocksDB has written it.
     Unsupported,
@@ -163,9 +163,9 @@ impl Error {
         matches!(self.kind(), Failed | Corruption | Unsupported)
     }
 
-    /// Returns whether the error proves that stored data is damaged or lost, which is the kind `Corruption`. After
-    /// [`ErrorKind::Failed`], only the next open shows whether there is damage.
-    pub fn is_damage(&self) -> bool {
+    /// Returns whether the error proves that stored data is corrupt or lost, which is the kind `Corruption`. After
+    /// [`ErrorKind::Failed`], only the next open shows whether there is corruption.
+    pub fn is_corruption(&self) -> bool {
         self.kind() == ErrorKind::Corruption
     }
 
@@ -310,13 +310,13 @@ pub enum Reason {
         cause: Arc<str>,
     },
 
-    /// Data on disk is damaged or missing.
+    /// Data on disk is corrupt or missing.
     #[error(
-        "{kind} damaged at {key}: expected {expected}, found {found}; without automatic recovery, \
+        "{kind} corrupt at {key}: expected {expected}, found {found}; without automatic recovery, \
          keep this node stopped; `raft-rocks-ctl doctor` lists the remedies"
     )]
     Corruption {
-        /// The kind of damage.
+        /// The kind of corruption.
         kind: CorruptionKind,
         /// The key or file, printable.
         key: String,
@@ -432,7 +432,7 @@ pub enum Reason {
     },
 
     /// A newer version of RocksDB has written to the database, and the checks of this version fail.
-    /// This is no sign of damage. The open changed no file.
+    /// This is no sign of corruption. The open changed no file.
     #[error(
         "unsupported RocksDB version: expected at most {supported}, found {found} ({reason}); use the version of raft-rocks that wrote the store"
     )]
@@ -550,7 +550,7 @@ pub enum Reason {
         evidence: &'static str,
     },
 
-    /// A `Ready` gives a node without a configuration the log from index 1. That log lacks the founders, so the
+    /// A `Ready` gives a node without a configuration the log from index 1. That log lacks the initial members, so the
     /// node could take itself for the only voter.
     #[error(
         "group {group} has no configuration, and the leader's log from index 1 does not contain the first one; \
@@ -829,7 +829,7 @@ impl fmt::Display for RocksOp {
     }
 }
 
-/// The damaged record or file, and the kind of damage where the remedies differ.
+/// The corrupt record or file, and the kind of corruption where the remedies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CorruptionKind {

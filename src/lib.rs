@@ -16,9 +16,9 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
-//! # let founds_the_group = true;
-//! // Once, on a command of the operator, and with the same voters and data on each founder.
-//! if founds_the_group {
+//! # let creates_the_group = true;
+//! // Once, on a command of the operator, and with the same voters and data on each initial member.
+//! if creates_the_group {
 //!     let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
 //!     storage.bootstrap((vec![1], vec![]), b"")?;
 //! }
@@ -92,8 +92,8 @@
 //!    because a crash may have prevented the restore. After adding a node, create a new snapshot or
 //!    have a [`SnapshotProducer`]: raft-rs ignores one whose configuration lacks the receiver, so the
 //!    store does not return it.
-//! 7. **Identity.** A node id belongs to one directory. If the directory is lost, damaged or
-//!    restored from a copy, votes are lost too, and the node needs a new id. Only the founders of a
+//! 7. **Identity.** A node id belongs to one directory. If the directory is lost, corrupt or
+//!    restored from a copy, votes are lost too, and the node needs a new id. Only the initial members of a
 //!    group call [`bootstrap`](RaftMachineStorage::bootstrap). Restart a node with
 //!    [`open_existing`](RaftMachineStorage::open_existing), which does not take a lost directory for a new one.
 //!
@@ -108,16 +108,16 @@
 //!
 //! # Long logs
 //!
-//! By default an open reads and verifies all entries. With [`DamagePolicy::Continue`] it verifies only those that
+//! By default an open reads and verifies all entries. With [`CorruptionPolicy::Continue`] it verifies only those that
 //! are not applied, and a thread reads the others in the background. [`RaftStore::health`] and
-//! [`StoreOptions::on_damage`] report the damage that it finds.
+//! [`StoreOptions::on_corruption`] report the corruption that it finds.
 //!
 //! # Guarantees
 //!
 //! Under [`FsyncPolicy::Always`], the default, acknowledged entries, votes and snapshots survive
 //! process kills and power cuts. Each write is atomic. A refused write changes nothing. After a
 //! failed write or sync, the store refuses all writes until it is opened again. An open or a read
-//! reports damaged data with its key. [Durability] lists the exceptions and the tests.
+//! reports corrupt data with its key. [Durability] lists the exceptions and the tests.
 //!
 //! # Cargo features
 //!
@@ -170,14 +170,14 @@ pub use crate::format::messages::RaftMessage;
 pub use crate::format::{keys, record};
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use config::{
-    COLUMN_FAMILIES, DamageCallback, DamagePolicy, DamageReport, FsyncPolicy, SnapshotPayload,
-    StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
+    COLUMN_FAMILIES, CorruptionCallback, CorruptionPolicy, CorruptionReport, FsyncPolicy,
+    SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use raft;
 pub use rocksdb;
-pub use storage::damage::Health;
+pub use storage::corruption::Health;
 pub use storage::sizes::{DiskUsage, GroupSize};
 pub use storage::stats::Stats;
 pub use storage::store_batch::StoreBatch;

@@ -7,9 +7,9 @@
 #![doc = include_str!("../examples/recipes/support.rs")]
 //! ```
 //!
-//! # Founding, joining and restarting
+//! # Creating, joining and restarting
 //!
-//! To add a node, create its store without founders and start it. Then propose `AddLearnerNode` on the leader, and
+//! To add a node, create its store without initial members and start it. Then propose `AddLearnerNode` on the leader, and
 //! `AddNode` when the node has caught up. Keep a removed node running until the other members have applied its
 //! removal, because they may need its vote until then.
 //!

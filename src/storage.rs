@@ -2,7 +2,7 @@
 
 pub(crate) mod backup;
 mod builder;
-pub(crate) mod damage;
+pub(crate) mod corruption;
 mod groups;
 mod metadata;
 mod open;
@@ -116,7 +116,7 @@ impl RaftStore {
     /// with its first write.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: the group's records are damaged or contradict each other.
+    /// [`ErrorKind::Corruption`]: the group's records are corrupt or contradict each other.
     /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
     pub fn group(&self, id: u64) -> Result<RaftMachineStorage> {
         self.inner.commits.check_thread()?;
@@ -207,7 +207,7 @@ impl RaftStore {
         DatabaseReader::new(&self.inner.db)
     }
 
-    /// Returns the database itself, for tests that damage or flush it.
+    /// Returns the database itself, for tests that corruption or flush it.
     #[cfg(feature = "tools")]
     #[doc(hidden)]
     pub fn raw_database(&self) -> &crate::rocks::db::Database {
@@ -420,10 +420,10 @@ impl RaftMachineStorage {
         self.batch().set_applied(index).write()
     }
 
-    /// Founds a group: stores a snapshot at index 1 and term 1 with the first configuration and `data`, the
+    /// Creates a group: stores a snapshot at index 1 and term 1 with the first configuration and `data`, the
     /// initial state of the state machine. The first entry of the log will have index 2.
     ///
-    /// Only the founders call it, each once and with the same arguments. A node that joins later starts on an
+    /// Only the initial members call it, each once and with the same arguments. A node that joins later starts on an
     /// empty group, and learns the configuration from a snapshot of the leader. That snapshot must name the
     /// new node: create one after each added node, or [register a producer](Self::set_snapshot_producer).
     ///
@@ -542,7 +542,7 @@ impl RaftMachineStorage {
     /// Opens the stored snapshot's data for reading; `None` when there is no snapshot.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: the snapshot file is damaged. [`ErrorKind::Io`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the snapshot file is corrupt. [`ErrorKind::Io`]: reading failed.
     pub fn open_snapshot(&self) -> Result<Option<SnapshotReader>> {
         self.group.log.open_snapshot()
     }
@@ -793,7 +793,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_a_failed_write_has_deleted_are_no_damage() {
+    fn entries_that_a_failed_write_has_deleted_are_no_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let group = failing_store(dir.path()).group(1).unwrap();
         group.batch().truncate(2).write().unwrap_err();

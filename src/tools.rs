@@ -17,8 +17,9 @@ use std::path::{Path, PathBuf};
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
-    BACKUP_FILE, DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant, check_whole,
-    create_whole, default_snapshot_dir, forget_file, list, remove_dir, remove_file, sync_dir,
+    BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant,
+    check_whole, create_whole, default_snapshot_dir, forget_file, list, remove_dir, remove_file,
+    sync_dir,
 };
 use crate::files::reserve;
 use crate::files::snapshot::SnapshotDir;
@@ -36,7 +37,7 @@ use crate::rocks::tools::salvage;
 use crate::rocks::tools::view::{self, write_current};
 use crate::storage::supply::SuppliedEntries;
 
-pub use self::healing::{DamagedEntries, HealError};
+pub use self::healing::{CorruptEntries, HealError};
 pub use crate::rocks::contents::{Contents, classify};
 pub use crate::rocks::tools::foreign_wal::{ForeignWal, WalTail};
 pub use crate::rocks::tools::view::Current;
@@ -78,7 +79,7 @@ impl View {
     ///
     /// # Errors
     /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store.
-    /// [`ErrorKind::Io`]: its files cannot be read. Damage to the store is no error: [`refusal`](View::refusal) returns it.
+    /// [`ErrorKind::Io`]: its files cannot be read. Corruption of the store is no error: [`refusal`](View::refusal) returns it.
     pub fn open(dir: &Path, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
         require_store(dir)?;
         let lock = Lock::shared(&dir.join(LOCK_FILE))?;
@@ -138,7 +139,7 @@ impl View {
     }
 
     /// Returns the parts of a refused store's logs that are not read: everything after the first
-    /// damage.
+    /// corruption.
     pub fn log_cuts(&self) -> Vec<LogCut> {
         let cuts = self.view.cuts.iter().map(|cut| LogCut {
             name: cut.name.to_string_lossy().into_owned(),
@@ -205,13 +206,13 @@ impl View {
         recovery::load(self.db()?, &self.snapshots, group, Depth::Full).map(drop)
     }
 
-    /// Returns the damaged entries of a group if another node can supply them, as
-    /// [`Editor::damaged_entries`].
+    /// Returns the corrupt entries of a group if another node can supply them, as
+    /// [`Editor::corrupt_entries`].
     ///
     /// # Errors
-    /// As [`Editor::damaged_entries`].
-    pub fn damaged_entries(&self, group: u64) -> Result<Vec<DamagedEntries>> {
-        healing::damaged_entries(self.db()?, &self.snapshots, group)
+    /// As [`Editor::corrupt_entries`].
+    pub fn corrupt_entries(&self, group: u64) -> Result<Vec<CorruptEntries>> {
+        healing::corrupt_entries(self.db()?, &self.snapshots, group)
     }
 
     /// Returns the value of a key in a column family of the application.
@@ -249,7 +250,7 @@ impl View {
     /// Checks the complete file of a snapshot, if the snapshot has one.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: the file is missing or damaged. [`ErrorKind::Io`].
+    /// [`ErrorKind::Corruption`]: the file is missing or corrupt. [`ErrorKind::Io`].
     pub fn check_snapshot(&self, group: u64, record: &SnapshotRecord) -> Result<()> {
         reader::verify(&self.snapshots, group, record, true)
     }
@@ -334,7 +335,7 @@ impl Locked {
         write_current(&self.dir.join(DATABASE_DIR), manifest)
     }
 
-    /// Reduces the store to the data that `view` reads: cuts the logs at the first damage, and writes
+    /// Reduces the store to the data that `view` reads: cuts the logs at the first corruption, and writes
     /// a new sync marker and a new store id. Later checks cannot detect the lost writes any more.
     ///
     /// # Errors
@@ -403,14 +404,14 @@ impl Editor {
         metadata::get(&self.db, group, name)
     }
 
-    /// Returns the damaged and missing entries of a group in ascending order, none if the group is
+    /// Returns the corrupt and missing entries of a group in ascending order, none if the group is
     /// sound. Another node of the group can supply them.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: something else is damaged too, such as a state record, so that the group
+    /// [`ErrorKind::Corruption`]: something else is corrupt too, such as a state record, so that the group
     /// cannot be healed this way. [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
-    pub fn damaged_entries(&self, group: u64) -> Result<Vec<DamagedEntries>> {
-        healing::damaged_entries(&self.db, &self.snapshots, group)
+    pub fn corrupt_entries(&self, group: u64) -> Result<Vec<CorruptEntries>> {
+        healing::corrupt_entries(&self.db, &self.snapshots, group)
     }
 
     /// Returns the groups that have a record, in ascending order.
@@ -430,9 +431,9 @@ impl Editor {
         Ok(last.last_index > 0)
     }
 
-    /// Returns entries for another damaged node, as `EntrySupplier::read`
-    /// does for an open store. They end before the first one that is damaged or missing, so there may be
-    /// none. A damaged anchor has the term 0.
+    /// Returns entries for another corrupt node, as `EntrySupplier::read`
+    /// does for an open store. They end before the first one that is corrupt or missing, so there may be
+    /// none. A corrupt anchor has the term 0.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group has no readable state.
@@ -446,8 +447,8 @@ impl Editor {
         healing::supply(&self.db, group, indexes, anchor, bytes_max)
     }
 
-    /// Replaces the damaged entries of a group in one atomic and synced write. The group then passes
-    /// the checks of an open. All entries are checked like in [`DamagedEntries::accept`], and must
+    /// Replaces the corrupt entries of a group in one atomic and synced write. The group then passes
+    /// the checks of an open. All entries are checked like in [`CorruptEntries::accept`], and must
     /// come from the same cluster.
     ///
     /// # Errors
@@ -461,19 +462,19 @@ impl Editor {
         healing::heal(&self.db, &self.snapshots, group, supplied)
     }
 
-    /// Closes the store. If a table of the log is damaged, writes all records of the log to new tables
+    /// Closes the store. If a table of the log is corrupt, writes all records of the log to new tables
     /// before and deletes the old ones. Returns whether this was necessary. First
     /// [replace](Self::heal) the entries that cannot be read.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No record is
     /// lost.
-    pub fn replace_damaged_tables(self) -> Result<bool> {
-        healing::replace_damaged_tables(&self.dir, self.db)
+    pub fn replace_corrupt_tables(self) -> Result<bool> {
+        healing::replace_corrupt_tables(&self.dir, self.db)
     }
 
-    /// Deletes the damaged entries of a group if its state machine has applied them durably, and a
-    /// damaged snapshot that is older than the machine's data. Returns whether there were any. Needs no
+    /// Deletes the corrupt entries of a group if its state machine has applied them durably, and a
+    /// corrupt snapshot that is older than the machine's data. Returns whether there were any. Needs no
     /// other node.
     ///
     /// `is_machine_in_store` says that each write of the applied index contains the machine's data, and
@@ -481,7 +482,7 @@ impl Editor {
     /// the snapshot covers are deleted.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: damaged data is needed, or something else is damaged; nothing was
+    /// [`ErrorKind::Corruption`]: corrupt data is needed, or something else is corrupt; nothing was
     /// written. Otherwise as [`Editor::write`].
     pub fn discard_unneeded(&self, group: u64, is_machine_in_store: bool) -> Result<bool> {
         healing::discard_unneeded(&self.db, &self.snapshots, group, is_machine_in_store)
@@ -522,9 +523,9 @@ pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
 
-/// Returns whether a closed store had a [damaged table](crate::RaftStore::health) when it was last open.
-pub fn had_damage(dir: &Path) -> bool {
-    dir.join(DAMAGE_FILE).exists()
+/// Returns whether a closed store had a [corrupt table](crate::RaftStore::health) when it was last open.
+pub fn had_corruption(dir: &Path) -> bool {
+    dir.join(CORRUPTION_FILE).exists()
 }
 
 /// Removes the files of a store from the page cache as far as the system allows, so that the next open
@@ -559,7 +560,7 @@ pub fn delete(dir: &Path) -> Result<()> {
     remove_dir(&dir.join(DATABASE_DIR))?;
     remove_dir(&default_snapshot_dir(dir))?;
     remove_file(&dir.join(reserve::FILE))?;
-    remove_file(&dir.join(DAMAGE_FILE))?;
+    remove_file(&dir.join(CORRUPTION_FILE))?;
     remove_file(&dir.join(BACKUP_FILE))?;
     remove_dir(dir)
 }
@@ -591,12 +592,12 @@ pub fn describe(error: &dyn std::error::Error) -> String {
 }
 
 /// Restores a [backup](crate::RaftStore::backup) to `dir`, which must be missing or empty. The store
-/// gets a **new store id**, because it lacks the writes since the backup. Use it to found a new cluster
+/// gets a **new store id**, because it lacks the writes since the backup. Use it to create a new cluster
 /// after the loss of the old one. In the old cluster, its node might vote twice.
 ///
 /// # Errors
 /// `dir` was not created after these errors:
-/// - [`ErrorKind::Corruption`]: the backup is damaged.
+/// - [`ErrorKind::Corruption`]: the backup is corrupt.
 /// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not empty or lies inside it.
 /// - [`ErrorKind::Locked`]: `backup` is an open store.
 /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.

@@ -20,7 +20,7 @@ jobs:
         command:
           - make crash CRASH_ROUNDS=1000
           - make sim
-          - make damage
+          - make corruption
           - make nemesis
           - make sharded
           - make soak

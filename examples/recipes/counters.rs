@@ -36,12 +36,12 @@ fn main() -> process::ExitCode {
 }
 
 fn execute_arguments() -> Result<()> {
-    let usage = "usage: counters create-founder|create-joiner|run ID";
+    let usage = "usage: counters create-initial|create-joiner|run ID";
     let id: u64 = env::args().nth(2).ok_or(usage)?.parse()?;
     let dir = PathBuf::from(format!("data/node-{id}"));
     let options = StoreOptions::default();
     match env::args().nth(1).as_deref() {
-        Some("create-founder") => start::create(&dir, options, id, Some(&[1, 2, 3])),
+        Some("create-initial") => start::create(&dir, options, id, Some(&[1, 2, 3])),
         Some("create-joiner") => start::create(&dir, options, id, None),
         Some("run") => run(id, start::open(&dir, options, id)?),
         _ => Err(usage.into()),

@@ -1,7 +1,7 @@
 //! Recipes for a node on a plain `RawNode`: its first start, joins, restarts, the `Ready` loop, and
 //! the three places for the application's data. Copy the files that you need.
 //!
-//! `cargo run --example recipes` founds a group of three, adds a fourth node, and restarts all of
+//! `cargo run --example recipes` creates a group of three, adds a fourth node, and restarts all of
 //! them. `tests/engine/plain_cluster.rs` runs the same files with random faults.
 
 mod elsewhere;
@@ -27,7 +27,7 @@ use node::Node;
 use pipeline::{Pipeline, Written};
 use support::Result;
 
-const FOUNDERS: [u64; 3] = [1, 2, 3];
+const INITIAL_MEMBERS: [u64; 3] = [1, 2, 3];
 /// This node also shows the asynchronous writes.
 const JOINER: u64 = 4;
 
@@ -114,8 +114,13 @@ impl Cluster {
 fn main() -> Result<()> {
     let root = tempfile::tempdir()?;
     for id in 1..=JOINER {
-        let founders = (id != JOINER).then_some(&FOUNDERS[..]);
-        start::create(&root.path().join(id.to_string()), options(), id, founders)?;
+        let initial_members = (id != JOINER).then_some(&INITIAL_MEMBERS[..]);
+        start::create(
+            &root.path().join(id.to_string()),
+            options(),
+            id,
+            initial_members,
+        )?;
     }
     let mut cluster = Cluster::start(root.path())?;
     cluster.run()?.raw.propose(vec![], b"visits".to_vec())?;

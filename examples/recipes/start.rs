@@ -9,15 +9,20 @@ const NODE_ID: &str = "node-id";
 
 /// Creates the store of a new node, under an id that the group has never had.
 ///
-/// Every founder of a group passes the same `founders`. A node that joins later passes `None`, and
+/// Every initial member of a group passes the same `initial_members`. A node that joins later passes `None`, and
 /// gets its first state from the leader once a configuration change has added it.
 ///
 /// Run this on a command of the operator, never because the store is missing: a node that has lost
 /// its directory would vote a second time. An interrupted call can be repeated.
-pub fn create(dir: &Path, options: StoreOptions, id: u64, founders: Option<&[u64]>) -> Result<()> {
-    if id == 0 || founders.is_some_and(|founders| !founders.contains(&id)) {
+pub fn create(
+    dir: &Path,
+    options: StoreOptions,
+    id: u64,
+    initial_members: Option<&[u64]>,
+) -> Result<()> {
+    if id == 0 || initial_members.is_some_and(|initial_members| !initial_members.contains(&id)) {
         return Err(
-            "invalid id; ids start at 1, and only an initial member is created as a founder".into(),
+            "invalid id; ids start at 1, and the initial members must include this node".into(),
         );
     }
     let storage = RaftMachineStorage::open(dir, options)?;
@@ -27,7 +32,7 @@ pub fn create(dir: &Path, options: StoreOptions, id: u64, founders: Option<&[u64
     let mut batch = storage
         .batch()
         .put_metadata(NODE_ID, identity(&storage, id)?);
-    if let Some(voters) = founders {
+    if let Some(voters) = initial_members {
         // The bytes are a snapshot of the initial state, which has no counters here.
         batch = batch.bootstrap((voters.to_vec(), vec![]), b"");
     }

@@ -89,8 +89,8 @@ fn decode_meta<R: MetaRecord + PartialEq>((group, _): Place, bytes: &[u8]) {
     let again = record::encode_meta(group, &decoded);
     assert_eq!(record::decode_meta::<R>(group, &again), Ok(decoded));
     assert!(record::decode_meta::<R>(group ^ 1, &again).is_err());
-    check_flips(&again, bytes.len() * 31, |damaged| {
-        record::decode_meta::<R>(group, damaged).is_err()
+    check_flips(&again, bytes.len() * 31, |corrupt| {
+        record::decode_meta::<R>(group, corrupt).is_err()
     });
 }
 
@@ -144,8 +144,8 @@ impl Case {
         );
         assert_eq!(seal(place, &encoded).as_ref(), Some(&encoded));
 
-        check_flips(&encoded, self.bit, |damaged| {
-            record::view_entry(group, index, damaged).is_err()
+        check_flips(&encoded, self.bit, |corrupt| {
+            record::view_entry(group, index, corrupt).is_err()
         });
 
         // Another format, kind or flag with a valid checksum is refused or named.
@@ -164,10 +164,10 @@ impl Case {
 /// Flips each bit at the start of a record, then one anywhere in it.
 fn check_flips(record: &[u8], anywhere: usize, is_refused: impl Fn(&[u8]) -> bool) {
     let bits = record.len() * 8;
-    let mut damaged = record.to_vec();
+    let mut corrupt = record.to_vec();
     for bit in (0..bits.min(8 * FLIPPED_BYTES)).chain([anywhere % bits]) {
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(is_refused(&damaged), "bit {bit}");
-        damaged[bit / 8] ^= 1 << (bit % 8);
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(is_refused(&corrupt), "bit {bit}");
+        corrupt[bit / 8] ^= 1 << (bit % 8);
     }
 }

@@ -211,25 +211,25 @@ impl SnapshotDir {
 
     /// Returns the path of the empty file that makes an open verify the whole group. It is here because a store in
     /// a caller's database has no other directory, and needs no free block.
-    fn damage_mark(&self, group: u64) -> PathBuf {
+    fn corruption_mark(&self, group: u64) -> PathBuf {
         self.path.join(format!("{group:016x}.damaged"))
     }
 
-    pub(crate) fn mark_damaged(&self, group: u64) {
-        if self.damage_mark(group).exists() {
+    pub(crate) fn mark_corrupt(&self, group: u64) {
+        if self.corruption_mark(group).exists() {
             return;
         }
-        if let Err(e) = create_empty(&self.damage_mark(group)) {
-            log::warn!("the next open will not know of the damage in group {group}: {e}");
+        if let Err(e) = create_empty(&self.corruption_mark(group)) {
+            log::warn!("the next open will not know of the corruption in group {group}: {e}");
         }
     }
 
-    pub(crate) fn is_marked_damaged(&self, group: u64) -> bool {
-        self.damage_mark(group).try_exists().unwrap_or(true)
+    pub(crate) fn is_marked_corrupt(&self, group: u64) -> bool {
+        self.corruption_mark(group).try_exists().unwrap_or(true)
     }
 
-    pub(crate) fn unmark_damaged(&self, group: u64) {
-        remove_or_warn(&self.damage_mark(group));
+    pub(crate) fn unmark_corrupt(&self, group: u64) {
+        remove_or_warn(&self.corruption_mark(group));
     }
 
     pub(crate) fn file_path(&self, file: &record::SnapshotFile) -> PathBuf {

@@ -2,7 +2,7 @@
 //!
 //! The end of a write-ahead log does not show whether it once was longer. The store therefore
 //! records what each sync covered before it acknowledges the writes. A log that ends earlier has
-//! lost acknowledged writes; damage behind the recorded position is a torn write.
+//! lost acknowledged writes; corruption behind the recorded position is a torn write.
 //!
 //! Invariants:
 //! 1. The marker is never ahead of the log: it records a sequence number only after a sync that
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn read_reports_newer_format_without_damage() {
+    fn read_reports_newer_format_without_corruption() {
         let dir = tempfile::tempdir().unwrap();
         write_new(dir.path(), &Record::new([7; 16], 5)).unwrap();
         let mut bytes = fs::read(path(dir.path())).unwrap();

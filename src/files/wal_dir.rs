@@ -13,7 +13,7 @@
 //!    them: it would take the last writes from the original.
 //! 4. While the file exists, the sync marker has a version that older releases refuse: they would not find
 //!    the logs.
-//! 5. Both files end with a checksum, so that damage is not mistaken for a missing device or a copy.
+//! 5. Both files end with a checksum, so that corruption is not mistaken for a missing device or a copy.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -78,7 +78,7 @@ pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     let id = name.and_then(|name| name.strip_prefix(PREFIX));
     let is_id = |id: &str| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !path.is_absolute() || !id.is_some_and(is_id) {
-        return Err(damaged(&file, expected, &text));
+        return Err(corrupt(&file, expected, &text));
     }
     Ok(Some(path))
 }
@@ -171,11 +171,11 @@ pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
 }
 
 /// Deletes the logs outside of the store's directory, if they are known to belong to this store. Afterwards
-/// the store is damaged.
+/// the store is corrupt.
 #[cfg(feature = "tools")]
 pub(crate) fn delete(dir: &Path) -> Result<()> {
     let logs = match outside(dir) {
-        Err(e) if e.is_damage() => {
+        Err(e) if e.is_corruption() => {
             log::warn!(
                 "the write-ahead logs of {} are not deleted: {e}",
                 dir.display()
@@ -206,7 +206,7 @@ impl Owner {
     fn of(dir: &Path) -> Result<Owner> {
         let database = dir.join(DATABASE_DIR);
         let found = fs::metadata(&database).map_err(|e| match e.kind() {
-            ErrorKind::NotFound => damaged(&database, "the database of the write-ahead logs", b""),
+            ErrorKind::NotFound => corrupt(&database, "the database of the write-ahead logs", b""),
             _ => Error::io("find", &database, e),
         })?;
         let created = found.created().ok();
@@ -243,7 +243,7 @@ impl Owner {
         };
         let mut lines = text.splitn(2, |byte| *byte == b'\n');
         let (Some(id), Some(path)) = (lines.next(), lines.next()) else {
-            return Err(damaged(&file, expected, &text));
+            return Err(corrupt(&file, expected, &text));
         };
         let path = PathBuf::from(OsStr::from_bytes(path));
         let is_original = |other: Owner| other.id == self.id && other.device != self.device;
@@ -263,7 +263,7 @@ impl Owner {
     }
 }
 
-fn damaged(file: &Path, expected: &str, found: &[u8]) -> Error {
+fn corrupt(file: &Path, expected: &str, found: &[u8]) -> Error {
     let (kind, key) = (CorruptionKind::Database, file.display().to_string());
     let found = format!("{:?}", String::from_utf8_lossy(found));
     Error::corruption(kind, key, expected, found)
@@ -302,7 +302,7 @@ fn read_checked(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
     };
     let (text, end) = bytes.split_at(bytes.len().saturating_sub(checksum_line(b"").len()));
     if end != checksum_line(text) {
-        return Err(damaged(file, expected, &bytes));
+        return Err(corrupt(file, expected, &bytes));
     }
     Ok(Some(text.to_vec()))
 }

@@ -15,7 +15,7 @@ pub(crate) fn compress(data: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
     let (len, block) = compressed.split_first_chunk::<4>()?;
     let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
-    // Damaged lengths must not allocate gigabytes.
+    // Corrupt lengths must not allocate gigabytes.
     if len > block.len().saturating_mul(RATIO_MAX) {
         return None;
     }

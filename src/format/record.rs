@@ -64,22 +64,22 @@ const KIND_ENTRY: u8 = 0x10;
 
 /// A mismatch between stored bytes and the expected record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The expected content.
     pub expected: String,
     /// The content found.
     pub found: String,
 }
 
-impl Damage {
+impl Corruption {
     fn new(expected: impl Into<String>, found: impl Into<String>) -> Self {
-        Damage {
+        Corruption {
             expected: expected.into(),
             found: found.into(),
         }
     }
 
-    /// Returns the error for damage to the record at `key`.
+    /// Returns the error for corruption to the record at `key`.
     pub fn at(self, kind: CorruptionKind, key: impl Into<String>) -> Error {
         Error::corruption(kind, key, self.expected, self.found)
     }
@@ -360,22 +360,25 @@ struct Opened<'a> {
     payload: &'a [u8],
 }
 
-fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Damage> {
+fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Corruption> {
     let Some((&[format, kind, f0, f1, c0, c1, c2, c3], payload)) =
         bytes.split_first_chunk::<ENVELOPE_LEN>()
     else {
         let found = format!("{} bytes", bytes.len());
-        return Err(Damage::new(format!("at least {ENVELOPE_LEN} bytes"), found));
+        return Err(Corruption::new(
+            format!("at least {ENVELOPE_LEN} bytes"),
+            found,
+        ));
     };
     let stored = u32::from_be_bytes([c0, c1, c2, c3]);
     let computed = checksum([format, kind, f0, f1], group, index, payload);
     if stored != computed {
         let found = format!("{computed:#010x}");
-        return Err(Damage::new(format!("checksum {stored:#010x}"), found));
+        return Err(Corruption::new(format!("checksum {stored:#010x}"), found));
     }
     if format != FORMAT_VERSION {
         let found = format!("format {format}");
-        return Err(Damage::new(
+        return Err(Corruption::new(
             format!("record format {FORMAT_VERSION}"),
             found,
         ));
@@ -388,11 +391,11 @@ fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Dam
 }
 
 /// Returns the payload of a record of this kind without flags.
-fn open_kind(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Damage> {
+fn open_kind(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Corruption> {
     let opened = open_envelope(bytes, group, index)?;
     if (opened.kind, opened.flags) != (kind, 0) {
         let found = format!("kind {:#04x}, flags {:#06x}", opened.kind, opened.flags);
-        return Err(Damage::new(
+        return Err(Corruption::new(
             format!("kind {kind:#04x}, flags 0x0000"),
             found,
         ));
@@ -405,9 +408,9 @@ fn decode_envelope<M: Message + Default>(
     kind: u8,
     group: u64,
     index: u64,
-) -> Result<M, Damage> {
+) -> Result<M, Corruption> {
     let payload = open_kind(bytes, kind, group, index)?;
-    M::decode(payload).map_err(|e| Damage::new("a protobuf message", e.to_string()))
+    M::decode(payload).map_err(|e| Corruption::new("a protobuf message", e.to_string()))
 }
 
 /// The payload of a state record, of which a group has at most one per kind.
@@ -488,8 +491,8 @@ impl EncodedLastIndex {
 /// Decodes a state record of a group.
 ///
 /// # Errors
-/// [`Damage`] if `bytes` are not a valid record of this kind and group.
-pub fn decode_meta<R: MetaRecord>(group: u64, bytes: &[u8]) -> Result<R, Damage> {
+/// [`Corruption`] if `bytes` are not a valid record of this kind and group.
+pub fn decode_meta<R: MetaRecord>(group: u64, bytes: &[u8]) -> Result<R, Corruption> {
     decode_envelope(bytes, kind_of(R::META), group, 0)
 }
 
@@ -503,8 +506,12 @@ pub fn encode_metadata(group: u64, name: &[u8], value: &[u8]) -> Vec<u8> {
 /// Returns the value in a metadata record of a group.
 ///
 /// # Errors
-/// [`Damage`] if `bytes` are not a valid record of this name and group.
-pub fn decode_metadata<'a>(group: u64, name: &[u8], bytes: &'a [u8]) -> Result<&'a [u8], Damage> {
+/// [`Corruption`] if `bytes` are not a valid record of this name and group.
+pub fn decode_metadata<'a>(
+    group: u64,
+    name: &[u8],
+    bytes: &'a [u8],
+) -> Result<&'a [u8], Corruption> {
     open_kind(bytes, KIND_METADATA, group, crc32c::crc32c(name).into())
 }
 
@@ -522,8 +529,8 @@ pub fn encode_extent(group: u64, first: u64, extent: &ExtentRecord) -> Vec<u8> {
 /// Decodes the extent of a group that begins at index `first`.
 ///
 /// # Errors
-/// [`Damage`] if `bytes` are not a valid record of this group and index.
-pub fn decode_extent(group: u64, first: u64, bytes: &[u8]) -> Result<ExtentRecord, Damage> {
+/// [`Corruption`] if `bytes` are not a valid record of this group and index.
+pub fn decode_extent(group: u64, first: u64, bytes: &[u8]) -> Result<ExtentRecord, Corruption> {
     decode_envelope(bytes, KIND_EXTENT, group, first)
 }
 
@@ -536,8 +543,8 @@ pub fn encode_format(format: &StoreFormat) -> Vec<u8> {
 /// crate can read the format version of the other records.
 ///
 /// # Errors
-/// [`Damage`] if `bytes` are not a valid format record.
-pub fn decode_format(bytes: &[u8]) -> Result<StoreFormat, Damage> {
+/// [`Corruption`] if `bytes` are not a valid format record.
+pub fn decode_format(bytes: &[u8]) -> Result<StoreFormat, Corruption> {
     decode_envelope(bytes, KIND_FORMAT, 0, 0)
 }
 
@@ -641,17 +648,17 @@ impl EntryView<'_> {
 /// Verifies an encoded entry and returns its parts without copying them.
 ///
 /// # Errors
-/// [`Damage`] if `bytes` are not a valid entry of this group and index.
-pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>, Damage> {
+/// [`Corruption`] if `bytes` are not a valid entry of this group and index.
+pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>, Corruption> {
     let opened = open_envelope(bytes, group, index)?;
     let Some(entry_type) = opened.kind.checked_sub(KIND_ENTRY).and_then(entry_type_of) else {
-        return Err(Damage::new(
+        return Err(Corruption::new(
             "an entry (kind 0x10 to 0x12)",
             format!("kind {:#04x}", opened.kind),
         ));
     };
     if opened.flags & !(FLAG_SYNC_LOG | FLAG_COMPRESSED) != 0 {
-        return Err(Damage::new(
+        return Err(Corruption::new(
             "no unknown flags",
             format!("flags {:#06x}", opened.flags),
         ));
@@ -667,7 +674,7 @@ pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>,
         });
     let Some((term, context, data)) = parts else {
         let found = format!("{} bytes", bytes.len());
-        return Err(Damage::new(
+        return Err(Corruption::new(
             "room for the header and the context it declares",
             found,
         ));
@@ -675,7 +682,7 @@ pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>,
     let data = if opened.flags & FLAG_COMPRESSED == 0 {
         Cow::Borrowed(data)
     } else {
-        let invalid = || Damage::new("compressed data", format!("{} other bytes", data.len()));
+        let invalid = || Corruption::new("compressed data", format!("{} other bytes", data.len()));
         Cow::Owned(decompress(data).ok_or_else(invalid)?)
     };
     Ok(EntryView {
@@ -764,8 +771,8 @@ impl Part for Bytes {
 /// Verifies and decodes an entry.
 ///
 /// # Errors
-/// [`Damage`] if `bytes` are not a valid entry of this group and index.
-pub fn decode_entry(group: u64, index: u64, bytes: &[u8]) -> Result<eraftpb::Entry, Damage> {
+/// [`Corruption`] if `bytes` are not a valid entry of this group and index.
+pub fn decode_entry(group: u64, index: u64, bytes: &[u8]) -> Result<eraftpb::Entry, Corruption> {
     view_entry(group, index, bytes).map(|view| view.into_entry(index))
 }
 

@@ -7,13 +7,13 @@
 //!    submitted or unsynced write changes `memory` at once, but does not count as persisted. Its
 //!    entries are pinned in the cache until it is acknowledged, because they may not be on disk.
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
-//!    read is repeated with `writer` locked before it reports damage, because a truncation reaches
+//!    read is repeated with `writer` locked before it reports corruption, because a truncation reaches
 //!    the disk before it reaches `memory`.
 //! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`.
 //! 5. Every write takes the same steps: it reserves queue capacity, locks its groups, is staged, enters the queue and is
 //!    published. No write waits for capacity with a locked group, so a full queue delays no unbounded submission.
 
-pub(crate) mod damage;
+pub(crate) mod corruption;
 pub(crate) mod multi_group;
 mod read;
 
@@ -54,14 +54,14 @@ pub(crate) struct RaftLog {
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
     /// A change holds the upgradable lock during its I/O, so that readers do not wait for the disk.
-    damage: RwLock<KnownDamage>,
+    corruption: RwLock<KnownCorruption>,
 }
 
-/// The damage that reads have found in a group. The first read marks the group on the disk before it returns.
+/// The corruption that reads have found in a group. The first read marks the group on the disk before it returns.
 #[derive(Default)]
-struct KnownDamage {
+struct KnownCorruption {
     cause: Option<String>,
-    /// The number of reads that have failed for damage.
+    /// The number of reads that have failed for corruption.
     findings: u64,
 }
 
@@ -238,15 +238,15 @@ impl RaftLog {
         snapshots: Arc<SnapshotDir>,
         options: &StoreOptions,
     ) -> Result<Self> {
-        let was_damaged = snapshots.is_marked_damaged(group);
-        let is_quick = options.opens_quickly() && !was_damaged && !db.health.are_logs_suspended();
+        let was_corrupt = snapshots.is_marked_corrupt(group);
+        let is_quick = options.opens_quickly() && !was_corrupt && !db.health.are_logs_suspended();
         let depth = if is_quick { Depth::Quick } else { Depth::Full };
         let state = recovery::load(&db, &snapshots, group, depth)?;
         // After a failed write, RocksDB may show a state that is not on the disk, such as that of a destroyed group.
         if db.wal.check_poison().is_ok() {
             snapshots.remove_of_group(group, file_of(&state));
-            if was_damaged {
-                snapshots.unmark_damaged(group);
+            if was_corrupt {
+                snapshots.unmark_corrupt(group);
             }
         }
         let shared = Arc::new_cyclic(|owner: &Weak<SharedLog>| SharedLog {
@@ -267,7 +267,7 @@ impl RaftLog {
             snapshot_inline_bytes_max: options.snapshot_inline_bytes_max,
             shared,
             destroyed: AtomicBool::new(false),
-            damage: RwLock::default(),
+            corruption: RwLock::default(),
         })
     }
 

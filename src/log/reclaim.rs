@@ -167,7 +167,7 @@ struct Worker {
     merges: Backoff,
     seals: Backoff,
     refills: Backoff,
-    /// Whether a damaged table may have been dropped since the last look for damage.
+    /// Whether a corrupt table may have been dropped since the last look for corruption.
     has_dropped: bool,
     rechecks: Backoff,
 }
@@ -190,8 +190,8 @@ impl Worker {
                 // Each attempt stops the writers, and many groups compact many times per second.
                 self.refills.shorten();
             }
-            if let Err(e) = db.replace_damaged_states() {
-                log::error!("cannot replace a damaged table of the states: {e}");
+            if let Err(e) = db.replace_corrupt_states() {
+                log::error!("cannot replace a corrupt table of the states: {e}");
             }
             if events.closed {
                 return self.finish(events.flushed);

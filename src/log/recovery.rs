@@ -59,15 +59,15 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     Ok(state)
 }
 
-/// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about damaged
-/// and missing entries. It gets each index of the log with the term or the damage found there, and
-/// returns the term to use, or `None` if the term is unknown. An entry in a damaged table is intact if
+/// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about corrupt
+/// and missing entries. It gets each index of the log with the term or the corruption found there, and
+/// returns the term to use, or `None` if the term is unknown. An entry in a corrupt table is intact if
 /// a newer table contains it.
 ///
 /// # Errors
 /// As [`load`]; the errors of `term_of`.
 #[cfg(feature = "tools")]
-pub(crate) fn load_despite_damage(
+pub(crate) fn load_despite_corruption(
     db: &Db,
     group: u64,
     mut term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
@@ -155,7 +155,7 @@ fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
     let decoded = record::decode_meta(group, &bytes);
     decoded
         .map(Some)
-        .map_err(|damage| damage.at(CorruptionKind::StateRecord, keys::display(&key)))
+        .map_err(|corruption| corruption.at(CorruptionKind::StateRecord, keys::display(&key)))
 }
 
 fn read_required<R: MetaRecord>(db: &Db, group: u64) -> Result<R> {
@@ -232,7 +232,7 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
 }
 
 /// Reads all entries after the `known` ones, and checks that their indexes are contiguous, their terms never decrease, and
-/// the last index ends the log. `term_of` is that of [`load_despite_damage`].
+/// the last index ends the log. `term_of` is that of [`load_despite_corruption`].
 fn scan_log(
     db: &Db,
     group: u64,
@@ -307,7 +307,7 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
         Err(past_the_end(key, self.last))
     }
 
-    /// Adds the term of the next entry, or the damage found there.
+    /// Adds the term of the next entry, or the corruption found there.
     fn push(&mut self, found: Result<u64>) -> Result<()> {
         let (index, previous) = (self.terms.last() + 1, self.terms.last_term());
         let term = match (self.term_of)(index, found)? {
@@ -339,7 +339,7 @@ fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
 fn verify_entry(group: u64, index: u64, bytes: &[u8]) -> Result<record::EntryView<'_>> {
     let key = || keys::display(&keys::entry(group, index));
     record::view_entry(group, index, bytes)
-        .map_err(|damage| damage.at(CorruptionKind::Entry, key()))
+        .map_err(|corruption| corruption.at(CorruptionKind::Entry, key()))
 }
 
 fn past_the_end(key: &[u8], last: &LastIndex) -> Error {

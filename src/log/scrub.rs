@@ -1,12 +1,12 @@
-//! The thread that reads the store in the background, to find damage while other nodes still have the data.
+//! The thread that reads the store in the background, to find corruption while other nodes still have the data.
 //!
 //! A pass reads all tables, whose blocks RocksDB checks, and then the log and the snapshot file of each open group,
 //! with the checks that a quick open leaves out.
 //!
 //! Invariants:
-//! 1. Damage is confirmed only by a second read, from the disk instead of the page cache: the first may have met a
+//! 1. Corruption is confirmed only by a second read, from the disk instead of the page cache: the first may have met a
 //!    fault of the memory.
-//! 2. Damage that any read has found starts a pass without pauses, which confirms it or clears it.
+//! 2. Corruption that any read has found starts a pass without pauses, which confirms it or clears it.
 //! 3. The position survives a restart, so that a node that restarts often still reads all its data.
 //! 4. A pass leaves later appends to the next one, so it ends even if they are faster than its reads.
 
@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::files::fs::forget_cached_pages;
 use crate::format::keys::{self, Key};
 use crate::log::raft_log::RaftLog;
-use crate::log::raft_log::damage::LogCheck;
+use crate::log::raft_log::corruption::LogCheck;
 use crate::log::recovery;
 use crate::rocks::db::Db;
 use crate::rocks::db::health::scrub::ScrubPosition;
@@ -44,10 +44,10 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The time that an application may take to open its groups.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause after a read has failed without damage.
+/// The pause after a read has failed without corruption.
 const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 
-/// How often the thread looks for damage that other reads have found.
+/// How often the thread looks for corruption that other reads have found.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The results of the background scrub since the open.
@@ -55,9 +55,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct ScrubStatus {
     /// The number of passes that have reached the end of the store.
     pub passes: u64,
-    /// The description of damage that a second read from the disk has confirmed, while any damage lasts.
-    pub damage: Option<String>,
-    /// The description of a read that has failed twice without proving damage, as one of a bad sector does. The
+    /// The description of corruption that a second read from the disk has confirmed, while any corruption lasts.
+    pub corruption: Option<String>,
+    /// The description of a read that has failed twice without proving corruption, as one of a bad sector does. The
     /// scrub leaves out the rest of that group, or of the tables. It lasts until a pass has no such failure.
     pub failure: Option<String>,
 }
@@ -78,7 +78,7 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Reads `rate` bytes per second; 0: only on request, or after a read has found damage.
+    /// Reads `rate` bytes per second; 0: only on request, or after a read has found corruption.
     pub(crate) fn start(
         db: Arc<Db>,
         snapshots: &Path,
@@ -201,7 +201,11 @@ impl Worker {
         let status = Arc::new(Mutex::new(ScrubStatus {
             passes: 0,
             failure: None,
-            damage: db.health.damage().pop().map(|damage| damage.cause),
+            corruption: db
+                .health
+                .corruption()
+                .pop()
+                .map(|corruption| corruption.cause),
         }));
         Worker {
             findings: db.health.findings(),
@@ -265,27 +269,27 @@ impl Worker {
                     .unwrap_or(Duration::MAX)
             }
             Err(e) => {
-                log::warn!("cannot check the store for damage: {e}");
+                log::warn!("cannot check the store for corruption: {e}");
                 FAILURE_PAUSE
             }
         }
     }
 
     fn is_confirmed(&self) -> bool {
-        self.status.lock().damage.is_some()
+        self.status.lock().corruption.is_some()
     }
 
-    /// Reads the next step, and confirms or skips its damage.
+    /// Reads the next step, and confirms or skips its corruption.
     fn advance(&mut self) -> Result<()> {
         let has_more = match self.read() {
-            Err(e) if e.is_damage() => {
+            Err(e) if e.is_corruption() => {
                 let suspect = self.suspect.replace(self.position.clone());
                 if !self.is_confirmed() && suspect != self.suspect {
                     forget_cached_pages(self.db.families.path());
                     forget_cached_pages(&self.snapshots);
                     return Ok(());
                 }
-                self.status.lock().damage.get_or_insert(e.to_string());
+                self.status.lock().corruption.get_or_insert(e.to_string());
                 self.skip()
             }
             Err(e) if self.suspect.replace(self.position.clone()) == self.suspect => {
@@ -338,7 +342,7 @@ impl Worker {
             .health
             .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
         self.awaits_group_until = None;
-        // A pass without pauses overtakes the writes, and clears damage only if it leaves out nothing.
+        // A pass without pauses overtakes the writes, and clears corruption only if it leaves out nothing.
         self.position = Position::in_tables(match next {
             Some(next) if !self.is_urgent => Some(self.skip_new_keys(next)),
             next => next,
@@ -380,7 +384,7 @@ impl Worker {
         next
     }
 
-    /// Moves on to the next group, or to the family after the damaged one, whose damage a compaction must not find
+    /// Moves on to the next group, or to the family after the corrupt one, whose corruption a compaction must not find
     /// first. Returns whether the pass goes on.
     fn skip(&mut self) -> bool {
         self.check = None;
@@ -388,13 +392,13 @@ impl Worker {
             self.position = Position::at_group(group.saturating_add(1));
             return group < u64::MAX;
         }
-        let damaged = self
+        let corrupt = self
             .db
             .health
-            .damage()
+            .corruption()
             .into_iter()
-            .map(|damage| damage.family);
-        let family = damaged.filter(|of| *of >= self.position.family).min();
+            .map(|corruption| corruption.family);
+        let family = corrupt.filter(|of| *of >= self.position.family).min();
         self.position = Position::in_tables(family.map(after_family));
         true
     }
@@ -405,11 +409,11 @@ impl Worker {
         let after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
         let mut logs = std::iter::successors((self.next_log)(0), after);
         let is_repaired = self.is_confirmed()
-            && self.db.health.damage().is_empty()
-            && logs.all(|log| log.damage().is_none());
+            && self.db.health.corruption().is_empty()
+            && logs.all(|log| log.corruption().is_none());
         if is_repaired {
             log::warn!(
-                "the store is intact on the disk; unless the damaged data was deleted, check the memory of this machine"
+                "the store is intact on the disk; unless the corrupt data was deleted, check the memory of this machine"
             );
         }
         let mut status = self.status.lock();
@@ -417,7 +421,7 @@ impl Worker {
         if !std::mem::take(&mut self.has_failed) {
             status.failure = None;
         }
-        status.damage.take_if(|_| is_repaired);
+        status.corruption.take_if(|_| is_repaired);
     }
 
     fn save(&self) {

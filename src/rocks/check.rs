@@ -57,7 +57,7 @@ pub(super) fn is_of_first_open(file: &Path) -> bool {
 }
 
 /// Checks what the writable open would change or hide: the format is supported, the live
-/// write-ahead logs are undamaged, and they reach the sync marker.
+/// write-ahead logs are intact, and they reach the sync marker.
 pub(super) struct Check<'a> {
     /// The store's directory.
     dir: &'a Path,
@@ -133,7 +133,7 @@ impl<'a> Check<'a> {
         let needed = || logs.iter().filter(|log| log.number >= min_log);
         let Ok(Recoverable {
             sequences: Some(sequences),
-            damage: None,
+            corruption: None,
         }) = live_logs::join(needed(), manifest.settled_sequence)
         else {
             return Ok(None);
@@ -228,26 +228,29 @@ impl<'a> Check<'a> {
     /// if a synced write is missing. Returns the last sequence number if RocksDB is now known to recover all records:
     /// every recycled log has such a tail, which must not cost another open.
     fn cut_tails(&self, logs: &[Log], flushed: u64) -> Result<Option<u64>> {
-        let (rocks, skips_damage) = self.open_with_tails()?;
+        let (rocks, skips_corruption) = self.open_with_tails()?;
         let synced = self.synced(&rocks)?;
         let min_log = min_log_number(&rocks)?;
         let needed = || logs.iter().filter(|log| log.number >= min_log);
-        let Recoverable { sequences, damage } = live_logs::join(needed(), flushed)?;
+        let Recoverable {
+            sequences,
+            corruption,
+        } = live_logs::join(needed(), flushed)?;
         let reached = rocks.latest_sequence_number();
-        let recovered = match (&sequences, &damage) {
+        let recovered = match (&sequences, &corruption) {
             (Some(sequences), _) => sequences.end.saturating_sub(1),
             (None, None) => reached,
-            // RocksDB may have recovered records after the damage.
+            // RocksDB may have recovered records after the corruption.
             (None, Some(_)) => self.open_without_logs()?.latest_sequence_number(),
         };
-        // Without damage, the recovery mode that stops at it gets as far as the one that skips it.
-        let recovers_all = skips_damage
-            && damage.is_none()
+        // Without corruption, the recovery mode that stops at it gets as far as the one that skips it.
+        let recovers_all = skips_corruption
+            && corruption.is_none()
             && sequences.is_some_and(|sequences| sequences.end == reached + 1);
         let checked = check_synced(recovered, synced);
-        match damage {
-            // Without a sync marker, the damaged write may have been synced.
-            Some(damage) if checked.is_err() || synced.is_none() => return Err(damage),
+        match corruption {
+            // Without a sync marker, the corrupt write may have been synced.
+            Some(corruption) if checked.is_err() || synced.is_none() => return Err(corruption),
             _ => checked?,
         }
         self.check_format(&rocks)?;
@@ -256,7 +259,7 @@ impl<'a> Check<'a> {
     }
 
     /// Opens the database with any content of the logs, to see how far recovery gets. Also returns
-    /// whether recovery skipped damage instead of stopping at it.
+    /// whether recovery skipped corruption instead of stopping at it.
     fn open_with_tails(&self) -> Result<(DB, bool)> {
         let mut rocks_options = self.rocks_options();
         rocks_options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
@@ -264,14 +267,14 @@ impl<'a> Check<'a> {
             Ok(rocks) => return Ok((rocks, true)),
             Err(e) => e,
         };
-        // In that mode RocksDB 11.8 may report valid batches after damage as corrupt, because it
+        // In that mode RocksDB 11.8 may report valid batches after corruption as corrupt, because it
         // keeps the checksum of earlier fragments (`hash_state_` in `Reader::ReadRecord`). The next
         // mode stops before them.
         rocks_options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         match self.open_read_only(&rocks_options) {
             Ok(rocks) => Ok((rocks, false)),
-            Err(second) if first.is_damage() => Err(second),
-            // This mode can take the tail of an intact log for damage, so its error alone proves none.
+            Err(second) if first.is_corruption() => Err(second),
+            // This mode can take the tail of an intact log for corruption, so its error alone proves none.
             Err(_) => Err(first),
         }
     }
@@ -291,9 +294,12 @@ impl<'a> Check<'a> {
     fn check_recovery(&self, rocks: &DB, logs: &[Log], flushed: u64) -> Result<bool> {
         let min_log = min_log_number(rocks)?;
         let needed = logs.iter().filter(|log| log.number >= min_log);
-        let Recoverable { sequences, damage } = live_logs::join(needed, flushed)?;
-        if let Some(damage) = damage {
-            return Err(damage);
+        let Recoverable {
+            sequences,
+            corruption,
+        } = live_logs::join(needed, flushed)?;
+        if let Some(corruption) = corruption {
+            return Err(corruption);
         }
         let last = sequences.map(|sequences| sequences.end.saturating_sub(1));
         check_recovered(rocks, &self.logs, last).map(|()| last.is_some())

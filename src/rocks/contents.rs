@@ -4,7 +4,7 @@
 //! 1. [`classify`] creates, changes and locks nothing.
 //! 2. A creation makes the sync marker durable before the database. A database without a marker therefore belongs to a
 //!    store only if it has a format record, or if the lock files show that a store was open there.
-//! 3. A store stays one however damaged it is, as long as any of this evidence remains. Its open reports the damage.
+//! 3. A store stays one however corrupt it is, as long as any of this evidence remains. Its open reports the corruption.
 //! 4. Files of the application may be next to a store. Only a directory without a store is searched for other logs.
 
 mod signatures;
@@ -18,8 +18,8 @@ use rocksdb::DBRecoveryMode;
 use crate::config::{STATE_COLUMN_FAMILY, StoreOptions};
 use crate::error::{Error, ForeignKind, Reason, Result};
 use crate::files::fs::{
-    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, check_directory_path, check_whole, default_snapshot_dir,
-    list_if_present, was_opened,
+    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, check_directory_path, check_whole,
+    default_snapshot_dir, list_if_present, was_opened,
 };
 use crate::files::{reserve, sync_marker, wal_dir};
 use crate::format::{keys, record};
@@ -35,7 +35,7 @@ pub enum Contents {
     Nothing,
     /// The creation of a store was interrupted before its first write. The next open completes it.
     InterruptedCreation,
-    /// A store or a backup, which may be damaged.
+    /// A store or a backup, which may be corrupt.
     Store,
     /// Other data, for which a new store must not be mistaken.
     Foreign {
@@ -96,7 +96,7 @@ pub fn classify(dir: &Path) -> Result<Contents> {
         Database::Absent | Database::Unwritten if is_begun => Ok(Contents::InterruptedCreation),
         Database::Unreadable if is_begun => Ok(Contents::Store),
         Database::Absent | Database::Unreadable if was_opened => Ok(Contents::Store),
-        Database::Unwritten if was_opened && marker == Marker::Damaged => Ok(Contents::Store),
+        Database::Unwritten if was_opened && marker == Marker::Corrupt => Ok(Contents::Store),
         Database::Unwritten if marker == Marker::Absent && was_begun_without_marker(dir) => {
             Ok(Contents::InterruptedCreation)
         }
@@ -174,7 +174,7 @@ pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
 enum Marker {
     Absent,
     /// Or a file of the application.
-    Damaged,
+    Corrupt,
     /// It records no sync. A power cut can have undone the first ones.
     Unsynced,
     /// It records a sync, or has a later format.
@@ -184,13 +184,13 @@ enum Marker {
 impl Marker {
     fn read(dir: &Path) -> Result<Marker> {
         if sync_marker::path(dir).is_dir() {
-            return Ok(Marker::Damaged);
+            return Ok(Marker::Corrupt);
         }
         match sync_marker::read(dir) {
             Ok(None) => Ok(Marker::Absent),
             Ok(Some((record, _))) if record.sequence == 0 => Ok(Marker::Unsynced),
             Ok(Some(_)) | Err(Error(Reason::UnsupportedFormat { .. })) => Ok(Marker::Synced),
-            Err(e) if e.is_damage() => Ok(Marker::Damaged),
+            Err(e) if e.is_corruption() => Ok(Marker::Corrupt),
             Err(e) => Err(e),
         }
     }
@@ -205,7 +205,7 @@ enum Database {
     OfStore,
     /// A database with other data, or with a store that the application opens through `with_db`.
     Other,
-    /// A damaged database, one that needs other options, or other files.
+    /// A corrupt database, one that needs other options, or other files.
     Unreadable,
 }
 
@@ -237,7 +237,7 @@ impl Database {
 
     /// Looks for the format record. A read-only open creates no file, not even RocksDB's lock or info log.
     fn read(path: &Path) -> Result<Database> {
-        // RocksDB would loop forever on some damage.
+        // RocksDB would loop forever on some corruption.
         manifest::check(path)?;
         live_logs::scan(path, 0)?;
         let options = StoreOptions::default().for_tools();
@@ -281,7 +281,7 @@ fn find_foreign(dir: &Path) -> Result<Option<(ForeignKind, PathBuf)>> {
         Some((ForeignKind::InnerStore, store.clone()))
     };
     let taken_name = || {
-        let names = [reserve::FILE, DAMAGE_FILE, wal_dir::FILE].map(|name| dir.join(name));
+        let names = [reserve::FILE, CORRUPTION_FILE, wal_dir::FILE].map(|name| dir.join(name));
         let mut names = names.into_iter().chain([sync_marker::path(dir)]);
         let mut dirs = [dir.join(DATABASE_DIR), default_snapshot_dir(dir)].into_iter();
         // An earlier version, or a tool, may have been interrupted with the reserve in place.

@@ -1,6 +1,6 @@
-//! Replaces the tables of a column family, of which one is damaged.
+//! Replaces the tables of a column family, of which one is corrupt.
 //!
-//! A damaged table must not just be dropped: overwritten and deleted records of older tables would
+//! A corrupt table must not just be dropped: overwritten and deleted records of older tables would
 //! return. Therefore all records are written to new tables first. Then the old tables are deleted from
 //! the oldest to the newest, so that a crash leaves no older record without its successor. RocksDB does
 //! this without reading them when a column family with FIFO compaction exceeds its size.
@@ -52,7 +52,7 @@ impl OldTables {
     ///
     /// # Errors
     /// [`Reason::Corruption`], [`Reason::Rocks`]: some of them may be left. The store is sound except for
-    /// the damaged one.
+    /// the corrupt one.
     pub(super) fn delete(&self, path: &Path, logs: &Path) -> Result<()> {
         let rocks = open_fifo(path, logs, self.family)?;
         let new = self.sizes(&rocks, false)?;
@@ -61,7 +61,7 @@ impl OldTables {
             return Ok(());
         };
         let (kind, key) = (CorruptionKind::Database, path.display().to_string());
-        let found = format!("{name}, which may be damaged");
+        let found = format!("{name}, which may be corrupt");
         Err(Error::corruption(kind, key, "new tables only", found))
     }
 }
@@ -85,7 +85,7 @@ impl Drop for ReplacedTables {
         if let Some((tables, (path, logs))) = self.tables.get().zip(self.dirs.get())
             && let Err(e) = tables.delete(path, logs)
         {
-            log::warn!("a damaged table remains, although its records are in newer ones: {e}");
+            log::warn!("a corrupt table remains, although its records are in newer ones: {e}");
         }
     }
 }
@@ -101,7 +101,7 @@ pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
         ColumnFamilyDescriptor::new(name, rocks)
     });
     let mut rocks = database_options(&options, logs);
-    // Otherwise a damaged index or footer of a table prevents the open.
+    // Otherwise a corrupt index or footer of a table prevents the open.
     rocks.set_paranoid_checks(false);
     DB::open_cf_descriptors(&rocks, path, descriptors).map_err(database_error(RocksOp::Open, path))
 }

@@ -27,10 +27,10 @@ pub(super) fn generate() -> Result<StoreFormat> {
 /// Decodes the record.
 ///
 /// # Errors
-/// [`Reason::UnsupportedFormat`], [`Reason::OutdatedFormat`]; [`Reason::Corruption`]: the record is damaged.
+/// [`Reason::UnsupportedFormat`], [`Reason::OutdatedFormat`]; [`Reason::Corruption`]: the record is corrupt.
 pub(super) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
-        .map_err(|damage| damage.at(CorruptionKind::FormatRecord, "/format"))?;
+        .map_err(|corruption| corruption.at(CorruptionKind::FormatRecord, "/format"))?;
     let supported = record::STORE_VERSION;
     if format.version < VERSION_MIN {
         let found = format.version;

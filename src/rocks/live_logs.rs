@@ -1,6 +1,6 @@
 //! The write-ahead logs of a closed database: their content, and the cutting of torn writes.
 //!
-//! [`wal_scan`] finds the valid prefix of each log. The rest may be a torn write or damage; the sync
+//! [`wal_scan`] finds the valid prefix of each log. The rest may be a torn write or corruption; the sync
 //! marker decides which. A torn write is cut off before RocksDB reads the log.
 
 use std::fs::File;
@@ -10,17 +10,17 @@ use std::sync::OnceLock;
 
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs;
-use crate::rocks::wal_scan::{self, Damage, ValidPrefix};
+use crate::rocks::wal_scan::{self, Corruption, ValidPrefix};
 
 /// A write-ahead log and the result of its scan.
 pub(crate) struct Log {
     pub number: u64,
     pub path: PathBuf,
     pub len: usize,
-    scanned: std::result::Result<ValidPrefix, Damage>,
+    scanned: std::result::Result<ValidPrefix, Corruption>,
 }
 
-/// Reads the logs from number `first` on, oldest first, before RocksDB does. Damage is no error yet, because recovery may
+/// Reads the logs from number `first` on, oldest first, before RocksDB does. Corruption is no error yet, because recovery may
 /// not need the log: a power cut can restore deleted logs, and the first records of a recycled log
 /// under its old name.
 pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
@@ -74,7 +74,7 @@ impl Log {
     pub(super) fn prefix(&self) -> &ValidPrefix {
         match &self.scanned {
             Ok(prefix) => prefix,
-            Err(damage) => &damage.prefix,
+            Err(corruption) => &corruption.prefix,
         }
     }
 
@@ -88,14 +88,14 @@ impl Log {
         matches!(&self.scanned, Ok(prefix) if prefix.sequences.is_none())
     }
 
-    fn damage(&self) -> Option<Error> {
-        let damage = self.scanned.as_ref().err()?;
-        let next = damage.prefix.sequences.as_ref().map_or_else(
+    fn corruption(&self) -> Option<Error> {
+        let corruption = self.scanned.as_ref().err()?;
+        let next = corruption.prefix.sequences.as_ref().map_or_else(
             || "the first sequence number".to_owned(),
             |sequences| format!("sequence number {}", sequences.end),
         );
         let expected = format!("{next}, or a torn write at the end of the log");
-        Some(self.corrupt(damage.offset, &expected, damage.reason))
+        Some(self.corrupt(corruption.offset, &expected, corruption.reason))
     }
 
     fn corrupt(&self, offset: usize, expected: &str, found: &str) -> Error {
@@ -172,8 +172,8 @@ impl Drop for StaleLogs {
 pub(crate) struct Recoverable {
     /// Their contiguous sequence numbers; `None` without a batch.
     pub sequences: Option<Range<u64>>,
-    /// The probable damage after them.
-    pub damage: Option<Error>,
+    /// The probable corruption after them.
+    pub corruption: Option<Error>,
 }
 
 /// Joins the logs of one recovery. The MANIFEST lists tables with all writes up to sequence number
@@ -186,15 +186,15 @@ pub(crate) struct Recoverable {
 pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Result<Recoverable> {
     let mut sequences: Option<Range<u64>> = None;
     let mut blank: Option<&Log> = None;
-    let mut damage = None;
+    let mut corruption = None;
     for log in logs {
         // Only the newest log may be new, or torn within its first record.
         if log.is_blank() {
             blank = blank.or((log.len > 0).then_some(log));
             continue;
         }
-        if let Some(damage) = damage {
-            return Err(damage);
+        if let Some(corruption) = corruption {
+            return Err(corruption);
         }
         if let Some(blank) = blank {
             return Err(blank.corrupt(0, "a record", "none, but a later log"));
@@ -215,7 +215,10 @@ pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Res
             }
             sequences = Some(start..next.end);
         }
-        damage = log.damage();
+        corruption = log.corruption();
     }
-    Ok(Recoverable { sequences, damage })
+    Ok(Recoverable {
+        sequences,
+        corruption,
+    })
 }

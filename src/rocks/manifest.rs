@@ -23,7 +23,7 @@ pub(super) fn has_current(path: &Path) -> Result<bool> {
 }
 
 /// Refuses a `CURRENT` that names no file, for which RocksDB has no distinct error, and a MANIFEST
-/// that makes RocksDB loop forever. RocksDB itself detects any other damage.
+/// that makes RocksDB loop forever. RocksDB itself detects any other corruption.
 ///
 /// # Errors
 /// [`Reason::Corruption`] names the file. [`Reason::Io`]: a file cannot be read.
@@ -56,8 +56,8 @@ pub(super) fn state(path: &Path) -> Result<ManifestState> {
     let manifest = current_manifest(path)?;
     let corrupt = |offset, expected: &str, found: &str| corrupt(&manifest, offset, expected, found);
     let bytes = read(&manifest)?;
-    let (edits, damage) = wal_scan::payloads(&bytes);
-    if let Some(offset) = damage {
+    let (edits, corruption) = wal_scan::payloads(&bytes);
+    if let Some(offset) = corruption {
         return Err(corrupt(offset, "a valid record", "another one"));
     }
     let mut state = ManifestState::default();
@@ -77,7 +77,7 @@ pub(super) fn state(path: &Path) -> Result<ManifestState> {
 /// Deletes the tables that interrupted opens, flushes and compactions have left. RocksDB deletes them only at the end of
 /// a successful open, which may need their space.
 ///
-/// All checks must have passed, because a damaged MANIFEST can lack tables with acknowledged writes. A table stays if any
+/// All checks must have passed, because a corrupt MANIFEST can lack tables with acknowledged writes. A table stays if any
 /// edit has added it, because a power cut can still undo the edit that has deleted it.
 ///
 /// # Errors
@@ -119,12 +119,12 @@ pub(super) fn is_foreign(path: &Path) -> Result<bool> {
     Ok(wal_scan::has_foreign_record(&bytes, 0, 0) || !edits.iter().all(is_known))
 }
 
-/// Returns whether there is a file; only a definite answer may lead to an error that reports damage.
+/// Returns whether there is a file; only a definite answer may lead to an error that reports corruption.
 fn is_file(path: &Path) -> Result<bool> {
     match fs::metadata(path) {
         Ok(found) => Ok(found.is_file()),
         Err(e) => match e.kind() {
-            // A damaged name may be none that a file can have.
+            // A corrupt name may be none that a file can have.
             ErrorKind::NotFound
             | ErrorKind::NotADirectory
             | ErrorKind::InvalidFilename
@@ -147,9 +147,9 @@ fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &str) -> Error
 
 /// The remains of a write to the MANIFEST that a power cut interrupted. RocksDB syncs each record
 /// before it acts on it, so nothing depends on this one. But if the file has its new length and
-/// lacks some pages, RocksDB 11.8 reports damage and refuses the database.
+/// lacks some pages, RocksDB 11.8 reports corruption and refuses the database.
 ///
-/// A damaged synced record looks the same. Then other checks fail: RocksDB misses tables, or
+/// A corrupt synced record looks the same. Then other checks fail: RocksDB misses tables, or
 /// its last sequence number or the sync marker reveals a flush whose log is gone (docs/internals/integrity.md).
 pub(super) struct TornTail {
     manifest: PathBuf,
@@ -161,7 +161,7 @@ pub(super) struct TornTail {
 ///
 /// RocksDB means to keep such tables, but takes any change of an option for a successful write of the MANIFEST
 /// (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the edits, so the inputs of the compaction,
-/// or the logs of the flush, still exist. Without them, a missing table is damage.
+/// or the logs of the flush, still exist. Without them, a missing table is corruption.
 ///
 /// Invariant: all inputs are found before the edits are cut off. The later checks of the open cannot take this task,
 /// because a process that dies during them restores no edit, and the missing tables would be useless if they returned.
@@ -253,7 +253,7 @@ fn end_of_edits(manifest: &[u8], count: usize) -> usize {
     low
 }
 
-/// Cuts off a torn or an [abandoned](AbandonedTail) tail. Returns `None` if there is none or if valid records follow, which is damage.
+/// Cuts off a torn or an [abandoned](AbandonedTail) tail. Returns `None` if there is none or if valid records follow, which is corruption.
 ///
 /// # Errors
 /// [`Reason::Io`]: a file could not be read or cut.

@@ -224,7 +224,7 @@ pub(super) fn open_read_only(
         .map_err(database_error(RocksOp::Open, path))
 }
 
-/// Converts an error of the database at `path`; damage becomes [`Reason::Corruption`].
+/// Converts an error of the database at `path`; corruption becomes [`Reason::Corruption`].
 pub(super) fn database_error(op: RocksOp, path: &Path) -> impl FnOnce(rocksdb::Error) -> Error {
     move |source| {
         if source.kind() != rocksdb::ErrorKind::Corruption {

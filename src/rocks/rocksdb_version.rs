@@ -1,7 +1,7 @@
-//! Distinguishes the files of another RocksDB version from damaged ones.
+//! Distinguishes the files of another RocksDB version from corrupt ones.
 //!
 //! The checks of an open know the files of [`VERSION`]. RocksDB keeps its formats compatible, but
-//! not forever, so a failed check proves damage only if no newer version has written to the database.
+//! not forever, so a failed check proves corruption only if no newer version has written to the database.
 //! Two kinds of evidence show that:
 //!
 //! 1. The newest `OPTIONS` file names a newer version. RocksDB writes this file at the end of each
@@ -27,13 +27,13 @@ const TABLE_FORMAT: u32 = 7;
 const TABLE_MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 
 /// Converts the error of a failed open to [`Reason::UnsupportedRocksDb`] if a newer RocksDB has
-/// written to the database at `path`, so that the error does not prove damage.
+/// written to the database at `path`, so that the error does not prove corruption.
 /// Its logs are in `logs`.
 pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
-    // RocksDB reports some features of later versions as unsupported, and others as damage.
+    // RocksDB reports some features of later versions as unsupported, and others as corruption.
     let is_unsupported = matches!(&error, Error(Reason::Rocks { source, .. })
         if source.kind() == rocksdb::ErrorKind::NotSupported);
-    if !error.is_damage() && !is_unsupported {
+    if !error.is_corruption() && !is_unsupported {
         return error;
     }
     match newer_version(path, logs) {
@@ -43,7 +43,7 @@ pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
             reason: reason(&error),
         }),
         Ok(None) => error,
-        // Without the evidence, the damage is not proven either.
+        // Without the evidence, the corruption is not proven either.
         Err(e) => {
             log::error!("{error}");
             e
@@ -117,7 +117,7 @@ fn display(version: [u32; 3]) -> String {
     version.map(|part| part.to_string()).join(".")
 }
 
-/// Describes the failed check without its remedy, which assumes damage.
+/// Describes the failed check without its remedy, which assumes corruption.
 fn reason(error: &Error) -> String {
     match error {
         Error(Reason::Corruption {

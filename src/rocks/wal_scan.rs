@@ -6,7 +6,7 @@
 //! same position forever (`db/log_reader.cc`). One flipped bit can cause either.
 //!
 //! No valid record follows a torn write. If the valid records end before the file does, this module
-//! therefore searches the rest for one, which proves damage.
+//! therefore searches the rest for one, which proves corruption.
 //!
 //! ```text
 //! record      CRC-32C, masked: 4 | length: 2 | type: 1 | payload    little-endian
@@ -22,8 +22,8 @@
 //! and include valid records of lower log numbers.
 //!
 //! The scan cannot decide two cases; the sync marker does. A power cut may lose a page in the middle
-//! of an unsynced write, which looks like damage. In a recycled log, a torn last write looks like one
-//! with a damaged payload; both are dropped. A damaged header differs from a torn one: the record is
+//! of an unsynced write, which looks like corruption. In a recycled log, a torn last write looks like one
+//! with a corrupt payload; both are dropped. A corrupt header differs from a torn one: the record is
 //! valid after one flipped bit or with another length.
 
 use std::ops::Range;
@@ -100,13 +100,13 @@ enum Invalid {
     /// torn write.
     End,
     /// Content that no interrupted write leaves.
-    Damage(&'static str),
+    Corruption(&'static str),
 }
 
-/// Probable damage to a log. An unsynced write that lost a page in a power cut looks the same; the
+/// Probable corruption of a log. An unsynced write that lost a page in a power cut looks the same; the
 /// sync marker decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Damage {
+pub(crate) struct Corruption {
     pub offset: usize,
     pub reason: &'static str,
     pub prefix: ValidPrefix,
@@ -180,7 +180,7 @@ pub(crate) fn torn_tail(bytes: &[u8]) -> Option<usize> {
         match log.at(offset, Some(Format::Plain)) {
             Ok(record) => offset += record.len(),
             Err(Invalid::BlockEnd) => offset = next_block(offset),
-            Err(Invalid::Damage(reason)) if reason != CHECKSUM => return None,
+            Err(Invalid::Corruption(reason)) if reason != CHECKSUM => return None,
             Err(_) => {
                 let is_valid = |at| log.record(log.rest_of_block(at)).is_some();
                 let torn = offset > 0 && !(offset + 1..bytes.len()).any(is_valid);
@@ -250,13 +250,13 @@ fn is_foreign(rest: &[u8]) -> bool {
 }
 
 /// Checks log `number` up to its end or a torn write.
-pub(crate) fn check(log: &[u8], number: u64) -> Result<ValidPrefix, Damage> {
+pub(crate) fn check(log: &[u8], number: u64) -> Result<ValidPrefix, Corruption> {
     let mut batches = Batches::default();
     let scanned = scan(&Log { bytes: log, number }, &mut batches);
     let prefix = batches.prefix;
     match scanned {
         Ok(()) => Ok(prefix),
-        Err((offset, reason)) => Err(Damage {
+        Err((offset, reason)) => Err(Corruption {
             offset,
             reason,
             prefix,
@@ -264,7 +264,7 @@ pub(crate) fn check(log: &[u8], number: u64) -> Result<ValidPrefix, Damage> {
     }
 }
 
-/// Adds the records of a log to `batches`; the error is the offset of damage and its kind.
+/// Adds the records of a log to `batches`; the error is the offset of corruption and its kind.
 fn scan(log: &Log<'_>, batches: &mut Batches) -> Result<(), (usize, &'static str)> {
     let mut format = None;
     let mut offset = 0;
@@ -279,7 +279,7 @@ fn scan(log: &Log<'_>, batches: &mut Batches) -> Result<(), (usize, &'static str
                 }
             }
             Err(Invalid::BlockEnd) => offset = next_block(offset),
-            Err(Invalid::Damage(reason)) => return Err((offset, reason)),
+            Err(Invalid::Corruption(reason)) => return Err((offset, reason)),
             Err(Invalid::End) => return log.check_end(offset, format).map_err(|e| (offset, e)),
         }
     }
@@ -380,13 +380,13 @@ impl<'a> Log<'a> {
             return Err(Invalid::End);
         }
         Err(match type_of(kind) {
-            Some((Format::Recyclable, _)) => Invalid::Damage(RECYCLED_RECORD),
+            Some((Format::Recyclable, _)) => Invalid::Corruption(RECYCLED_RECORD),
             // A lost page leaves zeros after the first bytes of a header.
-            None if kind == 0 => Invalid::Damage(CHECKSUM),
-            None => Invalid::Damage("a record of an unknown type"),
-            Some(_) if rest.len() >= HEADER_LEN + len => Invalid::Damage(CHECKSUM),
+            None if kind == 0 => Invalid::Corruption(CHECKSUM),
+            None => Invalid::Corruption("a record of an unknown type"),
+            Some(_) if rest.len() >= HEADER_LEN + len => Invalid::Corruption(CHECKSUM),
             Some(_) if next_block(offset) <= self.bytes.len() => {
-                Invalid::Damage("a record longer than its block")
+                Invalid::Corruption("a record longer than its block")
             }
             Some(_) => Invalid::End,
         })
@@ -435,8 +435,8 @@ impl<'a> Log<'a> {
 
     /// Checks that no valid record follows the end of the records.
     fn check_end(&self, end: usize, format: Option<Format>) -> Result<(), &'static str> {
-        if self.has_damaged_header(end, format) {
-            return Err("a record with a damaged header");
+        if self.has_corrupt_header(end, format) {
+            return Err("a record with a corrupt header");
         }
         let mut offset = end;
         while offset < self.bytes.len() {
@@ -461,9 +461,9 @@ impl<'a> Log<'a> {
 
     /// Returns whether another length or one flipped bit of the header makes the record at `offset`
     /// valid, so that it is not torn.
-    fn has_damaged_header(&self, offset: usize, format: Option<Format>) -> bool {
+    fn has_corrupt_header(&self, offset: usize, format: Option<Format>) -> bool {
         let rest = self.rest_of_block(offset);
-        if self.has_damaged_length(rest) {
+        if self.has_corrupt_length(rest) {
             return true;
         }
         let mut repaired = rest.to_vec();
@@ -476,7 +476,7 @@ impl<'a> Log<'a> {
     }
 
     /// Returns whether the checksum is valid for another length of the payload.
-    fn has_damaged_length(&self, rest: &[u8]) -> bool {
+    fn has_corrupt_length(&self, rest: &[u8]) -> bool {
         let Some((&[c0, c1, c2, c3, _, _, kind], body)) = rest.split_first_chunk::<HEADER_LEN>()
         else {
             return false;

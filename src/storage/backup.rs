@@ -28,7 +28,7 @@ impl RaftStore {
     /// node id, can refuse to start on a restored store.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: the format record is damaged. [`ErrorKind::Failed`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the format record is corrupt. [`ErrorKind::Failed`]: reading failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
         self.inner.db.tables.store_id()
     }
@@ -40,7 +40,7 @@ impl RaftStore {
     /// it from a failure of this one. The call first waits for a running rewrite of tables.
     ///
     /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole cluster is lost, restore it
-    /// with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`, and found a new cluster with its data.
+    /// with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`, and create a new cluster with its data.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`with_db`](RaftStore::with_db)), or `dir`

@@ -81,7 +81,7 @@ impl<'a> Batch<'a> {
         self.append(ready.entries())
     }
 
-    /// Founds a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.
+    /// Creates a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.
     pub fn bootstrap(mut self, conf_state: impl Into<ConfState>, data: &'a [u8]) -> Self {
         self.bootstrap = Some(data);
         self.initialize_with_conf_state(conf_state)

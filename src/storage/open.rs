@@ -34,7 +34,7 @@ impl RaftStore {
     /// - [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
     /// - [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
     /// - [`ErrorKind::NotFound`]: the directory of the WAL is missing.
-    /// - [`ErrorKind::Corruption`]: a file is damaged, or the WAL ends before the last recorded sync.
+    /// - [`ErrorKind::Corruption`]: a file is corrupt, or the WAL ends before the last recorded sync.
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     ///
@@ -54,7 +54,7 @@ impl RaftStore {
 
     /// Keeps the logs in a column family of a database that the caller opened. No other code may
     /// write to this family. This store has no sync marker, and the checks before a writable open
-    /// are skipped, so the caller's recovery mode decides what damage is detected. A database that
+    /// are skipped, so the caller's recovery mode decides what corruption is detected. A database that
     /// [`open`](Self::open) has created needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
@@ -212,7 +212,7 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
     let (files, groups) = (snapshot_files(dir)?, db.tables.groups()?);
     let is_named = |group: &u64| match recovery::snapshot_file(db, *group) {
         Ok(file) => file.is_some_and(|file| files.contains(&file.name)),
-        // The open of the group reports the damage.
+        // The open of the group reports the corruption.
         Err(_) => true,
     };
     if !files.is_empty() && !groups.iter().any(is_named) {

@@ -29,7 +29,7 @@ impl raft::Storage for RaftMachineStorage {
     }
 
     /// raft-rs panics at an error that it does not know. With
-    /// [`DamagePolicy::Continue`](crate::DamagePolicy::Continue), a damaged entry is therefore reported first,
+    /// [`CorruptionPolicy::Continue`](crate::CorruptionPolicy::Continue), a corrupt entry is therefore reported first,
     /// and is "temporarily unavailable" if raft-rs allows that, as it does for a follower's entries.
     ///
     /// # Panics
@@ -54,9 +54,9 @@ impl raft::Storage for RaftMachineStorage {
             Ok(Some(entries)) => Ok(entries),
             Ok(None) => Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)),
             Err(e)
-                if e.is_damage()
+                if e.is_corruption()
                     && can_async
-                    && self.store.inner.options.continues_after_damage() =>
+                    && self.store.inner.options.continues_after_corruption() =>
             {
                 Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable))
             }

@@ -66,7 +66,7 @@ impl RaftStore {
     }
 
     /// Returns up to `count` groups with the largest logs, by descending table bytes and then entries: those
-    /// to compact when the disk fills. Groups without entries, and those whose bounds are damaged, are left out.
+    /// to compact when the disk fills. Groups without entries, and those whose bounds are corrupt, are left out.
     ///
     /// Covers each stored group, open or not. Reads nothing from the disk, except the entries from before format 6, and
     /// all entries after [`with_db`](Self::with_db).

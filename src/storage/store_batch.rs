@@ -64,7 +64,7 @@ impl RaftStore {
     }
 
     /// Deletes all records and files of a group, durably under every fsync policy. Works for a
-    /// damaged group that cannot be opened, and does nothing for a missing one. Open handles of
+    /// corrupt group that cannot be opened, and does nothing for a missing one. Open handles of
     /// the group refuse every later write.
     ///
     /// One atomic write deletes log, states, [metadata](crate::RaftMachineStorage::metadata) and

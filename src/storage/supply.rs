@@ -1,4 +1,4 @@
-//! Supplies entries to a node whose own copies are damaged.
+//! Supplies entries to a node whose own copies are corrupt.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -60,7 +60,7 @@ impl RaftStore {
 }
 
 impl RaftMachineStorage {
-    /// Returns a reader of this log for nodes whose entries are damaged.
+    /// Returns a reader of this log for nodes whose entries are corrupt.
     #[doc(hidden)]
     pub fn entry_supplier(&self) -> EntrySupplier {
         EntrySupplier {
@@ -77,7 +77,7 @@ impl EntrySupplier {
     }
 
     /// Returns the entries in `indexes` up to `bytes_max` bytes, but at least one, together with the
-    /// term at the index `anchor`. Returns fewer if the log ends before or an entry is damaged here
+    /// term at the index `anchor`. Returns fewer if the log ends before or an entry is corrupt here
     /// too; `None` once the store is closed.
     ///
     /// # Errors
@@ -97,7 +97,7 @@ impl EntrySupplier {
         end = end.max(first.saturating_add(1));
         loop {
             let entries = match log.fetch(first, end, Some(bytes_max)) {
-                Err(e) if e.is_damage() && end - first > 1 => {
+                Err(e) if e.is_corruption() && end - first > 1 => {
                     end = first + (end - first) / 2;
                     continue;
                 }

@@ -1,8 +1,8 @@
-//! Replaces damaged log entries by those of another node of the group. No quorum is needed.
+//! Replaces corrupt log entries by those of another node of the group. No quorum is needed.
 //!
 //! Two logs of a raft group that have an entry of the same index and term are identical up to it
-//! (Raft's log matching property). The first intact entry after the damage is therefore the *anchor*:
-//! a node whose log has it has the damaged entries, too. After the last entry, the record of the last
+//! (Raft's log matching property). The first intact entry after the corruption is therefore the *anchor*:
+//! a node whose log has it has the corrupt entries, too. After the last entry, the record of the last
 //! index serves as the anchor, because each write that changes the last index or its term changes
 //! this record.
 //!
@@ -10,9 +10,9 @@
 //! 1. Entries are accepted only from a log with the anchor, read in the same state of that log, or if
 //!    both nodes know that they are committed. The second case matters for the tail of a leader that
 //!    failed: no other node may have the anchor.
-//! 2. Only damaged entries are replaced, all of a group in one synced write, and only if the records of
+//! 2. Only corrupt entries are replaced, all of a group in one synced write, and only if the records of
 //!    the group then pass the checks of an open.
-//! 3. All other damage is refused. A lost end of the log looks like a shorter sound log, so nothing
+//! 3. All other corruption is refused. A lost end of the log looks like a shorter sound log, so nothing
 //!    shows which entries and votes are missing.
 //!
 //! Limits:
@@ -22,8 +22,8 @@
 //!   can violate this.
 //! - A record is intact only if all newer tables that can contain its key are readable. RocksDB ensures
 //!   this: a read fails if it cannot read one of them.
-//! - Entries in a damaged table can be replaced like others. The table stays damaged until
-//!   [`replace_damaged_tables`], so that an open still refuses the group.
+//! - Entries in a corrupt table can be replaced like others. The table stays corrupt until
+//!   [`replace_corrupt_tables`], so that an open still refuses the group.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -43,10 +43,10 @@ use crate::rocks::db::Db;
 use crate::rocks::tools::rewrite;
 use crate::storage::supply::{EntryId, SuppliedEntries};
 
-/// Consecutive damaged or missing entries, which another node can supply.
+/// Consecutive corrupt or missing entries, which another node can supply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct DamagedEntries {
+pub struct CorruptEntries {
     /// The group.
     pub group: u64,
     /// The indexes without those of accepted entries.
@@ -68,20 +68,20 @@ pub enum HealError {
     #[error("no entries were supplied")]
     Empty,
     /// An entry would replace an intact one, or lies outside of the log.
-    #[error("entry {index} was supplied, but is not damaged")]
-    NotDamaged {
+    #[error("entry {index} was supplied, but is not corrupt")]
+    NotCorrupt {
         /// The index.
         index: u64,
     },
-    /// A damaged entry was skipped or not supplied.
-    #[error("damaged entry {index} was not supplied")]
+    /// A corrupt entry was skipped or not supplied.
+    #[error("corrupt entry {index} was not supplied")]
     Missing {
         /// The index.
         index: u64,
     },
     /// The entries belong to a log that may differ from this one.
     #[error(
-        "the entries may differ from the damaged ones: expected a log with term {} at index {}, found \
+        "the entries may differ from the corrupt ones: expected a log with term {} at index {}, found \
          term {} at index {}", expected.term, expected.index, found.term, found.index
     )]
     Anchor {
@@ -100,20 +100,20 @@ pub enum HealError {
         /// The lowest and the highest possible term.
         expected: (u64, u64),
     },
-    /// A supplied entry is damaged itself.
-    #[error("supplied entry {index} is damaged: expected {}, found {}", damage.expected, damage.found)]
-    Damaged {
+    /// A supplied entry is corrupt itself.
+    #[error("supplied entry {index} is corrupt: expected {}, found {}", corruption.expected, corruption.found)]
+    Corrupt {
         /// The index.
         index: u64,
         /// The mismatch.
-        damage: record::Damage,
+        corruption: record::Corruption,
     },
-    /// The store has other damage, or failed.
+    /// The store has other corruption, or failed.
     #[error(transparent)]
     Store(#[from] Error),
 }
 
-impl fmt::Display for DamagedEntries {
+impl fmt::Display for CorruptEntries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.indexes.end - self.indexes.start {
             1 => write!(f, "entry {}", self.indexes.start),
@@ -127,12 +127,12 @@ impl fmt::Display for DamagedEntries {
     }
 }
 
-impl DamagedEntries {
-    /// Describes damaged entries by the rest of the log: its last index, its commit index, and the terms of
-    /// its intact entries and of the last index. A simulator needs this; [`Editor::damaged_entries`] returns
+impl CorruptEntries {
+    /// Describes corrupt entries by the rest of the log: its last index, its commit index, and the terms of
+    /// its intact entries and of the last index. A simulator needs this; [`Editor::corrupt_entries`] returns
     /// those of a store.
     ///
-    /// [`Editor::damaged_entries`]: super::Editor::damaged_entries
+    /// [`Editor::corrupt_entries`]: super::Editor::corrupt_entries
     pub fn new(
         group: u64,
         indexes: Range<u64>,
@@ -141,7 +141,7 @@ impl DamagedEntries {
         term: impl Fn(u64) -> u64,
     ) -> Self {
         let index = indexes.end.min(last_index);
-        DamagedEntries {
+        CorruptEntries {
             group,
             anchor: EntryId {
                 index,
@@ -153,7 +153,7 @@ impl DamagedEntries {
         }
     }
 
-    /// Accepts entries for the first of the damaged indexes, and removes these from
+    /// Accepts entries for the first of the corrupt indexes, and removes these from
     /// [`indexes`](Self::indexes).
     ///
     /// # Errors
@@ -165,14 +165,14 @@ impl DamagedEntries {
             return Err(HealError::Empty);
         }
         if !self.indexes.contains(&first) {
-            return Err(HealError::NotDamaged { index: first });
+            return Err(HealError::NotCorrupt { index: first });
         }
         if first != start {
             return Err(HealError::Missing { index: start });
         }
         if count > self.indexes.end - start {
             let index = self.indexes.end;
-            return Err(HealError::NotDamaged { index });
+            return Err(HealError::NotCorrupt { index });
         }
         let next = start + count;
         let are_committed = next - 1 <= self.commit.min(supplied.commit);
@@ -212,21 +212,21 @@ fn term_of(group: u64, index: u64, bytes: &[u8]) -> std::result::Result<u64, Hea
     let entry = record::view_entry(group, index, bytes);
     entry
         .map(|entry| entry.term)
-        .map_err(|damage| HealError::Damaged { index, damage })
+        .map_err(|corruption| HealError::Corrupt { index, corruption })
 }
 
-/// Returns the damaged entries of a group in ascending order, none if the group is sound.
+/// Returns the corrupt entries of a group in ascending order, none if the group is sound.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: something else is damaged.
-pub(super) fn damaged_entries(
+/// [`Reason::Corruption`]: something else is corrupt.
+pub(super) fn corrupt_entries(
     db: &Db,
     snapshots: &SnapshotDir,
     group: u64,
-) -> Result<Vec<DamagedEntries>> {
-    let (state, damaged) = scan(db, group)?;
+) -> Result<Vec<CorruptEntries>> {
+    let (state, corrupt) = scan(db, group)?;
     check_snapshot(snapshots, group, &state)?;
-    Ok(damaged)
+    Ok(corrupt)
 }
 
 fn check_snapshot(snapshots: &SnapshotDir, group: u64, state: &GroupState) -> Result<()> {
@@ -234,29 +234,29 @@ fn check_snapshot(snapshots: &SnapshotDir, group: u64, state: &GroupState) -> Re
     record.try_for_each(|record| reader::verify(snapshots, group, record, true))
 }
 
-/// Returns the state of a group with possible terms of the damaged entries, and these.
-fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<DamagedEntries>)> {
+/// Returns the state of a group with possible terms of the corrupt entries, and these.
+fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
     let snapshot = recovery::snapshot_record(db, group)?;
     let snapshot = snapshot.map(|record| (record.index, record.term));
-    let mut damaged: Vec<Range<u64>> = Vec::new();
-    let state = recovery::load_despite_damage(db, group, |index, found| {
+    let mut corrupt: Vec<Range<u64>> = Vec::new();
+    let state = recovery::load_despite_corruption(db, group, |index, found| {
         match found {
-            Err(e) if e.is_damage() => {}
+            Err(e) if e.is_corruption() => {}
             found => return found.map(Some),
         }
-        match damaged.last_mut().filter(|range| range.end == index) {
+        match corrupt.last_mut().filter(|range| range.end == index) {
             Some(range) => range.end += 1,
-            None => damaged.push(index..index + 1),
+            None => corrupt.push(index..index + 1),
         }
         let known = snapshot.filter(|(at, _)| *at == index);
         Ok(known.map(|(_, term)| term))
     })?;
     let term = |index| state.terms.term(index).unwrap_or(0);
-    let damaged = damaged.into_iter().map(|indexes| {
-        DamagedEntries::new(group, indexes, state.last_index(), state.commit(), term)
+    let corrupt = corrupt.into_iter().map(|indexes| {
+        CorruptEntries::new(group, indexes, state.last_index(), state.commit(), term)
     });
-    let damaged = damaged.collect();
-    Ok((state, damaged))
+    let corrupt = corrupt.collect();
+    Ok((state, corrupt))
 }
 
 /// Reads the intact entries at the start of `indexes` for another node.
@@ -309,13 +309,13 @@ pub(super) fn heal(
     if supplied.is_empty() {
         return Err(HealError::Empty);
     }
-    let mut damaged = damaged_entries(db, snapshots, group)?;
+    let mut corrupt = corrupt_entries(db, snapshots, group)?;
     let (mut terms, mut changes) = (BTreeMap::new(), BatchEncoder::default());
     for entries in supplied {
         let index = entries.first;
-        let place = damaged.iter_mut().find(|of| of.indexes.contains(&index));
+        let place = corrupt.iter_mut().find(|of| of.indexes.contains(&index));
         place
-            .ok_or(HealError::NotDamaged { index })?
+            .ok_or(HealError::NotCorrupt { index })?
             .accept(entries)?;
         for (index, bytes) in (index..).zip(&entries.records) {
             terms.insert(index, term_of(group, index, bytes)?);
@@ -323,11 +323,11 @@ pub(super) fn heal(
                 .put(&mut changes, &keys::entry(group, index), bytes)?;
         }
     }
-    if let Some(rest) = damaged.iter().find(|rest| !rest.indexes.is_empty()) {
+    if let Some(rest) = corrupt.iter().find(|rest| !rest.indexes.is_empty()) {
         let index = rest.indexes.start;
         return Err(HealError::Missing { index });
     }
-    recovery::load_despite_damage(db, group, |index, found| {
+    recovery::load_despite_corruption(db, group, |index, found| {
         let supplied = terms.get(&index);
         supplied.map_or(found, |term| Ok(*term)).map(Some)
     })?;
@@ -335,26 +335,26 @@ pub(super) fn heal(
     Ok(db.wal.sync()?)
 }
 
-/// Deletes damaged data that the state machine does not need. Returns whether there was any.
+/// Deletes corrupt data that the state machine does not need. Returns whether there was any.
 pub(super) fn discard_unneeded(
     db: &Db,
     snapshots: &SnapshotDir,
     group: u64,
     is_machine_in_store: bool,
 ) -> Result<bool> {
-    let (state, damaged) = scan(db, group)?;
+    let (state, corrupt) = scan(db, group)?;
     // After its installation, a snapshot may not have been restored yet; then its index is applied.
     let needs_snapshot = !is_machine_in_store || state.snapshot_index() == state.applied;
-    let is_snapshot_damaged = match check_snapshot(snapshots, group, &state) {
-        Err(e) if needs_snapshot || !e.is_damage() => return Err(e),
+    let is_snapshot_corrupt = match check_snapshot(snapshots, group, &state) {
+        Err(e) if needs_snapshot || !e.is_corruption() => return Err(e),
         checked => checked.is_err(),
     };
     let mut changes = BatchEncoder::default();
-    if is_snapshot_damaged {
+    if is_snapshot_corrupt {
         db.tables
             .delete(&mut changes, &keys::meta(group, Meta::Snapshot))?;
     }
-    if let Some(last) = damaged.last() {
+    if let Some(last) = corrupt.last() {
         let unneeded = if is_machine_in_store {
             state.applied
         } else {
@@ -366,7 +366,7 @@ pub(super) fn discard_unneeded(
             let key = keys::display(&keys::entry(group, last.indexes.start));
             let expected = format!("entries that are needed after index {unneeded}");
             let kind = CorruptionKind::Entry;
-            return Err(Error::corruption(kind, key, expected, "damaged ones"));
+            return Err(Error::corruption(kind, key, expected, "corrupt ones"));
         }
         let (low, high) = (keys::entry(group, 0), keys::entry(group, index + 1));
         db.tables.delete_range(&mut changes, &low, &high)?;
@@ -379,7 +379,7 @@ pub(super) fn discard_unneeded(
         db.tables
             .put(&mut changes, &keys::meta(group, Meta::FirstIndex), &value)?;
     }
-    if is_snapshot_damaged || !damaged.is_empty() {
+    if is_snapshot_corrupt || !corrupt.is_empty() {
         db.write(&[changes.finish()])?;
         db.wal.sync()?;
         return Ok(true);
@@ -387,12 +387,12 @@ pub(super) fn discard_unneeded(
     Ok(false)
 }
 
-/// Writes the records of all groups to new tables if a table is damaged. Returns whether one was.
-pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
+/// Writes the records of all groups to new tables if a table is corrupt. Returns whether one was.
+pub(super) fn replace_corrupt_tables(dir: &Path, db: Db) -> Result<bool> {
     let mut old = Vec::new();
     for family in COLUMN_FAMILIES {
         match db.health.scrub_family(family) {
-            Err(e) if e.is_damage() => old.push(rewrite::tables(&db, family)?),
+            Err(e) if e.is_corruption() => old.push(rewrite::tables(&db, family)?),
             sound => sound?,
         }
     }
@@ -412,7 +412,7 @@ pub(super) fn replace_damaged_tables(dir: &Path, db: Db) -> Result<bool> {
                 copies.add(key).map(ControlFlow::Continue)
             })?;
         // Fails unless every entry can be read.
-        let state = recovery::load_despite_damage(&db, group, |_, found| found.map(Some))?;
+        let state = recovery::load_despite_corruption(&db, group, |_, found| found.map(Some))?;
         for index in state.first_index()..=state.last_index() {
             copies.add(&keys::entry(group, index))?;
         }

@@ -241,7 +241,7 @@ impl Expected {
         Expected::read_from(storage).unwrap()
     }
 
-    /// Reads the state of a group that may be damaged.
+    /// Reads the state of a group that may be corrupt.
     pub fn read_from(storage: &RaftMachineStorage) -> Result<Expected> {
         Expected::read_with(storage, is_of_workload)
     }

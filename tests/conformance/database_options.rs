@@ -325,7 +325,7 @@ fn existing_store_is_synced_at_open() {
     );
 }
 
-/// The store sets this option after damage.
+/// The store sets this option after corruption.
 #[test]
 fn suspended_compactions_are_accepted() {
     let dir = scratch().unwrap();

@@ -127,9 +127,9 @@ fn read_fails_for_entries_compacted_after_their_fetch() {
 fn failed_fetch_is_reported_and_the_read_returns_its_error() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, fetched) = cold(dir.path(), 20);
-    let damaged = raft_rocks::keys::entry(0, 6);
+    let corrupt = raft_rocks::keys::entry(0, 6);
     raft_rocks_testkit::Records(storage.store().raw_database())
-        .delete(damaged)
+        .delete(corrupt)
         .unwrap();
     assert_eq!(read_async(&storage, 3, 10), None);
     fetched.recv().unwrap();

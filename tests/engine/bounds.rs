@@ -187,9 +187,9 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
     assert_eq!(Arc::strong_count(&db), 1);
 }
 
-/// RocksDB refuses all writes once a compaction has met a damaged block.
+/// RocksDB refuses all writes once a compaction has met a corrupt block.
 #[test]
-fn damage_in_deleted_entries_does_not_stop_writes() {
+fn corruption_in_deleted_entries_does_not_stop_writes() {
     use std::os::unix::fs::FileExt;
     let dir = scratch().unwrap();
     let store = RaftStore::open(&dir, options().with_memtable_bytes(16 << 20)).unwrap();
@@ -198,10 +198,10 @@ fn damage_in_deleted_entries_does_not_stop_writes() {
     let tables = tables(&database_dir(dir.path())).into_iter();
     let (path, len) = tables.max_by_key(|(_, len)| *len).unwrap();
     let file = std::fs::File::options().write(true).open(path).unwrap();
-    file.write_all_at(b"damaged!", len / 2).unwrap();
+    file.write_all_at(b"corrupt!", len / 2).unwrap();
     let group = store.group(0).unwrap();
     compact_keeping(&group, 10);
-    until_blocking("the damage is found", || store.table_damage().pop());
+    until_blocking("the corruption is found", || store.table_corruption().pop());
     append_mib(&group, LOG_MIB);
 }
 

@@ -31,7 +31,7 @@ pub fn member() -> (TempDir, RaftMachineStorage) {
 
 /// The new node replayed the log from index 1, and took itself for the only voter.
 #[test]
-fn joiner_learns_the_founders_from_an_uncompacted_log() {
+fn joiner_learns_the_initial_members_from_an_uncompacted_log() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.increment(2);
     cluster.change(ConfChangeType::AddNode, 4);

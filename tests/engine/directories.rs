@@ -300,7 +300,7 @@ fn database_in_the_place_of_that_of_a_store_is_not_written() {
         }
         drop(db);
         let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
-        assert!(error.is_damage(), "{error}");
+        assert!(error.is_corruption(), "{error}");
     }
 }
 
@@ -311,7 +311,7 @@ fn store_without_database_and_marker_is_not_created_again() {
     fs::remove_dir_all(dir.path().join("db")).unwrap();
     fs::remove_file(witness_file(dir.path())).unwrap();
     let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
-    assert!(error.is_damage(), "{error}");
+    assert!(error.is_corruption(), "{error}");
 }
 
 /// Earlier versions wrote the sync marker after the database.
@@ -384,7 +384,7 @@ fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
     assert_has_vote(&path("own"), unsynced().with_wal_dir(path("wal")));
 }
 
-/// The open deleted the files as unreferenced, which damaged the other store.
+/// The open deleted the files as unreferenced, which corrupt the other store.
 #[test]
 fn snapshot_directory_of_another_store_is_refused() {
     let root = tempfile::tempdir().unwrap();

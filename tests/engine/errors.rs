@@ -19,7 +19,7 @@ change. The column *written* says what the failed call has left on the disk. The
 - *refused*: the call is wrong or comes too late, and the store is sound.
 - *fatal*: the state on disk is unknown. The node must neither vote nor acknowledge until the store has been opened
   again (`Error::is_fatal`).
-- *damage*: the error is fatal, and proves that stored data is damaged or lost (`Error::is_damage`).
+- *corruption*: the error is fatal, and proves that stored data is corrupt or lost (`Error::is_corruption`).
 
 | kind | class | written | text |
 |---|---|---|---|
@@ -102,11 +102,15 @@ fn error_table_matches_the_errors() {
     let examples = examples();
     let mut names: Vec<_> = Vec::new();
     for (error, written) in &examples {
-        let class = match (error.is_retryable(), error.is_fatal(), error.is_damage()) {
+        let class = match (
+            error.is_retryable(),
+            error.is_fatal(),
+            error.is_corruption(),
+        ) {
             (true, false, false) => "retry",
             (false, false, false) => "refused",
             (false, true, false) => "fatal",
-            (false, true, true) => "damage",
+            (false, true, true) => "corruption",
             classes => panic!("{error} has contradicting classes: {classes:?}"),
         };
         names.push(std::mem::discriminant(&error.0));

@@ -128,12 +128,12 @@ fn open_refuses_a_database_without_the_family_of_the_states() {
         db.drop_cf(family).unwrap();
         drop(db);
         let error = RaftStore::open(&dir, unsynced()).unwrap_err();
-        assert!(error.is_damage(), "{error}");
+        assert!(error.is_corruption(), "{error}");
     }
 }
 
 #[test]
-fn damaged_table_of_the_states_is_refused_by_open_and_view() {
+fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
     let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
     make_store(dir.path()).close().unwrap();
     let tables = tamper(dir.path(), |db| db.live_files().unwrap());
@@ -144,9 +144,13 @@ fn damaged_table_of_the_states_is_refused_by_open_and_view() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[100] ^= 1;
     std::fs::write(path, bytes).unwrap();
-    assert!(RaftStore::open(&dir, unsynced()).unwrap_err().is_damage());
+    assert!(
+        RaftStore::open(&dir, unsynced())
+            .unwrap_err()
+            .is_corruption()
+    );
     let view = View::open(dir.path(), None, copies.path()).unwrap();
-    assert!(view.refusal().is_some_and(Error::is_damage));
+    assert!(view.refusal().is_some_and(Error::is_corruption));
 }
 
 #[test]
@@ -159,7 +163,7 @@ fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
     })
     .unwrap();
     let store = RaftStore::open(&dir, unsynced()).unwrap();
-    assert!(store.group(1).unwrap_err().is_damage());
+    assert!(store.group(1).unwrap_err().is_corruption());
     assert_eq!(snapshot_files(dir.path()).len(), 1);
     drop(store);
     let view = View::open(dir.path(), None, copies.path()).unwrap();

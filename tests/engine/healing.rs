@@ -1,4 +1,4 @@
-//! Damaged entries are replaced by those of another node, and by no others.
+//! Corrupt entries are replaced by those of another node, and by no others.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -78,12 +78,12 @@ fn supplied(first: u64, entries: &[Entry], anchor: (u64, u64), commit: u64) -> S
     }
 }
 
-/// Damages these entries of [`log`] in a new store with commit index 6, and heals it.
-fn heal(damaged: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> {
+/// Corrupts these entries of [`log`] in a new store with commit index 6, and heals it.
+fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> {
     let dir = tempfile::tempdir().unwrap();
     drop(make_store(dir.path(), &log(), 6));
     let original = records(dir.path());
-    tamper(dir.path(), |db| damaged.iter().for_each(|at| flip(db, *at)));
+    tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
     let before = records(dir.path());
     let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
     let healed = editor.heal(GROUP, supplied);
@@ -91,7 +91,7 @@ fn heal(damaged: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     let now = records(dir.path());
     assert!(now == if healed.is_ok() { original } else { before });
     let opened = RaftStore::open(dir.path(), unsynced()).unwrap();
-    let is_sound = healed.is_ok() || damaged.is_empty();
+    let is_sound = healed.is_ok() || corrupt.is_empty();
     assert_eq!(opened.group(GROUP).is_ok(), is_sound);
     healed
 }
@@ -148,22 +148,22 @@ fn healed_log_equals_original() {
         let original = records(&own);
         let other = make_store(&other, &others, random.u64(commit..others.len() as u64 + 1));
         let supplier = other.group(GROUP).unwrap().entry_supplier();
-        let damaged: Vec<u64> = (4..60).filter(|_| random.u8(..3) == 0).collect();
+        let corrupt: Vec<u64> = (4..60).filter(|_| random.u8(..3) == 0).collect();
         tamper(&own, |db| {
-            for index in &damaged {
+            for index in &corrupt {
                 match random.bool() {
                     true => flip(db, *index),
                     false => db.delete(keys::entry(GROUP, *index)).unwrap(),
                 }
             }
         });
-        if damaged.is_empty() {
+        if corrupt.is_empty() {
             continue;
         }
         let editor = Locked::take(&own).unwrap().edit(None).unwrap();
         let (mut healing, mut found) = (Vec::new(), Vec::new());
         let mut is_other_branch = false;
-        for mut place in editor.damaged_entries(GROUP).unwrap() {
+        for mut place in editor.corrupt_entries(GROUP).unwrap() {
             found.extend(place.indexes.clone());
             while !place.indexes.is_empty() && !is_other_branch {
                 let read = supplier.read(place.indexes.clone(), place.anchor.index, 500);
@@ -184,7 +184,7 @@ fn healed_log_equals_original() {
                 }
             }
         }
-        assert_eq!(found, damaged, "seed {seed}");
+        assert_eq!(found, corrupt, "seed {seed}");
         let healed = editor.heal(GROUP, &healing);
         assert_eq!(healed.is_ok(), !is_other_branch, "seed {seed}: {healed:?}");
         drop(editor);
@@ -239,17 +239,17 @@ fn heal_refuses_entries_that_are_not_proven() {
     );
     let refused = heal(&[8], &[supplied(8, &log[7..9], (9, 4), 12)]).unwrap_err();
     assert!(
-        matches!(refused, HealError::NotDamaged { index: 9 }),
+        matches!(refused, HealError::NotCorrupt { index: 9 }),
         "{refused}"
     );
     let refused = heal(&[8], &[right.clone(), right.clone()]).unwrap_err();
     assert!(
-        matches!(refused, HealError::NotDamaged { index: 8 }),
+        matches!(refused, HealError::NotCorrupt { index: 8 }),
         "{refused}"
     );
     let refused = heal(&[], &[right]).unwrap_err();
     assert!(
-        matches!(refused, HealError::NotDamaged { index: 8 }),
+        matches!(refused, HealError::NotCorrupt { index: 8 }),
         "{refused}"
     );
 
@@ -264,7 +264,7 @@ fn heal_refuses_entries_that_are_not_proven() {
     // An entry under another index has a wrong checksum.
     let refused = heal(&[8], &[supplied(8, &log[6..7], (9, 4), 12)]).unwrap_err();
     assert!(
-        matches!(refused, HealError::Damaged { index: 8, .. }),
+        matches!(refused, HealError::Corrupt { index: 8, .. }),
         "{refused}"
     );
 }
@@ -302,8 +302,8 @@ fn entry_at_index_of_snapshot_has_its_term() {
 
 /// The commit index is 6, the applied one 5 and that of the snapshot 4.
 #[test]
-fn damage_is_deleted_if_machine_does_not_need_it() {
-    // Damaged entries, whether the snapshot is damaged and the machine in the store; the new first
+fn corruption_is_deleted_if_machine_does_not_need_it() {
+    // Corrupt entries, whether the snapshot is corrupt and the machine in the store; the new first
     // index or a refusal.
     let cases = [
         (vec![4], false, true, Some(6)),
@@ -316,28 +316,28 @@ fn damage_is_deleted_if_machine_does_not_need_it() {
         (vec![4], false, false, None),
         (vec![], false, true, Some(4)),
     ];
-    for (damaged, snapshot, is_machine_in_store, first) in cases {
+    for (corrupt, snapshot, is_machine_in_store, first) in cases {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
         options.snapshot_inline_bytes_max = 0;
         let store = make_store_with(dir.path(), options, &log(), 6);
         drop(store);
-        tamper(dir.path(), |db| damaged.iter().for_each(|at| flip(db, *at)));
+        tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
         if snapshot {
             let file = &snapshot_files(dir.path())[0];
-            std::fs::write(file, "damaged").unwrap();
+            std::fs::write(file, "corrupt").unwrap();
         }
         let before = records(dir.path());
         let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
         let deleted = editor.discard_unneeded(GROUP, is_machine_in_store);
         drop(editor);
-        let case = format!("{damaged:?}, {snapshot}, {is_machine_in_store}: {deleted:?}");
+        let case = format!("{corrupt:?}, {snapshot}, {is_machine_in_store}: {deleted:?}");
         let Some(first) = first else {
-            assert!(deleted.is_err_and(|e| e.is_damage()), "{case}");
+            assert!(deleted.is_err_and(|e| e.is_corruption()), "{case}");
             assert!(records(dir.path()) == before, "{case}");
             continue;
         };
-        assert_eq!(deleted.unwrap(), snapshot || !damaged.is_empty(), "{case}");
+        assert_eq!(deleted.unwrap(), snapshot || !corrupt.is_empty(), "{case}");
         let storage = RaftStore::open(dir.path(), unsynced())
             .unwrap()
             .group(GROUP);
@@ -350,36 +350,38 @@ fn damage_is_deleted_if_machine_does_not_need_it() {
 }
 
 #[test]
-fn other_damage_cannot_be_healed_with_entries() {
-    type Damage = fn(&Records);
+fn other_corruption_cannot_be_healed_with_entries() {
+    type Corruption = fn(&Records);
     let last = |last_index| LastIndex {
         last_index,
         last_term: 4,
         commit: 0,
     };
-    let damages: [Damage; 4] = [
+    let corruptions: [Corruption; 4] = [
         |db| db.delete(keys::meta(GROUP, Meta::HardState)).unwrap(),
         |db| db.delete(keys::meta(GROUP, Meta::FirstIndex)).unwrap(),
         |db| db.delete(keys::meta(GROUP, Meta::LastIndex)).unwrap(),
         |db| db.delete(keys::meta(GROUP, Meta::ConfState)).unwrap(),
     ];
-    let refused = |damage: &dyn Fn(&Records)| {
+    let refused = |corruption: &dyn Fn(&Records)| {
         let dir = tempfile::tempdir().unwrap();
         drop(make_store(dir.path(), &log(), 6));
         tamper(dir.path(), |db| {
             flip(db, 8);
-            damage(db);
+            corruption(db);
         });
         let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
-        let refused = editor.damaged_entries(GROUP).unwrap_err();
-        assert!(refused.is_damage(), "{refused}");
+        let refused = editor.corrupt_entries(GROUP).unwrap_err();
+        assert!(refused.is_corruption(), "{refused}");
         let right = supplied(8, &log()[7..8], (9, 4), 12);
         assert!(matches!(
             editor.heal(GROUP, &[right]),
             Err(HealError::Store(_))
         ));
     };
-    damages.iter().for_each(|damage| refused(damage));
+    corruptions
+        .iter()
+        .for_each(|corruption| refused(corruption));
     let shorter = record::encode_meta(GROUP, &last(11));
     refused(&|db| {
         db.put(keys::meta(GROUP, Meta::LastIndex), &shorter)
@@ -388,7 +390,7 @@ fn other_damage_cannot_be_healed_with_entries() {
 }
 
 /// The log is replaced while it is read. Entries of one branch with the anchor of another would
-/// damage the receiver.
+/// corrupt the receiver.
 #[test]
 fn supplied_entries_and_anchor_are_of_one_state() {
     let dir = tempfile::tempdir().unwrap();
@@ -418,9 +420,9 @@ fn supplied_entries_and_anchor_are_of_one_state() {
     assert!(supplier.read(6..12, 12, 1).unwrap().is_none());
 }
 
-/// Another node may have the damaged entry.
+/// Another node may have the corrupt entry.
 #[test]
-fn supplier_returns_entries_before_its_own_damage() {
+fn supplier_returns_entries_before_its_own_corruption() {
     let dir = tempfile::tempdir().unwrap();
     drop(make_store(dir.path(), &log(), 6));
     // Reads the entries from the disk.
@@ -430,7 +432,7 @@ fn supplier_returns_entries_before_its_own_damage() {
     let read = |indexes| supplier.read(indexes, 12, u64::MAX);
     let before = read(6..13).unwrap().unwrap().records.len();
     assert!((1..=2).contains(&before), "{before}");
-    assert!(read(8..13).unwrap_err().is_damage());
+    assert!(read(8..13).unwrap_err().is_corruption());
     assert_eq!(read(9..99).unwrap().unwrap().records.len(), 4);
     for beyond in [13, u64::MAX] {
         let missing = read(beyond..u64::MAX).unwrap_err();
@@ -471,15 +473,15 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
     drop(RaftStore::open(dir, options.clone()).unwrap());
 }
 
-/// Replaces all damaged entries by those of the same groups in `others`, and then damaged tables after
-/// an interruption. Returns `None` if something else is damaged.
+/// Replaces all corrupt entries by those of the same groups in `others`, and then corrupt tables after
+/// an interruption. Returns `None` if something else is corrupt.
 fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
     let open = || Locked::take(dir).unwrap().edit(None).ok();
     let editor = open()?;
     for group in [0, GROUP] {
         let supplier = others.group(group).unwrap().entry_supplier();
         let mut supplied = Vec::new();
-        for mut place in editor.damaged_entries(group).ok()? {
+        for mut place in editor.corrupt_entries(group).ok()? {
             while !place.indexes.is_empty() {
                 let (indexes, anchor) = (place.indexes.clone(), place.anchor.index);
                 let read = supplier.read(indexes, anchor, 10_000).unwrap().unwrap();
@@ -494,14 +496,14 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
     drop(editor);
     let editor = open()?;
     for group in [0, GROUP] {
-        assert_eq!(editor.damaged_entries(group).unwrap(), []);
+        assert_eq!(editor.corrupt_entries(group).unwrap(), []);
     }
     // Fails if a record other than an entry is unreadable.
-    editor.replace_damaged_tables().ok()
+    editor.replace_corrupt_tables().ok()
 }
 
 #[test]
-fn damaged_table_of_log_is_replaced() {
+fn corrupt_table_of_log_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (sound, other) = (dir.path().join("sound"), dir.path().join("other"));
     let mut options = unsynced();
@@ -532,21 +534,21 @@ fn damaged_table_of_log_is_replaced() {
     let (mut healed, mut refused) = (0, 0);
     for (name, size) in &tables {
         for place in (1000..size - 3000).step_by(size / 8) {
-            let store = dir.path().join("damaged");
+            let store = dir.path().join("corrupt");
             copy_store(&sound, &store);
             let table = File::options()
                 .write(true)
                 .open(store.join(format!("db{name}")));
             table.unwrap().write_all_at(&[7; 50], place as u64).unwrap();
             // Only compactions read deleted entries.
-            let is_damaged = rows(&store).is_none();
+            let is_corrupt = rows(&store).is_none();
             match heal_from(&others, &store) {
-                Some(had_damaged_table) => {
-                    assert!(had_damaged_table || !is_damaged);
+                Some(had_corrupt_table) => {
+                    assert!(had_corrupt_table || !is_corrupt);
                     let (now, _) = rows(&store).unwrap();
                     assert!(now == original, "{name} at {place}");
                     assert_eq!(heal_from(&others, &store), Some(false));
-                    healed += u32::from(is_damaged);
+                    healed += u32::from(is_corrupt);
                 }
                 None => refused += 1,
             }
@@ -556,10 +558,10 @@ fn damaged_table_of_log_is_replaced() {
     assert!(healed >= 10, "{healed} healed, {refused} refused");
 }
 
-/// The damage was found by each compaction, but neither by a check of the store nor by its repair, so that a
+/// The corruption was found by each compaction, but neither by a check of the store nor by its repair, so that a
 /// node started again and again.
 #[test]
-fn damaged_record_that_was_deleted_is_found_and_replaced() {
+fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open(dir.path(), unsynced()).unwrap();
     let storage = store.group(0).unwrap();
@@ -600,11 +602,11 @@ fn damaged_record_that_was_deleted_is_found_and_replaced() {
     let found = store
         .scrub(&ScrubPosition::default(), u64::MAX)
         .unwrap_err();
-    assert!(found.is_damage(), "{found}");
+    assert!(found.is_corruption(), "{found}");
     store.close().unwrap();
     let editor = || Locked::take(dir.path()).unwrap().edit(None).unwrap();
-    assert_eq!(editor().damaged_entries(0).unwrap(), []);
-    assert!(editor().replace_damaged_tables().unwrap());
+    assert_eq!(editor().corrupt_entries(0).unwrap(), []);
+    assert!(editor().replace_corrupt_tables().unwrap());
     let store = open();
     assert_eq!(
         store.scrub(&ScrubPosition::default(), u64::MAX).unwrap(),

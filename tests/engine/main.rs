@@ -1,4 +1,4 @@
-//! The store as its callers use it: operations, durability, recovery and damage.
+//! The store as its callers use it: operations, durability, recovery and corruption.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -43,6 +43,6 @@ mod starts;
 mod store;
 mod store_batch;
 mod sync_marker;
-mod wal_damage;
+mod wal_corruption;
 mod wal_dir;
 mod wal_recycling;

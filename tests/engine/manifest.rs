@@ -276,8 +276,8 @@ fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
 fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
     for is_compaction in [false, true] {
         let root = tempfile::tempdir().unwrap();
-        let [live, failed, damaged] =
-            ["live", "failed", "damaged"].map(|name| root.path().join(name));
+        let [live, failed, corrupt] =
+            ["live", "failed", "corrupt"].map(|name| root.path().join(name));
         let options = StoreOptions::default().with_column_families(vec![FAMILY.to_owned()]);
         let storage = RaftMachineStorage::open(&live, options.clone()).unwrap();
         let (store, all) = (storage.store(), None::<&[u8]>);
@@ -300,9 +300,9 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         }
         std::fs::copy(manifest_of(&live), manifest_of(&failed)).unwrap();
 
-        copy_store(&failed, &damaged);
+        copy_store(&failed, &corrupt);
         if is_compaction {
-            for file in std::fs::read_dir(database_dir(&damaged)).unwrap() {
+            for file in std::fs::read_dir(database_dir(&corrupt)).unwrap() {
                 let file = file.unwrap();
                 let is_input = !store
                     .raw_database()
@@ -315,9 +315,9 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
                 }
             }
         } else {
-            std::fs::write(common::wal_files(&damaged).pop().unwrap(), "").unwrap();
+            std::fs::write(common::wal_files(&corrupt).pop().unwrap(), "").unwrap();
         }
-        assert_refused_for_a_table(&damaged, &options);
+        assert_refused_for_a_table(&corrupt, &options);
 
         let opened = RaftMachineStorage::open(&failed, options.clone()).unwrap();
         assert_eq!(state(&opened, &options), (1..1, 3, 4));

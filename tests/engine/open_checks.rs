@@ -35,9 +35,10 @@ fn open(dir: &Path, verify: VerifyOnOpen) -> Result<RaftMachineStorage> {
     RaftMachineStorage::open(dir, options)
 }
 
-/// Damages a new store, and asserts that its open names `key`.
-fn refused(key: &[u8], damage: impl FnOnce(&Records)) {
-    let error = damaged(VerifyOnOpen::Full, damage).expect_err("the damage was not noticed");
+/// Corrupts a new store, and asserts that its open names `key`.
+fn refused(key: &[u8], corruption: impl FnOnce(&Records)) {
+    let error =
+        corrupt(VerifyOnOpen::Full, corruption).expect_err("the corruption was not noticed");
     let named = keys::display(key);
     assert!(
         matches!(&error, Error(Reason::Corruption { key, .. }) if *key == named),
@@ -45,10 +46,10 @@ fn refused(key: &[u8], damage: impl FnOnce(&Records)) {
     );
 }
 
-fn damaged(verify: VerifyOnOpen, damage: impl FnOnce(&Records)) -> Result<RaftMachineStorage> {
+fn corrupt(verify: VerifyOnOpen, corruption: impl FnOnce(&Records)) -> Result<RaftMachineStorage> {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
-    tamper(dir.path(), damage);
+    tamper(dir.path(), corruption);
     open(dir.path(), verify)
 }
 
@@ -61,7 +62,7 @@ fn encoded(index: u64, term: u64) -> Vec<u8> {
 #[test]
 fn open_restores_an_intact_store() {
     for verify in [VerifyOnOpen::Full, VerifyOnOpen::Quick] {
-        let storage = damaged(verify, |_| {}).unwrap();
+        let storage = corrupt(verify, |_| {}).unwrap();
         assert_eq!(storage.log_range(), 3..10);
         assert_eq!(
             (storage.applied_index(), storage.hard_state().commit),
@@ -209,7 +210,7 @@ fn put_commit(db: &Records, commit: u64) {
 #[test]
 fn open_refuses_a_commit_index_outside_the_log() {
     for commit in [0, 1, 10, u64::MAX - 1] {
-        let error = damaged(VerifyOnOpen::Full, |db| put_commit(db, commit)).unwrap_err();
+        let error = corrupt(VerifyOnOpen::Full, |db| put_commit(db, commit)).unwrap_err();
         assert!(
             matches!(
                 error,
@@ -225,7 +226,7 @@ fn open_refuses_a_commit_index_outside_the_log() {
 
 #[test]
 fn open_refuses_a_commit_index_below_the_applied_index() {
-    let error = damaged(VerifyOnOpen::Full, |db| put_commit(db, 4)).unwrap_err();
+    let error = corrupt(VerifyOnOpen::Full, |db| put_commit(db, 4)).unwrap_err();
     assert!(
         matches!(
             error,
@@ -251,17 +252,17 @@ fn open_refuses_contradicting_commit_records() {
 }
 
 #[test]
-fn quick_open_detects_damage_at_the_end_of_the_log() {
+fn quick_open_detects_corruption_at_the_end_of_the_log() {
     let at_the_end = |db: &Records| db.delete(keys::entry(0, 9)).unwrap();
-    assert!(damaged(VerifyOnOpen::Quick, at_the_end).is_err());
+    assert!(corrupt(VerifyOnOpen::Quick, at_the_end).is_err());
     let past_the_end = |db: &Records| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
-    assert!(damaged(VerifyOnOpen::Quick, past_the_end).is_err());
+    assert!(corrupt(VerifyOnOpen::Quick, past_the_end).is_err());
     let far_past = |db: &Records| db.put(keys::entry(0, 400), encoded(400, 3)).unwrap();
-    assert!(damaged(VerifyOnOpen::Quick, far_past).is_err());
+    assert!(corrupt(VerifyOnOpen::Quick, far_past).is_err());
 }
 
 #[test]
-fn read_detects_damage_that_the_quick_open_skips() {
+fn read_detects_corruption_that_the_quick_open_skips() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..1001, 1)).unwrap();
@@ -359,7 +360,7 @@ fn invalid_options_create_no_directory() {
 }
 
 #[test]
-fn damaged_group_leaves_other_groups_usable() {
+fn corrupt_group_leaves_other_groups_usable() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open(dir.path(), unsynced()).unwrap();
     for id in [1, 2] {
@@ -374,7 +375,7 @@ fn damaged_group_leaves_other_groups_usable() {
     assert_eq!(
         store.group(1).unwrap().last_index().unwrap(),
         0,
-        "destroyed despite the damage"
+        "destroyed despite the corruption"
     );
 }
 
@@ -409,7 +410,7 @@ fn open_refuses_a_snapshot_that_contradicts_the_log() {
 }
 
 #[test]
-fn open_refuses_a_damaged_snapshot_file() {
+fn open_refuses_a_corrupt_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage
@@ -474,10 +475,10 @@ fn open_completes_an_interrupted_creation() {
         .unwrap();
 }
 
-/// Regression: the open deleted the files of a damaged group as unreferenced.
+/// Regression: the open deleted the files of a corrupt group as unreferenced.
 #[test]
-fn open_keeps_the_snapshot_files_of_a_damaged_group() {
-    for damage in [
+fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
+    for corruption in [
         keys::meta(3, Meta::FirstIndex),
         keys::meta(0, Meta::FirstIndex),
     ] {
@@ -494,7 +495,7 @@ fn open_keeps_the_snapshot_files_of_a_damaged_group() {
         }
         drop(store);
         tamper(dir.path(), |db| {
-            db.delete(&damage).unwrap();
+            db.delete(&corruption).unwrap();
             // Regression: an unknown key hid the groups after it.
             db.put(
                 [&keys::meta(3, Meta::FirstIndex)[..15], b"/a"].concat(),
@@ -504,14 +505,18 @@ fn open_keeps_the_snapshot_files_of_a_damaged_group() {
         });
         let store = RaftStore::open(dir.path(), unsynced()).unwrap();
         assert_eq!(store.groups().unwrap(), [0, 3, 4]);
-        let damaged = if damage.starts_with(b"/raft") { 0 } else { 3 };
-        assert!(store.group(damaged).is_err());
+        let corrupt = if corruption.starts_with(b"/raft") {
+            0
+        } else {
+            3
+        };
+        assert!(store.group(corrupt).is_err());
         assert_eq!(common::snapshot_files(dir.path()).len(), 3);
     }
 }
 
 /// Regression: RocksDB 11.8 hangs on a header of the recycled format in a file that started without
-/// it. `tests/faults/damage.rs` found it in a MANIFEST; only logs were checked until then.
+/// it. `tests/faults/corruption.rs` found it in a MANIFEST; only logs were checked until then.
 #[test]
 fn open_refuses_a_manifest_that_hangs_rocksdb() {
     let dir = tempfile::tempdir().unwrap();
@@ -598,7 +603,7 @@ fn refused_open_leaves_a_torn_manifest_unchanged() {
 }
 
 #[test]
-fn open_refuses_damage_in_the_middle_of_the_manifest() {
+fn open_refuses_corruption_in_the_middle_of_the_manifest() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     let manifest = manifest_of(dir.path());

@@ -60,9 +60,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn found(seed: u64) -> Self {
+    fn bootstrap(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let founders = Vec::from_iter(1..=rng.choice([1, 2, 3, 3, 3]).unwrap());
+        let initial_members = Vec::from_iter(1..=rng.choice([1, 2, 3, 3, 3]).unwrap());
         // The default sizes make each open several times slower.
         let options = match seed % 50 {
             49 => StoreOptions::default(),
@@ -71,7 +71,7 @@ impl Cluster {
         let shared = Shared {
             options: options.with_column_families([in_store::FAMILY]),
             kept_entries: rng.choice([0, 2, 8, 10_000]).unwrap(),
-            history: Rc::new(RefCell::new(History::new(&founders))),
+            history: Rc::new(RefCell::new(History::new(&initial_members))),
             network: RefCell::default(),
             events: RefCell::default(),
         };
@@ -83,14 +83,19 @@ impl Cluster {
             cut_off: BTreeSet::new(),
             has_faults: true,
         };
-        for id in &founders {
-            cluster.create(*id, Some(&founders));
+        for id in &initial_members {
+            cluster.create(*id, Some(&initial_members));
         }
         cluster
     }
 
-    fn create(&mut self, id: u64, founders: Option<&[u64]>) {
-        let member = Member::create(id, founders, Rc::clone(&self.shared), self.rng.fork());
+    fn create(&mut self, id: u64, initial_members: Option<&[u64]>) {
+        let member = Member::create(
+            id,
+            initial_members,
+            Rc::clone(&self.shared),
+            self.rng.fork(),
+        );
         self.members.insert(id, member);
     }
 
@@ -278,7 +283,7 @@ impl Cluster {
 
 /// Runs one cluster, and returns the numbers of its events.
 fn run(seed: u64) -> BTreeMap<&'static str, u64> {
-    let mut cluster = Cluster::found(seed);
+    let mut cluster = Cluster::bootstrap(seed);
     for _ in 0..FAULT_TICKS {
         cluster.disturb();
         cluster.tick();

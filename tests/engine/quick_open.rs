@@ -1,4 +1,4 @@
-//! The quick open, the background scrub, and the damage that they report.
+//! The quick open, the background scrub, and the corruption that they report.
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use raft::{GetEntriesContext, Storage, StorageError};
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{
-    DamagePolicy, DamageReport, Error, Health, RaftMachineStorage, RaftStore, StoreOptions, keys,
+    CorruptionPolicy, CorruptionReport, Error, Health, RaftMachineStorage, RaftStore, StoreOptions,
+    keys,
 };
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
@@ -19,11 +20,11 @@ use crate::scenarios::cluster::{self, Cluster, Node, count};
 const APPLIED: u64 = 900;
 const END: u64 = 1001;
 
-/// Adds a damage callback, and a scrub that runs only when asked or after damage.
-fn watched(options: StoreOptions) -> (StoreOptions, Receiver<DamageReport>) {
+/// Adds a corruption callback, and a scrub that runs only when asked or after corruption.
+fn watched(options: StoreOptions) -> (StoreOptions, Receiver<CorruptionReport>) {
     let (sender, reports) = mpsc::channel();
-    let options = options.with_on_damage(move |report| drop(sender.send(report.clone())));
-    let options = options.with_damage_policy(DamagePolicy::Continue);
+    let options = options.with_on_corruption(move |report| drop(sender.send(report.clone())));
+    let options = options.with_corruption_policy(CorruptionPolicy::Continue);
     (options.with_scrub_bytes_per_second(Some(0)), reports)
 }
 
@@ -48,7 +49,7 @@ fn lose_entry(dir: &Path, group: u64, index: u64) {
     tamper(dir, |db| db.delete(keys::entry(group, index)).unwrap());
 }
 
-fn damage_mark(dir: &Path, group: u64) -> PathBuf {
+fn corruption_mark(dir: &Path, group: u64) -> PathBuf {
     dir.join(format!("snapshots/{group:016x}.damaged"))
 }
 
@@ -99,7 +100,7 @@ fn quick_open_finds_all_terms() {
 }
 
 #[test]
-fn damage_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
+fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 1..3);
     (1..3).for_each(|group| lose_entry(dir.path(), group, 77));
@@ -107,20 +108,20 @@ fn damage_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
     let store = RaftStore::open(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
     assert_eq!(group.read_entries(78..END, None).unwrap().len(), 923);
-    assert_eq!(group.damage(), None);
+    assert_eq!(group.corruption(), None);
     let read = |can_async| group.entries(70, 80, None, GetEntriesContext::empty(can_async));
     let Err(raft::Error::Store(StorageError::Other(_))) = read(false) else {
-        panic!("the damage is hidden from a read that cannot wait");
+        panic!("the corruption is hidden from a read that cannot wait");
     };
     let report = reports.try_recv().unwrap();
     assert_eq!(
         (report.group, Some(report.cause)),
-        (Some(1), group.damage())
+        (Some(1), group.corruption())
     );
     let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
     assert_eq!(read(true), Err(later));
-    let confirmed = || store.health().confirmed_damage;
-    until_blocking("the scrub confirms the damage", confirmed);
+    let confirmed = || store.health().confirmed_corruption;
+    until_blocking("the scrub confirms the corruption", confirmed);
     assert!(reports.try_recv().is_err());
     drop((group, store));
 
@@ -131,12 +132,12 @@ fn damage_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
     assert_eq!(refusal(dir.path(), 2, options.clone()), None);
     let store = RaftStore::open(dir.path(), options).unwrap();
     store.destroy_group(1).unwrap();
-    assert!(!damage_mark(dir.path(), 1).exists());
+    assert!(!corruption_mark(dir.path(), 1).exists());
 }
 
 /// The follower would wait forever, and no callback could tell the application.
 #[test]
-fn damage_is_an_error_without_a_callback() {
+fn corruption_is_an_error_without_a_callback() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
     lose_entry(dir.path(), 0, 77);
@@ -151,7 +152,7 @@ fn damage_is_an_error_without_a_callback() {
 }
 
 #[test]
-fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
+fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..3);
     lose_entry(dir.path(), 0, 77);
@@ -168,11 +169,11 @@ fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
     found.sort_unstable();
     assert_eq!(found, [Some(0), Some(2)]);
     for group in [&groups[0], &groups[2]] {
-        assert!(scrub(&store).confirmed_damage.is_some());
+        assert!(scrub(&store).confirmed_corruption.is_some());
         common::compact_keeping(group, 10);
     }
-    assert_eq!(scrub(&store).confirmed_damage, None);
-    assert!(groups.iter().all(|group| group.damage().is_none()));
+    assert_eq!(scrub(&store).confirmed_corruption, None);
+    assert!(groups.iter().all(|group| group.corruption().is_none()));
     drop(groups);
     store.close().unwrap();
     lose_entry(dir.path(), 0, END - 5);
@@ -180,7 +181,7 @@ fn scrub_finds_damage_in_each_group_and_clears_it_after_a_compaction() {
 }
 
 #[test]
-fn damaged_table_makes_the_next_open_full() {
+fn corrupt_table_makes_the_next_open_full() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
     let tables = common::tables(&common::database_dir(dir.path())).into_iter();
@@ -198,7 +199,7 @@ fn damaged_table_makes_the_next_open_full() {
     assert_eq!(reports.try_recv().unwrap().group, None);
     assert!(
         scrub(storage.store())
-            .confirmed_damage
+            .confirmed_corruption
             .unwrap()
             .contains("checksum")
     );
@@ -214,7 +215,7 @@ fn damaged_table_makes_the_next_open_full() {
         });
     }
     drop(storage);
-    std::fs::remove_file(damage_mark(dir.path(), 0)).unwrap();
+    std::fs::remove_file(corruption_mark(dir.path(), 0)).unwrap();
     let kind = refusal(dir.path(), 0, options);
     assert_eq!(kind, Some(CorruptionKind::Database));
 }
@@ -232,7 +233,7 @@ fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub(
         let (options, reports) = watched(unsynced());
         if index != APPLIED {
             let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
-            assert!(scrub(storage.store()).confirmed_damage.is_some());
+            assert!(scrub(storage.store()).confirmed_corruption.is_some());
             assert_eq!(reports.try_recv().unwrap().group, Some(0));
         }
         let kind = refusal(dir.path(), 0, options);
@@ -241,7 +242,7 @@ fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub(
 }
 
 #[test]
-fn reader_of_a_snapshot_reports_damage_and_records_io_errors() {
+fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..2);
     let (options, reports) = watched(unsynced());
@@ -258,7 +259,7 @@ fn reader_of_a_snapshot_reports_damage_and_records_io_errors() {
         group.open_snapshot(),
         Err(Error(Reason::Io { .. }))
     ));
-    assert!(damage_mark(dir.path(), 1).exists() && reports.try_recv().is_err());
+    assert!(corruption_mark(dir.path(), 1).exists() && reports.try_recv().is_err());
 
     std::fs::remove_dir(&file).unwrap();
     std::fs::rename(&aside, &file).unwrap();
@@ -266,7 +267,7 @@ fn reader_of_a_snapshot_reports_damage_and_records_io_errors() {
     let mut reader = group.open_snapshot().unwrap().unwrap();
     let error = std::io::copy(&mut reader, &mut std::io::sink()).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
-    assert!(error.downcast::<Error>().unwrap().is_damage());
+    assert!(error.downcast::<Error>().unwrap().is_corruption());
     assert_eq!(reports.try_recv().unwrap().group, Some(1));
 }
 
@@ -300,7 +301,7 @@ fn scrub_skips_cached_entries() {
 }
 
 #[test]
-fn scrub_finds_damage_before_cached_entries() {
+fn scrub_finds_corruption_before_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
     lose_entry(dir.path(), 0, 77);
@@ -308,7 +309,7 @@ fn scrub_finds_damage_before_cached_entries() {
     storage
         .append(&entries(END..END + 10, term_of(END)))
         .unwrap();
-    assert!(scrub(storage.store()).confirmed_damage.is_some());
+    assert!(scrub(storage.store()).confirmed_corruption.is_some());
 }
 
 #[test]
@@ -332,7 +333,7 @@ fn scrub_continues_after_a_restart() {
     let (slot, (sender, passes)) = (Arc::new(Mutex::new(None::<RaftStore>)), mpsc::channel());
     let store = Arc::clone(&slot);
     let options = options.with_scrub_bytes_per_second(Some(4 << 20));
-    let options = options.with_on_damage(move |_| {
+    let options = options.with_on_corruption(move |_| {
         let status = store.lock().unwrap().take().map(|s| s.health());
         sender.send(status.unwrap().scrub_passes).unwrap();
     });
@@ -366,9 +367,9 @@ fn scrub_reports_nothing_while_groups_change() {
     assert_eq!(reports.try_recv().ok(), None);
 }
 
-/// Without the callback, raft-rs panics when the follower asks for the damaged entry.
+/// Without the callback, raft-rs panics when the follower asks for the corrupt entry.
 #[test]
-fn leader_with_a_damaged_entry_survives_a_lagging_follower_and_hands_over() {
+fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
     for is_async in [false, true] {
         let mut cluster = Cluster::new(&[1, 2, 3]);
         cluster.stop(3);
@@ -414,28 +415,32 @@ fn leader_with_a_damaged_entry_survives_a_lagging_follower_and_hands_over() {
 
 /// The callback used to make the open quick, and to start the scrub.
 #[test]
-fn damage_callback_does_not_weaken_the_open() {
+fn corruption_callback_does_not_weaken_the_open() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 1..2);
     lose_entry(dir.path(), 1, 7);
-    let store = RaftStore::open(&dir, StoreOptions::default().with_on_damage(|_| {})).unwrap();
+    let store = RaftStore::open(&dir, StoreOptions::default().with_on_corruption(|_| {})).unwrap();
     assert!(!store.request_scrub());
-    assert!(store.group(1).unwrap_err().is_damage());
+    assert!(store.group(1).unwrap_err().is_corruption());
 }
 
 #[test]
-fn health_names_the_damaged_groups_without_a_callback() {
+fn health_names_the_corrupt_groups_without_a_callback() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..3);
     [0, 2]
         .into_iter()
         .for_each(|group| lose_entry(dir.path(), group, 7));
-    let options = StoreOptions::default().with_damage_policy(DamagePolicy::Continue);
+    let options = StoreOptions::default().with_corruption_policy(CorruptionPolicy::Continue);
     let store = RaftStore::open(&dir, options).unwrap();
     assert!(store.health().is_ok());
     let _groups = [0, 1, 2, u64::MAX].map(|id| store.group(id).unwrap());
     let health = scrub(&store);
-    let groups: Vec<_> = health.damage.iter().map(|report| report.group).collect();
+    let groups: Vec<_> = health
+        .corruption
+        .iter()
+        .map(|report| report.group)
+        .collect();
     assert_eq!(groups, [Some(0), Some(2)]);
     assert!(!health.is_ok() && health.failure.is_none());
 }

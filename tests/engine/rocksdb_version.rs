@@ -1,5 +1,5 @@
 //! Stores that another version of RocksDB has opened. They open, or are refused with an error that
-//! does not report damage.
+//! does not report corruption.
 
 use std::path::{Path, PathBuf};
 
@@ -99,7 +99,7 @@ fn delete_current(dir: &Path) {
 
 /// An interrupted first open by a newer version leaves `OPTIONS` of the old one.
 #[test]
-fn open_reports_content_of_newer_version_without_damage() {
+fn open_reports_content_of_newer_version_without_corruption() {
     let newer: [fn(&Path); 4] = [
         add_unknown_edit,
         add_unknown_record_to_manifest,
@@ -121,23 +121,23 @@ fn open_reports_content_of_newer_version_without_damage() {
                 matches!(&error, Error(Reason::UnsupportedRocksDb { found, .. }) if found == expected),
                 "{number}: {error:?}"
             );
-            assert!(error.is_fatal() && !error.is_damage(), "{number}");
+            assert!(error.is_fatal() && !error.is_corruption(), "{number}");
             let after: Vec<_> = wal_files(dir.path()).iter().map(std::fs::read).collect();
             assert_eq!(format!("{logs:?}"), format!("{after:?}"), "{number}");
         }
     }
 }
 
-/// A format of the newer version may look like damage. The same damage is reported if no newer
+/// A format of the newer version may look like corruption. The same corruption is reported if no newer
 /// version is involved.
 #[test]
-fn open_reports_no_damage_after_newer_version() {
-    for damage in [truncate_log, delete_table, delete_current] {
+fn open_reports_no_corruption_after_newer_version() {
+    for corruption in [truncate_log, delete_table, delete_current] {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path());
-        damage(dir.path());
+        corruption(dir.path());
         let error = open(dir.path()).map(drop).unwrap_err();
-        assert!(error.is_damage(), "{error:?}");
+        assert!(error.is_corruption(), "{error:?}");
         set_newer_version(dir.path());
         let error = open(dir.path()).map(drop).unwrap_err();
         assert!(
@@ -155,7 +155,7 @@ fn sound_store_of_newer_version_opens() {
     assert_eq!(open(dir.path()).unwrap().log_range(), 1..9);
 }
 
-/// An empty `CURRENT` next to data is damage, and harmless in a new store.
+/// An empty `CURRENT` next to data is corruption, and harmless in a new store.
 #[test]
 fn empty_current_is_treated_like_missing_one() {
     for content in ["", "\n"] {
@@ -175,9 +175,9 @@ fn empty_current_is_treated_like_missing_one() {
     }
 }
 
-/// Regression: a file that could not be examined counted as missing, which looks like damage.
+/// Regression: a file that could not be examined counted as missing, which looks like corruption.
 #[test]
-fn unreadable_file_is_no_damage() {
+fn unreadable_file_is_no_corruption() {
     for name in ["CURRENT", "MANIFEST-"] {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path());
@@ -187,6 +187,6 @@ fn unreadable_file_is_no_damage() {
         std::os::unix::fs::symlink(&path, &path).unwrap();
         let error = open(dir.path()).map(drop).unwrap_err();
         assert!(matches!(&error, Error(Reason::Io { .. })), "{error:?}");
-        assert!(!error.is_damage());
+        assert!(!error.is_corruption());
     }
 }

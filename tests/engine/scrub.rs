@@ -1,4 +1,4 @@
-//! Damaged tables that an open does not read.
+//! Corrupt tables that an open does not read.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn make_store(dir: &Path) {
     RaftMachineStorage::open(dir, options()).unwrap();
 }
 
-fn damage_largest_table(dir: &Path) -> PathBuf {
+fn corrupt_largest_table(dir: &Path) -> PathBuf {
     let tables = std::fs::read_dir(database_dir(dir)).unwrap();
     let tables = tables.map(|file| file.unwrap().path());
     let tables = tables.filter(|path| path.extension().is_some_and(|of| of == "sst"));
@@ -73,24 +73,24 @@ fn scrub_reads_everything_once() {
 }
 
 #[test]
-fn scrub_finds_damage_that_an_open_does_not_read() {
+fn scrub_finds_corruption_that_an_open_does_not_read() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
-    damage_largest_table(dir.path());
+    corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
     let found = storage.store().scrub(&ScrubPosition::default(), u64::MAX);
     assert!(
-        found.as_ref().is_err_and(raft_rocks::Error::is_damage),
+        found.as_ref().is_err_and(raft_rocks::Error::is_corruption),
         "{found:?}"
     );
 }
 
-/// The error of the write was no damage, so that the node did not replace its store.
+/// The error of the write was no corruption, so that the node did not replace its store.
 #[test]
-fn write_after_failed_compaction_reports_damage() {
+fn write_after_failed_compaction_reports_corruption() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
-    damage_largest_table(dir.path());
+    corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
     let database = storage.store().raw_database();
     let family = || database.cf_handle(FAMILY).unwrap();
@@ -99,13 +99,13 @@ fn write_after_failed_compaction_reports_damage() {
     database.compact_range_cf_opt(&family(), None::<&[u8]>, None::<&[u8]>, &rewrite);
     let failed = storage.append(&entries(1..2, 1));
     assert!(
-        failed.as_ref().is_err_and(raft_rocks::Error::is_damage),
+        failed.as_ref().is_err_and(raft_rocks::Error::is_corruption),
         "{failed:?}"
     );
     drop(storage);
     let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
     fill_memtables(&storage, 6);
-    assert_eq!(damaged(&storage), [FAMILY]);
+    assert_eq!(corrupt(&storage), [FAMILY]);
 }
 
 /// Fills memtables whose keys overlap all tables, and lets RocksDB finish its work after each.
@@ -120,9 +120,11 @@ fn fill_memtables(storage: &RaftMachineStorage, count: usize) {
     }
 }
 
-fn damaged(storage: &RaftMachineStorage) -> Vec<String> {
-    let damage = storage.store().health().damage.into_iter();
-    damage.filter_map(|damage| damage.family).collect()
+fn corrupt(storage: &RaftMachineStorage) -> Vec<String> {
+    let corruption = storage.store().health().corruption.into_iter();
+    corruption
+        .filter_map(|corruption| corruption.family)
+        .collect()
 }
 
 fn tables(storage: &RaftMachineStorage, family: &str) -> usize {
@@ -137,9 +139,9 @@ fn scrub_fails(store: &RaftStore) -> bool {
     store.scrub(&ScrubPosition::default(), u64::MAX).is_err()
 }
 
-/// The fourth flush started a compaction, which met the damage and poisoned the store.
+/// The fourth flush started a compaction, which met the corruption and poisoned the store.
 #[test]
-fn known_damage_does_not_stop_writes() {
+fn known_corruption_does_not_stop_writes() {
     let reads: [fn(&RaftStore) -> bool; 3] = [
         scrub_fails,
         |store| (0..ROWS).any(|row| store.database().get(FAMILY, row.to_be_bytes()).is_err()),
@@ -151,13 +153,13 @@ fn known_damage_does_not_stop_writes() {
                 .any(|row| row.is_err())
         },
     ];
-    for finds_damage in reads {
+    for finds_corruption in reads {
         let dir = tempfile::tempdir().unwrap();
         let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
         make_store(&store);
-        damage_largest_table(&store);
+        corrupt_largest_table(&store);
         let storage = RaftMachineStorage::open(&store, options()).unwrap();
-        assert!(finds_damage(storage.store()));
+        assert!(finds_corruption(storage.store()));
         fill_memtables(&storage, 31);
         // Each flush was the store's own, also beyond the number of tables that delays writes.
         assert!(tables(&storage, FAMILY) > 30);
@@ -169,7 +171,7 @@ fn known_damage_does_not_stop_writes() {
         drop(storage);
         for dir in [store, crate::common::restored(&backup)] {
             let storage = RaftMachineStorage::open(dir, options()).unwrap();
-            assert_eq!(damaged(&storage), [FAMILY]);
+            assert_eq!(corrupt(&storage), [FAMILY]);
             fill_memtables(&storage, 11);
             assert!(tables(&storage, "default") < 10);
         }
@@ -177,15 +179,15 @@ fn known_damage_does_not_stop_writes() {
 }
 
 #[test]
-fn damaged_table_of_the_log_does_not_stop_writes() {
+fn corrupt_table_of_the_log_does_not_stop_writes() {
     let dir = tempfile::tempdir().unwrap();
     let open = || RaftMachineStorage::open(dir.path(), options()).unwrap();
     open().append(&entries(1..3_000, 1)).unwrap();
     let storage = open();
-    damage_largest_table(dir.path());
+    corrupt_largest_table(dir.path());
     assert!(storage.read_entries(1..3_000, None).is_err());
     fill_memtables(&storage, 31);
-    assert_eq!(damaged(&storage), [raft_rocks_testkit::GROUP_ZERO_FAMILY]);
+    assert_eq!(corrupt(&storage), [raft_rocks_testkit::GROUP_ZERO_FAMILY]);
     assert!(tables(&storage, FAMILY) < 10);
 }
 
@@ -194,14 +196,14 @@ fn compactions_resume_once_the_whole_family_is_intact() {
     for reopens in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path());
-        let table = damage_largest_table(dir.path());
+        let table = corrupt_largest_table(dir.path());
         let mut storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
         assert!(scrub_fails(storage.store()));
-        let after_damage = ScrubPosition {
+        let after_corruption = ScrubPosition {
             family: FAMILY.to_owned(),
             key: (ROWS - 1).to_be_bytes().to_vec(),
         };
-        storage.store().scrub(&after_damage, u64::MAX).unwrap();
+        storage.store().scrub(&after_corruption, u64::MAX).unwrap();
         fill_memtables(&storage, 11);
         flip_bit(&table);
         if reopens {
@@ -214,17 +216,17 @@ fn compactions_resume_once_the_whole_family_is_intact() {
             }
         }
         fill_memtables(&storage, 1);
-        assert!(damaged(&storage).is_empty());
+        assert!(corrupt(&storage).is_empty());
         assert!(tables(&storage, FAMILY) < 10);
         assert!(!dir.path().join("damaged").exists());
     }
 }
 
 #[test]
-fn known_damage_does_not_stop_writes_to_a_callers_database() {
+fn known_corruption_does_not_stop_writes_to_a_callers_database() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
-    damage_largest_table(dir.path());
+    corrupt_largest_table(dir.path());
     let database = DB::open_cf(
         &Options::default(),
         database_dir(dir.path()),
@@ -244,10 +246,10 @@ fn known_damage_does_not_stop_writes_to_a_callers_database() {
 
 /// A driver asks on the thread of its heartbeats, which waited for the syncs of a failing disk.
 #[test]
-fn query_of_damage_does_not_wait_for_its_record() {
+fn query_of_corruption_does_not_wait_for_its_record() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
-    damage_largest_table(dir.path());
+    corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
     // The creation of this file blocks until the pipe has a reader.
     let record = dir.path().join("damaged");
@@ -263,10 +265,10 @@ fn query_of_damage_does_not_wait_for_its_record() {
         until_blocking("the suspension", || {
             (latest_options() != before).then_some(())
         });
-        scope.spawn(|| sender.send(damaged(&storage)));
+        scope.spawn(|| sender.send(corrupt(&storage)));
         let answer = answer.recv_timeout(DEADLINE);
         std::fs::read(&record).unwrap();
         assert_eq!(answer.unwrap(), [FAMILY]);
     });
-    assert_eq!(damaged(&storage), [FAMILY]);
+    assert_eq!(corrupt(&storage), [FAMILY]);
 }

@@ -1,4 +1,4 @@
-//! Space returns by drops of segments, and damage to one stays local.
+//! Space returns by drops of segments, and corruption of one stays local.
 
 use std::path::{Path, PathBuf};
 
@@ -295,7 +295,7 @@ fn size_of_a_log_with_one_large_entry_is_known() {
 
 /// No group opened again, although the store had all states in memory.
 #[test]
-fn running_store_replaces_a_damaged_table_of_the_states() {
+fn running_store_replaces_a_corrupt_table_of_the_states() {
     for is_closed in [true, false] {
         let dir = scratch().unwrap();
         let store = RaftStore::open(&dir, options()).unwrap();
@@ -316,11 +316,13 @@ fn running_store_replaces_a_damaged_table_of_the_states() {
             drop(store);
         }
         let store = RaftStore::open(&dir, options()).unwrap();
-        assert_eq!(store.table_damage().is_empty(), is_closed);
+        assert_eq!(store.table_corruption().is_empty(), is_closed);
         store.close().unwrap();
         let store = RaftStore::open(&dir, options()).unwrap();
         assert!(
-            churn::is_intact(&store).unwrap() && store.table_damage().is_empty() && !table.exists()
+            churn::is_intact(&store).unwrap()
+                && store.table_corruption().is_empty()
+                && !table.exists()
         );
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
     }
@@ -339,20 +341,20 @@ fn make_hundred_groups(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn damaged_segment_refuses_only_its_groups_and_ends_with_them() {
+fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
     let dir = scratch().unwrap();
     let table = make_hundred_groups(dir.path());
     flip(&table, 100);
     let store = RaftStore::open(&dir, options()).unwrap();
     let error = store.group(100).unwrap_err();
     assert!(
-        error.is_damage() && error.to_string().contains("of group 100"),
+        error.is_corruption() && error.to_string().contains("of group 100"),
         "{error}"
     );
     (1..100).for_each(|id| assert_eq!(store.group(id).unwrap().log_range(), 1..9));
     store.destroy_group(100).unwrap();
-    until_blocking("the damage ends", || {
-        (!table.exists() && store.table_damage().is_empty()).then_some(())
+    until_blocking("the corruption ends", || {
+        (!table.exists() && store.table_corruption().is_empty()).then_some(())
     });
 }
 
@@ -367,14 +369,14 @@ fn lost_segment_is_reported_with_its_groups_and_indexes() {
         lose(&make_hundred_groups(dir.path()));
         let error = RaftStore::open(&dir, options()).unwrap_err();
         assert!(
-            error.is_damage() && error.to_string().contains("1..9 of group 100"),
+            error.is_corruption() && error.to_string().contains("1..9 of group 100"),
             "{error}"
         );
     }
 }
 
 #[test]
-fn damaged_record_of_the_map_is_refused() {
+fn corrupt_record_of_the_map_is_refused() {
     let dir = scratch().unwrap();
     let table = make_hundred_groups(dir.path());
     tamper(dir.path(), |db| {
@@ -384,13 +386,13 @@ fn damaged_record_of_the_map_is_refused() {
     });
     let error = RaftStore::open(&dir, options()).unwrap_err();
     assert!(
-        error.is_damage() && error.to_string().contains("/extent/100/1") && table.exists(),
+        error.is_corruption() && error.to_string().contains("/extent/100/1") && table.exists(),
         "{error}"
     );
 }
 
 #[test]
-fn damaged_live_entry_keeps_only_its_own_segment() {
+fn corrupt_live_entry_keeps_only_its_own_segment() {
     let dir = scratch().unwrap();
     let store = RaftStore::open(&dir, options()).unwrap();
     for id in [1, 2] {
@@ -400,11 +402,11 @@ fn damaged_live_entry_keeps_only_its_own_segment() {
     }
     let tables = tables_of(&store, SEGMENT_FAMILY);
     flip(&tables[0], 100);
-    // Only dead entries are damaged here.
+    // Only dead entries are corrupt here.
     flip(&tables[1], 1 << 20);
     store.destroy_group(3).unwrap();
     until_blocking("the other moves", || {
-        (!tables[1].exists() && !store.table_damage().is_empty()).then_some(())
+        (!tables[1].exists() && !store.table_corruption().is_empty()).then_some(())
     });
     assert!(tables[0].exists());
     assert_eq!(

@@ -322,7 +322,7 @@ fn snapshot_older_than_the_log_is_not_sent() {
     assert_unavailable(&storage, 0);
 }
 
-/// Regression: the old file was deleted while memory still named it, and the read reported damage.
+/// Regression: the old file was deleted while memory still named it, and the read reported corruption.
 #[test]
 fn read_finds_a_snapshot_during_its_replacement() {
     let dir = tempfile::tempdir().unwrap();

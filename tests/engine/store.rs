@@ -432,7 +432,7 @@ fn families_of_a_database_are_separate_stores() {
     );
 }
 
-/// Regression: a read reported damage if the cache shrank between its steps.
+/// Regression: a read reported corruption if the cache shrank between its steps.
 #[test]
 fn readers_see_the_whole_log_while_the_cache_shrinks() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
 //! The sync marker records how far the log was synced. A log that ends earlier has lost
-//! acknowledged writes and is refused; damage after it hits unacknowledged writes, which are
+//! acknowledged writes and is refused; corruption after it hits unacknowledged writes, which are
 //! truncated.
 
 use std::collections::BTreeMap;
@@ -209,22 +209,22 @@ fn open_refuses_a_log_without_its_synced_end() {
 }
 
 #[test]
-fn damaged_last_write_is_refused_if_it_was_synced() {
+fn corrupt_last_write_is_refused_if_it_was_synced() {
     for (synced, unsynced) in [(6, 0), (5, 1)] {
         let crashed = Crashed::new(true, synced, unsynced);
-        let mut damaged = crashed.bytes.clone();
-        damaged[crashed.last().0 - 100] ^= 1;
+        let mut corrupt = crashed.bytes.clone();
+        corrupt[crashed.last().0 - 100] ^= 1;
         if unsynced == 0 {
-            crashed.assert_lost(&damaged);
+            crashed.assert_lost(&corrupt);
         } else {
-            assert_eq!(crashed.term_with(&damaged).unwrap(), crashed.synced().1);
+            assert_eq!(crashed.term_with(&corrupt).unwrap(), crashed.synced().1);
         }
     }
 }
 
 /// A power cut can persist some pages of a large write and lose others, with later writes intact.
 ///
-/// Regression: when RocksDB 11.8 skips damage, it adds the last fragment before it to the checksum
+/// Regression: when RocksDB 11.8 skips corruption, it adds the last fragment before it to the checksum
 /// of the next fragmented write (`hash_state_` in `db/log_reader.cc`), and refused sound stores: 1
 /// of about 6,000 power cuts.
 #[test]
@@ -255,24 +255,24 @@ fn pages_missing_before_the_marker_are_refused_without_changes() {
         let crashed = Crashed::new(recycle_wal, 6, 2);
         let others = files(crashed.dir.path(), &crashed.log);
         for missing in 0..crashed.synced().0 / PAGE {
-            let mut damaged = crashed.bytes.clone();
-            damaged[missing * PAGE..(missing + 1) * PAGE].fill(0);
-            let error = crashed.open_with(&damaged).unwrap_err();
-            assert!(is_log_damage(&error), "page {missing}: {error}");
-            assert_eq!(fs::read(&crashed.log).unwrap(), damaged);
+            let mut corrupt = crashed.bytes.clone();
+            corrupt[missing * PAGE..(missing + 1) * PAGE].fill(0);
+            let error = crashed.open_with(&corrupt).unwrap_err();
+            assert!(is_log_corruption(&error), "page {missing}: {error}");
+            assert_eq!(fs::read(&crashed.log).unwrap(), corrupt);
             assert_eq!(files(crashed.dir.path(), &crashed.log), others);
         }
     }
 }
 
-fn is_log_damage(error: &Error) -> bool {
+fn is_log_corruption(error: &Error) -> bool {
     let log = CorruptionKind::WriteAheadLog;
     matches!(error, Error(Reason::Corruption { kind, .. }) if *kind == log)
 }
 
 /// With the newest log unreadable, only the MANIFEST shows how far the older ones reached.
 #[test]
-fn newest_log_damaged_at_its_start_is_truncated_or_refused() {
+fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
     for (recycle_wal, synced) in [(false, 0), (false, 3), (true, 0), (true, 3)] {
         let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let open = |dir: &Path| RaftMachineStorage::open(dir, options(recycle_wal));
@@ -298,7 +298,7 @@ fn newest_log_damaged_at_its_start_is_truncated_or_refused() {
             assert_eq!(open(dir.path()).unwrap().last_index().unwrap(), 49);
         } else {
             let error = open(dir.path()).unwrap_err();
-            assert!(is_log_damage(&error), "{error}");
+            assert!(is_log_corruption(&error), "{error}");
             assert_eq!(files(dir.path(), Path::new("none")), before);
         }
     }
@@ -442,9 +442,9 @@ fn open_adds_a_marker_to_an_old_store() {
     }
 }
 
-/// Without a marker any damage may hit synced writes.
+/// Without a marker any corruption may hit synced writes.
 #[test]
-fn open_refuses_damage_without_a_marker() {
+fn open_refuses_corruption_without_a_marker() {
     let dir = closed_store();
     tamper(dir.path(), |db| {
         clear_marker_flag(db);
@@ -452,11 +452,11 @@ fn open_refuses_damage_without_a_marker() {
     });
     fs::remove_file(witness_file(dir.path())).unwrap();
     let log = wal_files(dir.path()).pop().unwrap();
-    let mut damaged = fs::read(&log).unwrap();
-    damaged[4 * PAGE..5 * PAGE].fill(0);
-    fs::write(&log, damaged).unwrap();
+    let mut corrupt = fs::read(&log).unwrap();
+    corrupt[4 * PAGE..5 * PAGE].fill(0);
+    fs::write(&log, corrupt).unwrap();
     let error = open_error(dir.path());
-    assert!(is_log_damage(&error), "{error}");
+    assert!(is_log_corruption(&error), "{error}");
 }
 
 /// Rewrites the format record as an older version without markers wrote it.

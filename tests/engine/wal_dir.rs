@@ -130,7 +130,7 @@ fn missing_empty_and_foreign_devices_are_refused() {
             panic!("{error}");
         };
         assert!(path.starts_with(&wal), "{error}");
-        assert!(error.is_retryable() && !error.is_damage());
+        assert!(error.is_retryable() && !error.is_corruption());
     };
     is_refused();
     assert!(!wal.exists());
@@ -182,11 +182,11 @@ fn operator_can_give_the_logs_to_a_copy() {
 }
 
 #[test]
-fn damaged_name_of_the_directory_is_refused() {
+fn corrupt_name_of_the_directory_is_refused() {
     let devices = Devices::new();
     for text in ["", "/", "raft-rocks-0", "/wal\n"] {
         std::fs::write(devices.path("store/wal-dir"), text).unwrap();
-        assert!(devices.refusal(Some("wal")).is_damage(), "{text:?}");
+        assert!(devices.refusal(Some("wal")).is_corruption(), "{text:?}");
     }
     // Otherwise a server could not replace the store.
     raft_rocks::tools::delete(&devices.path("store")).unwrap();
@@ -194,15 +194,15 @@ fn damaged_name_of_the_directory_is_refused() {
 }
 
 #[test]
-fn damaged_name_of_the_store_is_refused() {
+fn corrupt_name_of_the_store_is_refused() {
     let devices = Devices::new();
     std::fs::write(devices.log_dirs("wal")[0].join("owner"), "").unwrap();
-    assert!(devices.refusal(Some("wal")).is_damage());
+    assert!(devices.refusal(Some("wal")).is_corruption());
 }
 
 /// Regression: the errors named a missing device or a copy, so a server did not replace its store.
 #[test]
-fn changed_bit_and_lost_database_are_damage() {
+fn changed_bit_and_lost_database_are_corruption() {
     let devices = Devices::new();
     for file in [
         devices.path("store/wal-dir"),
@@ -213,12 +213,15 @@ fn changed_bit_and_lost_database_are_damage() {
             let mut bytes = intact.clone();
             bytes[at] ^= 1;
             std::fs::write(&file, bytes).unwrap();
-            assert!(devices.refusal(Some("wal")).is_damage(), "{file:?}, {at}");
+            assert!(
+                devices.refusal(Some("wal")).is_corruption(),
+                "{file:?}, {at}"
+            );
         }
         std::fs::write(&file, intact).unwrap();
     }
     std::fs::remove_dir_all(devices.path("store/db")).unwrap();
-    assert!(devices.refusal(Some("wal")).is_damage());
+    assert!(devices.refusal(Some("wal")).is_corruption());
 }
 
 #[test]
@@ -297,7 +300,7 @@ fn copies_contain_the_logs() {
 
 /// `raft-rocks-ctl repair --accept-loss`
 #[test]
-fn damaged_log_is_cut_where_it_is() {
+fn corrupt_log_is_cut_where_it_is() {
     let devices = Devices::new();
     let storage = devices.open(Some("wal"));
     storage.append(&entries(6..9, 1)).unwrap();
@@ -307,7 +310,7 @@ fn damaged_log_is_cut_where_it_is() {
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     bytes[used] ^= 1;
     std::fs::write(&log, bytes).unwrap();
-    assert!(devices.refusal(Some("wal")).is_damage());
+    assert!(devices.refusal(Some("wal")).is_corruption());
     let scratch = tempfile::tempdir().unwrap();
     let locked = Locked::take(&devices.path("store")).unwrap();
     let view = locked.view(None, scratch.path()).unwrap();

@@ -1,5 +1,5 @@
 //! Recycled write-ahead logs, whose ends hold remains of older logs. A torn last write is
-//! truncated; damage before it is refused.
+//! truncated; corruption before it is refused.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -135,9 +135,9 @@ fn open_refuses_flipped_bits_of_recycled_record_headers() {
     let crashed = Crashed::new(true);
     for header in &crashed.headers {
         for bit in some_of(header * 8..(header + HEADER_LEN) * 8) {
-            let mut damaged = crashed.bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            let error = crashed.open_with(&damaged).err();
+            let mut corrupt = crashed.bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let error = crashed.open_with(&corrupt).err();
             let error = error.unwrap_or_else(|| panic!("header at {header}, bit {bit}"));
             assert!(error.is_fatal(), "header at {header}, bit {bit}: {error}");
         }
@@ -169,13 +169,13 @@ fn torn_write_over_stale_bytes_is_truncated() {
 }
 
 #[test]
-fn open_refuses_a_damaged_payload_before_the_last_write() {
+fn open_refuses_a_corrupt_payload_before_the_last_write() {
     let crashed = Crashed::new(false);
     let before_last = &crashed.headers[..crashed.headers.len() - 1];
     for header in before_last {
-        let mut damaged = crashed.bytes.clone();
-        damaged[header + HEADER_LEN + 14] ^= 4;
-        let error = crashed.open_with(&damaged).err();
+        let mut corrupt = crashed.bytes.clone();
+        corrupt[header + HEADER_LEN + 14] ^= 4;
+        let error = crashed.open_with(&corrupt).err();
         assert!(error.is_some_and(|e| e.is_fatal()), "record at {header}");
     }
 }
@@ -198,7 +198,7 @@ fn open_ignores_an_overwritten_log_with_its_old_name() {
     }
 }
 
-/// The old log must be synced before the new one gets a record, so that damage before the newest log is
+/// The old log must be synced before the new one gets a record, so that corruption before the newest log is
 /// never a torn write.
 #[test]
 fn new_log_follows_a_sync_of_the_old_one() {

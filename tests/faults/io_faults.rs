@@ -200,7 +200,7 @@ fn failure_at_any_io_point_loses_no_acknowledged_write_with_wal_dir() {
     every_point(true, false, true);
 }
 
-/// The next open must not take the remains for foreign data or for damage.
+/// The next open must not take the remains for foreign data or for corruption.
 #[test]
 fn creation_that_stops_at_any_io_point_is_completed() {
     every_point_of("creation", Task::Open, |case| case.fault.ends());

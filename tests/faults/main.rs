@@ -1,4 +1,4 @@
-//! The store under kills, power cuts, failing I/O, full disks and damaged files. `make crash` runs
+//! The store under kills, power cuts, failing I/O, full disks and corrupt files. `make crash` runs
 //! the same tests with more rounds.
 #![cfg(target_os = "linux")]
 #![allow(
@@ -15,9 +15,9 @@ mod io_shim;
 #[path = "../common/process.rs"]
 mod process;
 
+mod corruption;
 mod crash;
 mod crash_groups;
-mod damage;
 mod disk_full;
 mod disk_snapshot;
 mod io_faults;

@@ -96,10 +96,10 @@ pub struct RepairArgs {
     pub supply: SupplyArgs,
 }
 
-/// The nodes that can supply damaged entries.
+/// The nodes that can supply corrupt entries.
 #[derive(Args)]
 pub struct SupplyArgs {
-    /// Peer address of a running node of the same cluster (its --peer-listen), to replace damaged
+    /// Peer address of a running node of the same cluster (its --peer-listen), to replace corrupt
     /// log entries without loss; may be repeated
     #[arg(long, value_name = "HOST:PORT")]
     pub from: Vec<String>,

@@ -28,9 +28,9 @@ pub enum Command {
     Verify(Store),
     /// Prints the states and entries of groups
     Dump(DumpArgs),
-    /// Explains all damage, its effect on the cluster, and the remedies
+    /// Explains all corruption, its effect on the cluster, and the remedies
     Doctor(Store),
-    /// Repairs a damaged store; without --yes only prints the steps
+    /// Repairs a corrupt store; without --yes only prints the steps
     Repair(RepairArgs),
     /// Copies a sound store; for a running node use RaftStore::backup or its HTTP /backup
     Backup(CopyArgs),
@@ -50,7 +50,7 @@ pub enum Command {
     Transfer(MemberArgs),
     /// Online: makes the node create a snapshot, and waits for it
     Snapshot(Target),
-    /// Online: makes the node read its whole store now, to find damage
+    /// Online: makes the node read its whole store now, to find corruption
     Scrub(Target),
     /// Online: prints changes of leader, members and lag until interrupted
     Watch(WatchArgs),

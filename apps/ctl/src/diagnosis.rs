@@ -1,4 +1,4 @@
-//! The damage of a store, its meaning for the cluster, and the repair.
+//! The corruption of a store, its meaning for the cluster, and the repair.
 
 pub mod finding;
 mod group;
@@ -23,19 +23,19 @@ pub struct Diagnosis {
 impl Diagnosis {
     pub fn new(view: &View, scans: &[GroupScan], supplies: &Supplies) -> Diagnosis {
         let mut findings = store::findings(view);
-        let mut damaged = Vec::new();
+        let mut corrupt = Vec::new();
         for scan in scans {
             let found = group::findings(scan);
             if !found.is_empty() {
-                damaged.push(scan);
+                corrupt.push(scan);
             }
             findings.extend(found);
         }
-        let mut plan = RepairPlan::new(view, damaged.into_iter(), supplies);
+        let mut plan = RepairPlan::new(view, corrupt.into_iter(), supplies);
         let opens = findings.is_empty();
-        // Otherwise the same damage would be listed twice.
+        // Otherwise the same corruption would be listed twice.
         if opens {
-            for (family, finding) in store::damaged_tables(view) {
+            for (family, finding) in store::corrupt_tables(view) {
                 plan.replace_tables(family);
                 findings.push(finding);
             }

@@ -15,8 +15,8 @@ pub enum Exit {
     Sound = 0,
     /// A usage error, or files that cannot be read or written; the store's state is unknown.
     Failed = 1,
-    /// Damaged; `repair --yes` repairs it without loss.
-    Damaged = 2,
+    /// Corrupt; `repair --yes` repairs it without loss.
+    Corrupt = 2,
     /// Acknowledged data is lost, or may be: replace the node, or accept the loss.
     Lost = 3,
     /// Another process has the store open.
@@ -36,7 +36,7 @@ pub const HELP: &str = "\
 Exit codes for closed stores:
   0  the store is sound, or the command succeeded
   1  usage error, or files could not be read or written; the store's state is unknown
-  2  the store is damaged; `repair --yes` repairs it without loss
+  2  the store is corrupt; `repair --yes` repairs it without loss
   3  acknowledged data is lost or may be lost; replace the node or accept the loss
   4  the store, or the source of an import, is in use
   5  a newer raft-rocks wrote the store
@@ -84,7 +84,7 @@ impl Exit {
                 Exit::Newer
             }
             Error(Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. }) => Exit::Lost,
-            // A damaged table, found while reading a record.
+            // A corrupt table, found while reading a record.
             Error(Reason::Rocks { source, .. }) if source.kind() == ErrorKind::Corruption => {
                 Exit::Lost
             }

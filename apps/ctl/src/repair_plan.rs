@@ -31,20 +31,20 @@ pub struct RepairPlan {
     pub steps: Vec<Step>,
     /// Why the store cannot be repaired; empty if it can.
     pub obstacles: Vec<String>,
-    /// The severity of the damage.
+    /// The severity of the corruption.
     pub exit: Exit,
 }
 
 impl RepairPlan {
-    /// Plans the repair of a store in which the groups `damaged` are damaged. Those with supplies need
+    /// Plans the repair of a store in which the groups `corrupt` are corrupt. Those with supplies need
     /// no other repair.
     pub fn new<'a>(
         view: &View,
-        damaged: impl Iterator<Item = &'a GroupScan>,
+        corrupt: impl Iterator<Item = &'a GroupScan>,
         supplies: &Supplies,
     ) -> RepairPlan {
         let mut plan = RepairPlan::of_store(view);
-        for scan in damaged {
+        for scan in corrupt {
             let id = scan.states.group;
             if let Some(supply) = supplies.get(&id) {
                 plan.steps.push(Step {
@@ -52,14 +52,14 @@ impl RepairPlan {
                     is_lossy: false,
                     changes: Vec::new(),
                 });
-                plan.exit = plan.exit.max(Exit::Damaged);
+                plan.exit = plan.exit.max(Exit::Corrupt);
                 continue;
             }
             let exit = match group::plan(scan) {
                 Ok(steps) if !steps.is_empty() => {
                     let is_lossy = steps.iter().any(|step| step.is_lossy);
                     plan.steps.extend(steps);
-                    if is_lossy { Exit::Lost } else { Exit::Damaged }
+                    if is_lossy { Exit::Lost } else { Exit::Corrupt }
                 }
                 Ok(_) => {
                     let obstacle = format!("group {id}: its records contradict each other");
@@ -91,7 +91,7 @@ impl RepairPlan {
                 manifest,
                 refusal: None,
             } => {
-                plan.exit = Exit::Damaged;
+                plan.exit = Exit::Corrupt;
                 plan.store = StoreRepair::WriteCurrent(manifest.clone());
                 plan.steps.push(Step {
                     what: format!("write CURRENT, which named {manifest}"),
@@ -130,15 +130,15 @@ impl RepairPlan {
         plan
     }
 
-    /// Adds the remedy for a damaged table in a store whose groups are intact.
+    /// Adds the remedy for a corrupt table in a store whose groups are intact.
     pub fn replace_tables(&mut self, family: &str) {
         if self.store == StoreRepair::ReplaceTables && COLUMN_FAMILIES.contains(&family) {
             // One step replaces the tables of all families.
         } else if COLUMN_FAMILIES.contains(&family) {
             self.store = StoreRepair::ReplaceTables;
-            self.exit = self.exit.max(Exit::Damaged);
+            self.exit = self.exit.max(Exit::Corrupt);
             self.steps.push(Step {
-                what: "write the logs to new tables; only deleted records are damaged".to_owned(),
+                what: "write the logs to new tables; only deleted records are corrupt".to_owned(),
                 is_lossy: false,
                 changes: Vec::new(),
             });
@@ -177,7 +177,7 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
              are no state that the store ever had",
         );
     }
-    let is_log_damage = match refusal {
+    let is_log_corruption = match refusal {
         Error(Reason::AcknowledgedWritesLost { .. }) => true,
         Error(Reason::Corruption { kind, .. }) => match kind {
             CorruptionKind::WriteAheadLog
@@ -189,8 +189,8 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
         },
         other => Exit::from_store(other) == Exit::Lost && !view.log_cuts().is_empty(),
     };
-    let lost = "the missing or damaged files have no other copy in the store";
-    (!is_log_damage).then_some(lost)
+    let lost = "the missing or corrupt files have no other copy in the store";
+    (!is_log_corruption).then_some(lost)
 }
 
 fn cuts(view: &View) -> String {

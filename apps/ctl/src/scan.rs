@@ -21,14 +21,14 @@ use crate::exit::Exit;
 pub enum RecordFault {
     Missing,
     /// The bytes are not those of the record that was written; the text says how they differ.
-    Damaged(String),
+    Corrupt(String),
 }
 
 impl fmt::Display for RecordFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             RecordFault::Missing => "none",
-            RecordFault::Damaged(how) => how,
+            RecordFault::Corrupt(how) => how,
         })
     }
 }
@@ -101,9 +101,9 @@ pub struct GroupScan {
     pub states: States,
     pub log: LogScan,
     /// Why the snapshot's file is not the one that was written.
-    pub snapshot_damage: Option<Error>,
-    /// The first damaged metadata record.
-    pub metadata_damage: Option<Error>,
+    pub snapshot_corruption: Option<Error>,
+    /// The first corrupt metadata record.
+    pub metadata_corruption: Option<Error>,
     /// The error with which an open refuses the group.
     pub refusal: Option<Error>,
 }
@@ -113,23 +113,23 @@ impl GroupScan {
     /// call.
     pub fn read(view: &View, group: u64, progress: impl FnMut(u64)) -> Result<GroupScan> {
         let states = States::read(view, group)?;
-        let snapshot_damage = match &states.snapshot {
-            Ok(record) => damage(view.check_snapshot(group, record))?,
+        let snapshot_corruption = match &states.snapshot {
+            Ok(record) => corruption(view.check_snapshot(group, record))?,
             Err(_) => None,
         };
         let recorded_last = states.last.as_ref().map_or(0, |last| last.last_index);
         Ok(GroupScan {
             log: LogScan::read(view, group, recorded_last, progress),
             states,
-            snapshot_damage,
-            metadata_damage: damage(view.check_metadata(group))?,
-            refusal: damage(view.check_group(group))?,
+            snapshot_corruption,
+            metadata_corruption: corruption(view.check_metadata(group))?,
+            refusal: corruption(view.check_group(group))?,
         })
     }
 }
 
-/// Separates damage, which is a result, from files that cannot be read, which is an error.
-fn damage(checked: raft_rocks::Result<()>) -> Result<Option<Error>> {
+/// Separates corruption, which is a result, from files that cannot be read, which is an error.
+fn corruption(checked: raft_rocks::Result<()>) -> Result<Option<Error>> {
     match checked {
         Ok(()) => Ok(None),
         Err(e) if Exit::from_store(&e) == Exit::Failed => Err(e.into()),
@@ -140,12 +140,15 @@ fn damage(checked: raft_rocks::Result<()>) -> Result<Option<Error>> {
 fn read<R: MetaRecord>(view: &View, group: u64) -> Result<Stored<R>> {
     match view.get(&keys::meta(group, R::META)) {
         Ok(None) => Ok(Err(RecordFault::Missing)),
-        Ok(Some(bytes)) => Ok(record::decode_meta(group, &bytes).map_err(|damage| {
-            RecordFault::Damaged(format!("{} instead of {}", damage.found, damage.expected))
+        Ok(Some(bytes)) => Ok(record::decode_meta(group, &bytes).map_err(|corruption| {
+            RecordFault::Corrupt(format!(
+                "{} instead of {}",
+                corruption.found, corruption.expected
+            ))
         })),
         // RocksDB cannot read the table that contains it.
         Err(e) if Exit::from_store(&e) == Exit::Lost => {
-            Ok(Err(RecordFault::Damaged(e.to_string())))
+            Ok(Err(RecordFault::Corrupt(e.to_string())))
         }
         Err(e) => Err(e.into()),
     }

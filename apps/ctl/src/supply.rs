@@ -1,4 +1,4 @@
-//! Entries of running nodes for groups whose own copies are damaged.
+//! Entries of running nodes for groups whose own copies are corrupt.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub struct Supply {
 /// The supplies by group.
 pub type Supplies = BTreeMap<u64, Supply>;
 
-/// Fetches the damaged entries of each group in which nothing else is damaged. Reports to stderr why
+/// Fetches the corrupt entries of each group in which nothing else is corrupt. Reports to stderr why
 /// a node did not supply them.
 pub fn fetch(args: &SupplyArgs, view: &View, scans: &[GroupScan]) -> Result<Supplies> {
     let mut supplies = Supplies::new();
@@ -45,25 +45,25 @@ fn fetch_group(
     view: &View,
     group: u64,
 ) -> Result<Option<Supply>> {
-    let damaged = match view.damaged_entries(group) {
-        Ok(damaged) => damaged,
+    let corrupt = match view.corrupt_entries(group) {
+        Ok(corrupt) => corrupt,
         Err(e) => {
-            eprintln!("group {group}: other nodes cannot supply what is damaged: {e}");
+            eprintln!("group {group}: other nodes cannot supply what is corrupt: {e}");
             return Ok(None);
         }
     };
-    if damaged.is_empty() {
+    if corrupt.is_empty() {
         // An earlier repair was interrupted.
         return Ok(Some(Supply {
             entries: Vec::new(),
             what: "write the log to new tables".to_owned(),
         }));
     }
-    let names: Vec<_> = damaged.iter().map(ToString::to_string).collect();
+    let names: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
     let cluster_id = cluster_id(view, group)?;
     let fetched = online::block_on(async {
         let on_error = |error: &_| eprintln!("group {group}: {error}");
-        Ok(fetch_entries(&args.from, tls, cluster_id.as_deref(), damaged, on_error).await)
+        Ok(fetch_entries(&args.from, tls, cluster_id.as_deref(), corrupt, on_error).await)
     })?;
     if let Some(index) = fetched.missing.first() {
         eprintln!("group {group}: no node has supplied entry {index}");

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use common::{Output, contents, ctl, ctl_once, damage, entries, make_store, on, open};
+use common::{Output, contents, corruption, ctl, ctl_once, entries, make_store, on, open};
 use raft_rocks::internal::Reason;
 use raft_rocks::raft::Storage;
 use raft_rocks::{Error, RaftStore, tools};
@@ -140,8 +140,8 @@ fn restore_accepts_backup_of_open_store() {
 
 #[test]
 fn restore_refuses_incomplete_backup() {
-    type Damage = fn(&Path);
-    let damages: [(&str, Damage); 4] = [
+    type Corruption = fn(&Path);
+    let corruptions: [(&str, Corruption); 4] = [
         ("no sync marker", |backup| {
             fs::remove_file(backup.join("witness")).unwrap()
         }),
@@ -155,7 +155,7 @@ fn restore_refuses_incomplete_backup() {
             common::flip_bit(&common::files(backup, ".log").pop().unwrap(), 600)
         }),
     ];
-    for (name, damage) in damages {
+    for (name, corruption) in corruptions {
         let places = Places::new();
         make_store(&places.store);
         // The engine's backup contains the log of the last writes; that of the tool has none.
@@ -164,7 +164,7 @@ fn restore_refuses_incomplete_backup() {
         storage.append(&entries(61..90, 4)).unwrap();
         store.backup(&places.backup).unwrap();
         drop((storage, store));
-        damage(&places.backup);
+        corruption(&places.backup);
         let restored = places.restore();
         assert_eq!(restored.code, 3, "{name}: {restored}");
         assert!(!places.restored.exists(), "{name}");
@@ -200,14 +200,14 @@ fn restore_refuses_existing_directory() {
 }
 
 #[test]
-fn backup_refuses_damaged_store() {
+fn backup_refuses_corrupt_store() {
     for name in [
         "newest_log_deleted",
-        "committed_entry_damaged",
+        "committed_entry_corrupt",
         "sync_marker_missing",
     ] {
         let places = Places::new();
-        damage::make(name, &places.store);
+        corruption::make(name, &places.store);
         let output = places.backup();
         assert_eq!(output.code, 3, "{name}: {output}");
         assert!(!places.backup.exists());
@@ -285,14 +285,14 @@ fn backup_does_not_upgrade_a_store() {
 }
 
 #[test]
-fn outdated_store_is_neither_repaired_nor_taken_for_damaged() {
+fn outdated_store_is_neither_repaired_nor_taken_for_corrupt() {
     let places = Places::new();
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-3");
     common::copy_store(Path::new(fixture), &places.store);
     for command in [&["repair", "--yes"][..], &["verify"], &["doctor"]] {
         let refused = on(&places.store, command);
         assert!(refused.to_string().contains("a7b9baf"), "{refused}");
-        assert!(!refused.to_string().contains("damaged"), "{refused}");
+        assert!(!refused.to_string().contains("corrupt"), "{refused}");
         assert_eq!(refused.code, 1, "{refused}");
     }
 }

@@ -80,17 +80,17 @@ fn commands_create_no_files_for_another_user() {
     if dir.path().metadata().unwrap().uid() != 0 {
         return skip("giving files to another user needs root", "not root");
     }
-    let (sound, damaged) = (dir.path().join("sound"), dir.path().join("damaged"));
+    let (sound, corrupt) = (dir.path().join("sound"), dir.path().join("corrupt"));
     make_store(&sound);
-    make_store(&damaged);
-    fs::remove_file(damaged.join("db/CURRENT")).unwrap();
+    make_store(&corrupt);
+    fs::remove_file(corrupt.join("db/CURRENT")).unwrap();
     let changed = Command::new("chown")
         .args(["-R", "4321", text(dir.path())])
         .status();
     assert!(changed.unwrap().success());
     let (before, new) = (contents(dir.path()), dir.path().join("new/store"));
     for refused in [
-        on(&damaged, &["repair", "--yes"]),
+        on(&corrupt, &["repair", "--yes"]),
         on(&sound, &["backup", text(&new)]),
         on(&sound, &["restore", text(&new)]),
         common::ctl(["import", "json", text(&sound), text(&new)]),

@@ -107,11 +107,11 @@ fn several_logs(store: &Path) -> Vec<PathBuf> {
     logs
 }
 
-/// Damages the logs, accepts the loss, and compares the last index and the term.
-fn assert_repair_keeps(damage: impl FnOnce(&[PathBuf]), last: u64, term: u64) {
+/// Corrupts the logs, accepts the loss, and compares the last index and the term.
+fn assert_repair_keeps(corruption: impl FnOnce(&[PathBuf]), last: u64, term: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
-    damage(&several_logs(&store));
+    corruption(&several_logs(&store));
     let verified = on(&store, &["verify"]);
     assert_eq!(verified.code, 3, "{verified}");
     let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
@@ -145,7 +145,7 @@ fn repair_drops_writes_after_missing_log() {
 }
 
 #[test]
-fn repair_drops_writes_after_damage() {
+fn repair_drops_writes_after_corruption() {
     assert_repair_keeps(|logs| common::flip_bit(&logs[0], 20), 10, 1);
     assert_repair_keeps(|logs| common::flip_bit(&logs[1], 400), 17, 17);
 }
@@ -191,14 +191,14 @@ fn families_flushed_apart(store: &Path) -> PathBuf {
 /// One column family would be ahead of the other.
 #[test]
 fn repair_refuses_column_families_of_different_age() {
-    let damages: [fn(&Path); 2] = [
+    let corruptions: [fn(&Path); 2] = [
         |log| common::flip_bit(log, 300),
         |log| fs::remove_file(log).unwrap(),
     ];
-    for damage in damages {
+    for corruption in corruptions {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
-        damage(&families_flushed_apart(&store));
+        corruption(&families_flushed_apart(&store));
         let before = contents(&store);
         let repaired = on(&store, &["repair", "--yes", "--accept-loss", "--json"]);
         assert_eq!(repaired.code, 3, "{repaired}");

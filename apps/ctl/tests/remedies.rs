@@ -10,7 +10,7 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{copy_store, damage, entries, make_store, members, on, open};
+use common::{copy_store, corruption, entries, make_store, members, on, open};
 use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeType};
 use raft_rocks::raft::{Config, RawNode};
 use raft_rocks::{RaftMachineStorage, RaftStore};
@@ -42,7 +42,7 @@ fn commands_that_doctor_quotes_repair_the_store() {
     for name in ["current_missing", "newest_log_cut"] {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
-        damage::make(name, &store);
+        corruption::make(name, &store);
         let choices = choices(&store).concat();
         let mut quoted = choices
             .split('`')
@@ -191,12 +191,12 @@ fn restored_backup_catches_up_as_a_learner() {
         settle(&mut leader);
         leader
     };
-    let mut founders = members();
-    founders.voters = vec![1];
+    let mut initial_members = members();
+    initial_members.voters = vec![1];
     open(&store)
         .group(0)
         .unwrap()
-        .initialize_with_conf_state(founders)
+        .initialize_with_conf_state(initial_members)
         .unwrap();
     drop(lead());
     assert_eq!(on(&store, &["backup", text(&backup)]).code, 0);

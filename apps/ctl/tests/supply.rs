@@ -1,4 +1,4 @@
-//! `repair --from`: entries of running nodes replace damaged ones.
+//! `repair --from`: entries of running nodes replace corrupt ones.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -11,7 +11,7 @@ mod peer;
 
 use std::path::Path;
 
-use common::{Output, contents, damage, entries, make_store, on, open};
+use common::{Output, contents, corruption, entries, make_store, on, open};
 use peer::{Lie, Peer};
 use raft_rocks::keys;
 
@@ -26,7 +26,7 @@ fn repair(store: &Path, from: &[&str], options: &[&str]) -> Output {
 }
 
 #[test]
-fn damaged_entries_are_copied_without_loss() {
+fn corrupt_entries_are_copied_without_loss() {
     let dir = tempfile::tempdir().unwrap();
     let other = dir.path().join("other");
     make_store(&other);
@@ -34,15 +34,15 @@ fn damaged_entries_are_copied_without_loss() {
     let original = [entries(11..31, 1), entries(31..61, 3)].concat();
     for name in [
         "hole_in_committed_entries",
-        "committed_entry_damaged",
-        "uncommitted_entry_damaged",
+        "committed_entry_corrupt",
+        "uncommitted_entry_corrupt",
         "hole_after_commit",
         "hole_covered_by_snapshot",
         "first_entry_missing",
         "last_entry_missing",
     ] {
         let store = dir.path().join(name);
-        damage::make(name, &store);
+        corruption::make(name, &store);
         let before = contents(&store);
         let dry = repair(&store, &[&node.address], &[]);
         assert_eq!(
@@ -86,14 +86,14 @@ fn node_with_wrong_entries_is_skipped() {
         (|response| response.anchor_term = 2, "may differ"),
         (|response| response.anchor = 60, "may differ"),
         (|response| response.records.clear(), "no entries"),
-        (|response| response.first = 44, "not damaged"),
+        (|response| response.first = 44, "not corrupt"),
         (
             |response| response.records = vec![vec![7; 50].into()],
-            "damaged",
+            "corrupt",
         ),
         (
             |response| response.records.push(response.records[0].clone()),
-            "not damaged",
+            "not corrupt",
         ),
     ];
     let start = |name: &str, lie| {
@@ -106,7 +106,7 @@ fn node_with_wrong_entries_is_skipped() {
         // Its commit would prove the entry, too.
         let liar = start(&format!("liar-{number}"), lie);
         let store = dir.path().join(format!("store-{number}"));
-        damage::make("uncommitted_entry_damaged", &store);
+        corruption::make("uncommitted_entry_corrupt", &store);
         let alone = repair(&store, &[&liar.address], &["--yes"]);
         assert_eq!(
             (alone.code, alone.json()["outcome"].as_str()),
@@ -133,13 +133,13 @@ fn node_with_wrong_entries_is_skipped() {
 
 /// Each entry is intact on one of the nodes.
 #[test]
-fn nodes_with_damage_of_their_own_complete_each_other() {
+fn nodes_with_corruption_of_their_own_complete_each_other() {
     let dir = tempfile::tempdir().unwrap();
-    let start = |name: &str, damaged: [u64; 3]| {
+    let start = |name: &str, corrupt: [u64; 3]| {
         let store = dir.path().join(name);
         make_store(&store);
         let node = Peer::start(&store, HONEST);
-        for index in damaged {
+        for index in corrupt {
             let key = keys::entry(0, index);
             raft_rocks_testkit::Records(node.store.raw_database())
                 .delete(key)
@@ -166,28 +166,28 @@ fn nodes_with_damage_of_their_own_complete_each_other() {
 }
 
 #[test]
-fn other_damage_is_not_copied() {
+fn other_corruption_is_not_copied() {
     let dir = tempfile::tempdir().unwrap();
     let other = dir.path().join("other");
     make_store(&other);
     let node = Peer::start(&other, HONEST);
     for name in [
         "hard_state_missing",
-        "conf_state_damaged",
+        "conf_state_corrupt",
         "newest_log_cut",
         "terms_fall_after_commit",
     ] {
         let store = dir.path().join(name);
-        let damage = damage::make(name, &store);
+        let corruption = corruption::make(name, &store);
         let refused = repair(&store, &[&node.address], &["--yes"]);
-        assert_eq!(refused.code, damage.exit, "{name}: {refused}");
+        assert_eq!(refused.code, corruption.exit, "{name}: {refused}");
         assert_ne!(refused.json()["outcome"], "done", "{name}");
     }
 }
 
 /// The table also contains deleted entries.
 #[test]
-fn damaged_table_of_log_is_replaced() {
+fn corrupt_table_of_log_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (sound, store) = (dir.path().join("sound"), dir.path().join("store"));
     make_store(&sound);
@@ -199,8 +199,8 @@ fn damaged_table_of_log_is_replaced() {
     let table = common::largest_table(&store);
     let len = std::fs::metadata(&table).unwrap().len() as usize;
     common::flip_bit(&table, len / 2);
-    let damaged = on(&store, &["verify", "--json"]);
-    assert_eq!(damaged.codes(), ["table-damaged"], "{damaged}");
+    let corrupt = on(&store, &["verify", "--json"]);
+    assert_eq!(corrupt.codes(), ["table-corrupt"], "{corrupt}");
     let node = Peer::start(&sound, HONEST);
     let done = repair(&store, &[&node.address], &["--yes"]);
     assert_eq!(done.code, 0, "{done}");

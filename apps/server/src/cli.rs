@@ -144,7 +144,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     run_until(settings, signalled).await
 }
 
-/// Runs a node until `stop` completes or the node stops by itself. If its store is damaged, repairs or
+/// Runs a node until `stop` completes or the node stops by itself. If its store is corrupt, repairs or
 /// replaces it and runs the node again. After `stop`, the store is closed at the return, also during a remedy.
 ///
 /// # Errors
@@ -216,7 +216,7 @@ async fn run_once(
     let cause = tokio::select! {
         how = requested() => return end(instance, how).await,
         stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
-        damage = store.closing() => damage,
+        corruption = store.closing() => corruption,
         cause = instance.node().stopped() => {
             // After a failure, a service manager would start a removed learner again and again.
             if matches!(*cause, Error::ShutDown | Error::Removed) {

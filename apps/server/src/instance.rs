@@ -51,7 +51,7 @@ pub struct Instance {
 
 impl Instance {
     /// Starts the node of the data directory, or a new one. Repairs or replaces a store that does not open;
-    /// damage that is found later needs [`run_until`](crate::cli::run_until).
+    /// corruption that is found later needs [`run_until`](crate::cli::run_until).
     ///
     /// # Errors
     /// Returns why the node cannot start, and a remedy.
@@ -202,7 +202,7 @@ impl Instance {
         drop(self.background);
         self.served.close().await;
         self.node.shutdown().await;
-        // The status reports damage for as long as the node runs.
+        // The status reports corruption for as long as the node runs.
         drop(self.scrub);
         if let Some(endpoint) = self.endpoint {
             endpoint.stop().await?;

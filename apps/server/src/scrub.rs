@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 const PASSES: &str = "raft_rocks_server_scrubs_total";
 const REPAIRS: &str = "raft_rocks_server_store_repairs_total";
-const DAMAGED: &str = "raft_rocks_server_store_damaged";
+const CORRUPT: &str = "raft_rocks_server_store_corrupt";
 
 /// How often the store is asked for the results.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,13 +35,13 @@ impl ScrubMonitor {
 
     /// Returns a future that keeps the metrics up to date.
     pub fn publish(&self) -> impl Future<Output = ()> + use<> {
-        describe_counter!(PASSES, "Complete checks of the store for damage.");
-        describe_gauge!(DAMAGED, "1 if the store is damaged, otherwise 0.");
+        describe_counter!(PASSES, "Complete checks of the store for corruption.");
+        describe_gauge!(CORRUPT, "1 if the store is corrupt, otherwise 0.");
         let storage = Arc::downgrade(&self.storage);
         let mut passes = 0;
         let mut update = move || {
             let status = storage.upgrade()?.store().health();
-            gauge!(DAMAGED).set(u8::from(status.confirmed_damage.is_some()));
+            gauge!(CORRUPT).set(u8::from(status.confirmed_corruption.is_some()));
             // A pass that has skipped unreadable data is not complete.
             let complete = if status.scrub_failure.is_some() {
                 0
@@ -73,10 +73,10 @@ impl StoreObserver {
             .map(|storage| storage.store().request_scrub());
     }
 
-    /// Returns whether a read has found damage, also before it is confirmed.
-    pub fn has_damage(&self) -> bool {
+    /// Returns whether a read has found corruption, also before it is confirmed.
+    pub fn has_corruption(&self) -> bool {
         self.0.upgrade().is_some_and(|storage| {
-            storage.is_damaged() || storage.store().health().confirmed_damage.is_some()
+            storage.is_corrupt() || storage.store().health().confirmed_corruption.is_some()
         })
     }
 
@@ -89,7 +89,7 @@ impl StoreObserver {
 /// Publishes the repairs of the store that a process has made so far.
 pub fn publish_repairs(count: u64) {
     if count > 0 {
-        describe_counter!(REPAIRS, "Repairs of damaged data in the store.");
+        describe_counter!(REPAIRS, "Repairs of corrupt data in the store.");
         counter!(REPAIRS).absolute(count);
     }
 }

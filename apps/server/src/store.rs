@@ -9,7 +9,7 @@ use raft_rocks_driver::Host;
 use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise_until};
 
 use crate::kv::FAMILY;
-use crate::settings::config::{Backend, OnDamage, Settings};
+use crate::settings::config::{Backend, OnCorruption, Settings};
 
 /// The group of the server's log.
 pub const GROUP: u64 = 0;
@@ -18,7 +18,7 @@ const REPAIRS_PER_REPLACEMENT: usize = 2;
 /// Time for the other nodes to start and elect a leader.
 const LEADER_TICKS: u64 = 100;
 
-/// Calls `run` with the store of the data directory, and again after each remedy for its damage.
+/// Calls `run` with the store of the data directory, and again after each remedy for its corruption.
 /// Returns the result of `stop` if that completes first, once no remedy uses the store.
 ///
 /// # Errors
@@ -80,7 +80,7 @@ fn conclude<T>(
             })),
             Some(error),
         ) => {
-            let refusal = format!("the damaged store is not replaced: {obstacle}");
+            let refusal = format!("the corrupt store is not replaced: {obstacle}");
             let Some(cluster) = cluster else {
                 tracing::error!("{refusal}");
                 return Err(error);
@@ -117,7 +117,7 @@ fn recovery_options(settings: &Settings) -> RecoveryOptions {
     store.column_families = vec![FAMILY.to_owned()];
     let mut options = RecoveryOptions::default();
     options.store = store;
-    options.is_enabled = config.on_damage == OnDamage::Heal;
+    options.is_enabled = config.on_corruption == OnCorruption::Heal;
     options.machines_in_store = config.backend == Backend::Rocksdb;
     options.replacements_max = settings.replacements_max;
     options.repairs_max = settings

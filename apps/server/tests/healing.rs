@@ -1,5 +1,5 @@
-//! Nodes with damaged log entries: they copy these from the others and keep their id. Here the start finds the damage;
-//! in `known_damage.rs` the scrub does.
+//! Nodes with corrupt log entries: they copy these from the others and keep their id. Here the start finds the corruption;
+//! in `known_corruption.rs` the scrub does.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -46,18 +46,18 @@ async fn write_keys(cluster: &Cluster) -> (PathBuf, u64) {
     (dir, last.await)
 }
 
-/// Damages these entries of a stopped node.
-fn damage(dir: &Path, indexes: &[u64]) {
+/// Corrupts these entries of a stopped node.
+fn corrupt(dir: &Path, indexes: &[u64]) {
     let store = Locked::take(&dir.join("store")).unwrap();
-    let damaged = indexes
+    let corrupt = indexes
         .iter()
-        .map(|index| Change::Put(keys::entry(0, *index), b"damaged".to_vec()));
-    let changes: Vec<_> = damaged.collect();
+        .map(|index| Change::Put(keys::entry(0, *index), b"corrupt".to_vec()));
+    let changes: Vec<_> = corrupt.collect();
     store.edit(None).unwrap().write(&changes).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_entries_are_copied_from_others() {
+async fn corrupt_entries_are_copied_from_others() {
     let authority = Authority::new("blue").unwrap();
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
@@ -76,7 +76,7 @@ async fn damaged_entries_are_copied_from_others() {
         .edit(None)
         .unwrap();
     let changes = [
-        Change::Put(keys::entry(0, last - 2), b"damaged".to_vec()),
+        Change::Put(keys::entry(0, last - 2), b"corrupt".to_vec()),
         Change::Delete(keys::entry(0, last - 7)),
     ];
     editor.write(&changes).unwrap();
@@ -106,7 +106,7 @@ async fn store_on_a_failing_disk_is_not_repaired_for_ever() {
     for repairs in 0..3 {
         let (dir, last) = write_keys(&cluster).await;
         cluster.kill(3).await;
-        damage(&dir, &[last - 2]);
+        corrupt(&dir, &[last - 2]);
         cluster.start(3).await;
         let id = cluster.nodes[&3].node().id();
         assert_eq!(id, if repairs < 2 { 3 } else { 1_000_000_003 });
@@ -125,17 +125,17 @@ async fn entries_are_copied_from_members_that_start_later() {
     for id in 1..=3 {
         cluster.kill(id).await;
     }
-    damage(&dir, &[last - 2]);
+    corrupt(&dir, &[last - 2]);
     let first = cluster.settings(1).config.peer_listen;
     let first = tokio::net::TcpListener::bind(first).await.unwrap();
     let settings = cluster.settings(3);
-    let damaged = tokio::spawn(async move { Instance::start(settings).await.unwrap() });
-    // The damaged node asks node 1, and then node 2, whose address refuses.
+    let corrupt = tokio::spawn(async move { Instance::start(settings).await.unwrap() });
+    // The corrupt node asks node 1, and then node 2, whose address refuses.
     first.accept().await.unwrap();
     drop(first);
     cluster.start(1).await;
     cluster.start(2).await;
-    let node = damaged.await.unwrap();
+    let node = corrupt.await.unwrap();
     assert_eq!(node.node().id(), 3);
     node.shutdown().await.unwrap();
     cluster.shutdown().await;
@@ -184,9 +184,9 @@ async fn assert_letters(cluster: &Cluster, id: u64) {
     }
 }
 
-/// A damaged node served no other, so that none of them started.
+/// A corrupt node served no other, so that none of them started.
 #[tokio::test(flavor = "multi_thread")]
-async fn three_damaged_nodes_heal_each_other() {
+async fn three_corrupt_nodes_heal_each_other() {
     let mut cluster = stopped_with_letters().await;
     let mut starts = tokio::task::JoinSet::new();
     for (id, fill) in [(1, b'd'), (2, b'j'), (3, b'p')] {
@@ -207,9 +207,9 @@ async fn three_damaged_nodes_heal_each_other() {
     cluster.shutdown().await;
 }
 
-/// A damaged write-ahead log may have lost a vote, so the nodes stay down; their error named no way back.
+/// A corrupt write-ahead log may have lost a vote, so the nodes stay down; their error named no way back.
 #[tokio::test(flavor = "multi_thread")]
-async fn error_of_a_damaged_majority_names_the_way_back() {
+async fn error_of_a_corrupt_majority_names_the_way_back() {
     let mut cluster = stopped_with_letters().await;
     cluster.start(1).await;
     let mut error = String::new();
@@ -245,9 +245,9 @@ async fn error_of_a_damaged_majority_names_the_way_back() {
     cluster.shutdown().await;
 }
 
-/// The record has the limit of repairs, and its damage prevented them.
+/// The record has the limit of repairs, and its corruption prevented them.
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_record_does_not_prevent_a_repair() {
+async fn corrupt_record_does_not_prevent_a_repair() {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(|settings| {
         settings.store.verify = VerifyOnOpen::Full;
@@ -256,8 +256,8 @@ async fn damaged_record_does_not_prevent_a_repair() {
     cluster.start_all(3).await;
     let (dir, last) = write_keys(&cluster).await;
     cluster.kill(3).await;
-    damage(&dir, &[last - 2]);
-    fs::write(dir.join("member.toml"), "damaged").unwrap();
+    corrupt(&dir, &[last - 2]);
+    fs::write(dir.join("member.toml"), "corrupt").unwrap();
     cluster.start(3).await;
     assert_eq!(cluster.nodes[&3].node().id(), 3);
     recorded(&dir).await;
@@ -266,7 +266,7 @@ async fn damaged_record_does_not_prevent_a_repair() {
 
 /// Its data is in the store, so that it does not need entries that it has applied.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_without_others_deletes_damaged_entries() {
+async fn node_without_others_deletes_corrupt_entries() {
     let mut cluster = Cluster::of(1).await;
     cluster.configure = Box::new(|settings| settings.store.verify = VerifyOnOpen::Full);
     let mut client = cluster.client(1).await;
@@ -275,11 +275,11 @@ async fn node_without_others_deletes_damaged_entries() {
     }
     cluster.kill(1).await;
     let dir = cluster.settings(1).config.dir;
-    damage(&dir, &[5, 9]);
+    corrupt(&dir, &[5, 9]);
     let snapshots = fs::read_dir(dir.join("store/snapshots")).unwrap();
     let files = snapshots.map(|file| file.unwrap().path());
     let mut files = files.filter(|path| path.extension().is_some_and(|found| found == "snap"));
-    fs::write(files.next().unwrap(), "damaged").unwrap();
+    fs::write(files.next().unwrap(), "corrupt").unwrap();
     cluster.start(1).await;
     let status = cluster.nodes[&1].node().status().await.unwrap().raft;
     assert_eq!((status.id, status.first_index), (NodeId(1), 11));
@@ -310,14 +310,14 @@ async fn entries_of_other_cluster_are_refused() {
     );
     let dir = own.settings(1).config.dir;
     own.kill(1).await;
-    damage(&dir, &[5]);
+    corrupt(&dir, &[5]);
     let store = Locked::take(&dir.join("store")).unwrap();
-    let damaged = store.edit(None).unwrap().damaged_entries(0).unwrap();
+    let corrupt = store.edit(None).unwrap().corrupt_entries(0).unwrap();
     let address = [other.peer_address(1)];
     for (id, missing) in [(&own_id, vec![5]), (&other_id, vec![])] {
         let mut errors = Vec::new();
         let on_error = |error: &SupplyError| errors.push(error.to_string());
-        let fetched = fetch_entries(&address, None, Some(id), damaged.clone(), on_error).await;
+        let fetched = fetch_entries(&address, None, Some(id), corrupt.clone(), on_error).await;
         assert_eq!(fetched.missing, missing, "{errors:?}");
         assert_eq!(errors.len(), missing.len(), "{errors:?}");
     }

@@ -1,4 +1,4 @@
-//! Nodes with damaged or lost stores: they return without an operator.
+//! Nodes with corrupt or lost stores: they return without an operator.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -19,11 +19,11 @@ use raft_rocks_driver::{NodeId, NodeNumber, StartError};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
-use raft_rocks_server::settings::config::OnDamage;
+use raft_rocks_server::settings::config::OnCorruption;
 use raft_rocks_server::testing::change_value;
 
 type Text = Option<String>;
-type Damage = fn(&Path);
+type Corruption = fn(&Path);
 
 /// Waits until three voters remain, and returns their ids.
 async fn voters(cluster: &Cluster, asked: u64) -> Vec<u64> {
@@ -46,12 +46,12 @@ async fn recorded(dir: &Path) {
     .await;
 }
 
-fn damage_current(dir: &Path) {
+fn corrupt_current(dir: &Path) {
     fs::write(dir.join("store/db/CURRENT"), "MANIFEST-000000\n").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_replaces_damaged_or_lost_store() {
+async fn node_replaces_corrupt_or_lost_store() {
     let authority = Authority::new("blue").unwrap();
     let mut cluster = Cluster::default();
     let has_new_disk = Arc::new(AtomicBool::new(false));
@@ -65,8 +65,8 @@ async fn node_replaces_damaged_or_lost_store() {
     });
     cluster.start_all(3).await;
     let mut ids: Vec<u64> = vec![1, 2, 3];
-    let damages: [(Damage, &str); 5] = [
-        (damage_current, "a damaged database"),
+    let corruptions: [(Corruption, &str); 5] = [
+        (corrupt_current, "a corrupt database"),
         (
             |dir| fs::remove_file(dir.join("store/witness")).unwrap(),
             "no sync marker",
@@ -78,30 +78,30 @@ async fn node_replaces_damaged_or_lost_store() {
         (|dir| fs::remove_dir_all(dir).unwrap(), "a new disk"),
         (|dir| fs::remove_dir_all(dir).unwrap(), "another new disk"),
     ];
-    for (round, (damage, what)) in (1..).zip(damages) {
+    for (round, (corruption, what)) in (1..).zip(corruptions) {
         let leader = cluster.leader().await;
         // Only nodes with --join can return to the cluster without any file.
-        let damaged = [leader, 3, 1, 2, 2][round - 1];
-        let (other, dir) = (damaged % 3 + 1, cluster.settings(damaged).config.dir);
+        let corrupt = [leader, 3, 1, 2, 2][round - 1];
+        let (other, dir) = (corrupt % 3 + 1, cluster.settings(corrupt).config.dir);
         let mut client = cluster.client(other).await;
         client.run::<()>(&format!("SET round {round}")).await;
         recorded(&dir).await;
-        cluster.kill(damaged).await;
-        damage(&dir);
+        cluster.kill(corrupt).await;
+        corruption(&dir);
         has_new_disk.store(!dir.exists(), Ordering::Relaxed);
-        cluster.start(damaged).await;
+        cluster.start(corrupt).await;
         has_new_disk.store(false, Ordering::Relaxed);
-        let new = cluster.nodes[&damaged].node().id();
+        let new = cluster.nodes[&corrupt].node().id();
         assert!(
-            new > NodeId(1_000_000_000) && new.number() == damaged,
+            new > NodeId(1_000_000_000) && new.number() == corrupt,
             "{what}: {new}"
         );
-        cluster.until_voter(damaged).await;
-        ids.retain(|id| id % 1_000_000_000 != damaged);
+        cluster.until_voter(corrupt).await;
+        ids.retain(|id| id % 1_000_000_000 != corrupt);
         ids.push(new.0);
         ids.sort_unstable();
         assert_eq!(voters(&cluster, other).await, ids, "{what}");
-        let mut client = cluster.client(damaged).await;
+        let mut client = cluster.client(corrupt).await;
         let found = client.run::<Text>("GET round").await;
         assert_eq!(found, Some(round.to_string()), "{what}");
     }
@@ -120,25 +120,25 @@ async fn node_replaces_damaged_or_lost_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_store_stays_without_others_or_on_request() {
+async fn corrupt_store_stays_without_others_or_on_request() {
     let mut cluster = Cluster::of(3).await;
     for id in 1..=3 {
         recorded(&cluster.settings(id).config.dir).await;
     }
-    let start_refused = async |cluster: &Cluster, on_damage: OnDamage| {
+    let start_refused = async |cluster: &Cluster, on_corruption: OnCorruption| {
         let mut settings = cluster.settings(3);
-        settings.config.on_damage = on_damage;
+        settings.config.on_corruption = on_corruption;
         let dir = settings.config.dir.clone();
         let refused = Instance::start(settings).await.map(drop).unwrap_err();
-        let damage = refused.downcast_ref::<raft_rocks::Error>().unwrap();
-        assert!(damage.is_damage(), "{refused:#}");
+        let corruption = refused.downcast_ref::<raft_rocks::Error>().unwrap();
+        assert!(corruption.is_corruption(), "{refused:#}");
         assert!(!dir.join("store.damaged").exists());
     };
     cluster.kill(3).await;
-    damage_current(&cluster.settings(3).config.dir);
-    start_refused(&cluster, OnDamage::Refuse).await;
+    corrupt_current(&cluster.settings(3).config.dir);
+    start_refused(&cluster, OnCorruption::Refuse).await;
     cluster.kill(2).await;
-    start_refused(&cluster, OnDamage::Heal).await;
+    start_refused(&cluster, OnCorruption::Heal).await;
     cluster.shutdown().await;
 }
 
@@ -149,7 +149,7 @@ async fn store_that_was_set_aside_is_not_opened_again() {
     recorded(&dir).await;
     cluster.kill(3).await;
     let current = fs::read(dir.join("store/db/CURRENT")).unwrap();
-    damage_current(&dir);
+    corrupt_current(&dir);
     cluster.start(3).await;
     cluster.until_voter(3).await;
     until("the new id in the record", || async {
@@ -162,7 +162,7 @@ async fn store_that_was_set_aside_is_not_opened_again() {
     fs::rename(dir.join("store.damaged"), dir.join("store")).unwrap();
     fs::write(dir.join("store/db/CURRENT"), current).unwrap();
     let mut settings = cluster.settings(3);
-    settings.config.on_damage = OnDamage::Refuse;
+    settings.config.on_corruption = OnCorruption::Refuse;
     let refused = Instance::start(settings).await.map(drop).unwrap_err();
     assert!(
         refused.to_string().contains("has replaced this store"),
@@ -177,7 +177,7 @@ async fn store_that_was_set_aside_is_not_opened_again() {
 
 /// A wrong id in the record condemned an intact store.
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_record_leaves_intact_store() {
+async fn corrupt_record_leaves_intact_store() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
     recorded(&dir).await;
@@ -192,9 +192,9 @@ async fn damaged_record_leaves_intact_store() {
     cluster.shutdown().await;
 }
 
-/// The damaged store was deleted, and then no cluster accepted the node.
+/// The corrupt store was deleted, and then no cluster accepted the node.
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_store_of_removed_node_stays() {
+async fn corrupt_store_of_removed_node_stays() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
     recorded(&dir).await;
@@ -206,7 +206,7 @@ async fn damaged_store_of_removed_node_stays() {
     })
     .await;
     fs::create_dir(dir.join("store.damaged")).unwrap();
-    damage_current(&dir);
+    corrupt_current(&dir);
     let refused = Instance::start(cluster.settings(3)).await.map(drop);
     let refused = refused.unwrap_err();
     assert!(
@@ -224,7 +224,7 @@ async fn incomplete_store_does_not_replace_the_one_set_aside() {
     let dir = cluster.settings(3).config.dir;
     recorded(&dir).await;
     cluster.kill(3).await;
-    damage_current(&dir);
+    corrupt_current(&dir);
     fs::write(dir.join("store/original"), "").unwrap();
     let path = dir.join("member.toml");
     let set_aside = std::thread::spawn(move || {
@@ -243,7 +243,7 @@ async fn incomplete_store_does_not_replace_the_one_set_aside() {
     // A crash before the first update of the record.
     cluster.kill(3).await;
     fs::write(dir.join("member.toml"), record).unwrap();
-    damage_current(&dir);
+    corrupt_current(&dir);
     cluster.start(3).await;
     assert_eq!(cluster.nodes[&3].node().id(), 2_000_000_003);
     assert!(dir.join("store.damaged/original").exists());
@@ -267,7 +267,7 @@ async fn store_of_a_lower_id_than_recorded_is_kept() {
     })
     .await;
     cluster.kill(3).await;
-    damage_current(&dir);
+    corrupt_current(&dir);
     fs::write(dir.join("store/current"), "").unwrap();
     cluster.start(3).await;
     assert!(dir.join("store.damaged/current").exists());
@@ -296,8 +296,8 @@ async fn replaced_node_can_force_new_cluster() {
     alone.shutdown().await.unwrap();
 }
 
-/// Damages the largest table of the log, or of the data. Returns its path and the original content.
-fn damage_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
+/// Corrupts the largest table of the log, or of the data. Returns its path and the original content.
+fn corrupt_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
     let tables = fs::read_dir(dir.join("store/db")).unwrap();
     let tables = tables.map(|file| file.unwrap().path());
     let tables = tables.filter(|path| path.extension().is_some_and(|found| found == "sst"));
@@ -328,14 +328,14 @@ fn cluster_with_tables() -> (common::Servers, String) {
     (cluster, value)
 }
 
-/// A fault of the memory, for instance, damages what is read and not the disk.
+/// A fault of the memory, for instance, corrupts what is read and not the disk.
 #[test]
 fn store_that_is_intact_again_is_not_replaced() {
     let (mut cluster, _) = cluster_with_tables();
     // Without a leader the node waits.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    let (table, original) = damage_table(&cluster.nodes[2].dir, false);
+    let (table, original) = corrupt_table(&cluster.nodes[2].dir, false);
     cluster.nodes[2].wait_for_line("it is not replaced", 1);
     let table = fs::File::options().write(true).open(table).unwrap();
     table.write_all_at(&original, 0).unwrap();
@@ -349,15 +349,15 @@ fn store_that_is_intact_again_is_not_replaced() {
 
 /// Both nodes left at once, and the third had no majority.
 #[test]
-fn two_damaged_nodes_of_three_keep_serving() {
+fn two_corrupt_nodes_of_three_keep_serving() {
     let (mut cluster, _) = cluster_with_tables();
     cluster.nodes[1].kill();
     cluster.restart(1);
     cluster.assert_serving();
-    // Otherwise the first one could leave before the second is damaged.
+    // Otherwise the first one could leave before the second is corrupt.
     cluster.nodes[0].kill();
     for node in &cluster.nodes[1..] {
-        damage_table(&node.dir, true);
+        corrupt_table(&node.dir, true);
         node.wait_for_line("it is not replaced", 1);
     }
     cluster.restart(0);
@@ -365,7 +365,7 @@ fn two_damaged_nodes_of_three_keep_serving() {
         node.wait_for_line("intact voters [1] are no majority", 1);
         let log = node.log();
         assert!(
-            log.contains("restart the damaged hosts one at a time"),
+            log.contains("restart the corrupt hosts one at a time"),
             "{log}"
         );
         assert!(!log.contains("do not start"), "{log}");
@@ -375,7 +375,7 @@ fn two_damaged_nodes_of_three_keep_serving() {
     // A restart repairs one log, and then the other node can leave.
     cluster.nodes[1].kill();
     cluster.restart(1);
-    cluster.nodes[2].wait_for_line("the store was damaged: copied entries", 1);
+    cluster.nodes[2].wait_for_line("the store was corrupt: copied entries", 1);
     cluster.assert_serving();
 }
 
@@ -385,8 +385,8 @@ fn node_whose_store_cannot_be_set_aside_serves_again() {
     let (cluster, _) = cluster_with_tables();
     let node = &cluster.nodes[2];
     std::os::unix::fs::symlink("missing", node.dir.join("store.damaged")).unwrap();
-    damage_table(&node.dir, false);
-    node.wait_for_line("the node continues with its damaged store", 1);
+    corrupt_table(&node.dir, false);
+    node.wait_for_line("the node continues with its corrupt store", 1);
     cluster.assert_serving();
 }
 
@@ -404,16 +404,16 @@ fn until_replaced(cluster: &common::Servers, id: &str) {
 }
 
 #[test]
-fn damaged_table_is_found_while_node_runs() {
+fn corrupt_table_is_found_while_node_runs() {
     let (cluster, value) = cluster_with_tables();
-    damage_table(&cluster.nodes[2].dir, true);
-    cluster.nodes[2].wait_for_line("the store was damaged: copied entries", 1);
+    corrupt_table(&cluster.nodes[2].dir, true);
+    cluster.nodes[2].wait_for_line("the store was corrupt: copied entries", 1);
     common::until_blocking("the old id", || {
         let stats = cluster.nodes[2].ask("RAFTSTATS")?;
         stats.contains("$2\r\nid\r\n$1\r\n3\r\n").then_some(())
     });
     cluster.assert_serving();
-    damage_table(&cluster.nodes[2].dir, false);
+    corrupt_table(&cluster.nodes[2].dir, false);
     cluster.nodes[2].wait_for_line("joins its cluster again as a replacement of node 3", 1);
     until_replaced(&cluster, "1000000003");
     cluster.assert_serving();
@@ -480,7 +480,7 @@ fn start_older_copy(flags: &[&str]) {
     let copy = dir.with_extension("copy");
     let copied = Command::new("cp").arg("-r").args([&dir, &copy]).status();
     assert!(copied.unwrap().success());
-    damage_current(&dir);
+    corrupt_current(&dir);
     for id in ["1000000003", "2000000003"] {
         cluster.restart(2);
         until_replaced(&cluster, id);

@@ -79,7 +79,7 @@
 //! # Cargo features
 //!
 //! - `protobuf-codec` (default) or `prost-codec` selects the codec of `raft`.
-//! - `recovery` adds `recovery::supervise`, which repairs or replaces a damaged store.
+//! - `recovery` adds `recovery::supervise`, which repairs or replaces a corrupt store.
 //! - `metrics` reports the state of each host through the `metrics` facade.
 //! - `unreleased-raft` needs a
 //!   [later revision](https://docs.rs/crate/raft-rocks/latest/source/docs/reference/raft-revisions.md)

@@ -296,7 +296,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Returns why the node has stopped, if it has. After a requested stop the kind is
-    /// [`Stopped`](crate::ErrorKind::Stopped). Check [`Error::is_damage`] before you open the store
+    /// [`Stopped`](crate::ErrorKind::Stopped). Check [`Error::is_corruption`] before you open the store
     /// again.
     pub fn stop_cause(&self) -> Option<Arc<Error>> {
         self.0.mailbox.stopped.borrow().clone()

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks::{DamagePolicy, SnapshotPayload, StoreOptions};
+use raft_rocks::{CorruptionPolicy, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
 use crate::consensus::peer::PeerOptions;
@@ -152,7 +152,7 @@ pub struct NodeOptions {
     ///
     /// The state machine's outputs must be deterministic. If a majority of the voters agree on
     /// another digest, this node stops with an error of the kind
-    /// [`Damaged`](crate::ErrorKind::Damaged), and can [replace](crate::JoinOptions::replaces) its
+    /// [`Corruption`](crate::ErrorKind::Corruption), and can [replace](crate::JoinOptions::replaces) its
     /// store. At most one node per day stops for this reason. Other differences are only reported
     /// in [`NodeStatus::differing_members`](crate::NodeStatus::differing_members).
     pub digest_entries: u64,
@@ -214,7 +214,7 @@ impl NodeOptions {
 /// Adds the settings that a driver needs to the options of its store.
 ///
 /// The store then [opens quickly](raft_rocks::VerifyOnOpen::Quick) and is scrubbed in the background. A node that knows
-/// of damage keeps running, but hands over its leadership; set [`StoreOptions::on_damage`] to learn of it.
+/// of corruption keeps running, but hands over its leadership; set [`StoreOptions::on_corruption`] to learn of it.
 #[must_use]
 pub fn store_options(mut options: StoreOptions) -> StoreOptions {
     let family = DRIVER_FAMILY.to_owned();
@@ -222,6 +222,6 @@ pub fn store_options(mut options: StoreOptions) -> StoreOptions {
         options.column_families.push(family);
     }
     options.snapshot_payload = SnapshotPayload::Reference;
-    options.damage_policy = DamagePolicy::Continue;
+    options.corruption_policy = CorruptionPolicy::Continue;
     options
 }

@@ -1,7 +1,7 @@
-//! Keeps a host running when its store is damaged. This module needs the feature `recovery`.
+//! Keeps a host running when its store is corrupt. This module needs the feature `recovery`.
 //!
 //! `supervise` opens the store and passes it to a function of the application, which starts the
-//! groups. After damage it cancels that function and stops the groups. It then repairs the store,
+//! groups. After corruption it cancels that function and stops the groups. It then repairs the store,
 //! or replaces it with a copy from the other members, and calls the function again. The
 //! [guide](https://docs.rs/crate/raft-rocks/latest/source/docs/guide/recovery.md) has an example.
 
@@ -37,7 +37,9 @@ mod supervisor;
 pub use self::remedy::Obstacle;
 #[cfg(feature = "core")]
 #[doc(hidden)]
-pub use self::remedy::{Damage, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy};
+pub use self::remedy::{
+    Corruption, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy,
+};
 #[cfg(feature = "recovery")]
 pub use self::{
     directory::check_directory,

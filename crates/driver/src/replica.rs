@@ -389,7 +389,7 @@ impl<S: LogStore, R> Replica<S, R> {
             .push(Action::SaveIdentity(self.book.identity.clone()));
     }
 
-    /// Hands over and completes the requests in progress. Damage takes precedence as the cause.
+    /// Hands over and completes the requests in progress. Corruption takes precedence as the cause.
     fn begin_shutdown(&mut self, cause: Error) {
         if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
             self.stopping = Some((cause, self.peer.ticks + 2 * self.election_ticks()));

@@ -1,5 +1,5 @@
 //! A host of replicated counters. Each counter is a shard with its own group; all groups of a host
-//! share one store and one port. With the driver's feature `recovery`, it repairs or replaces a damaged store.
+//! share one store and one port. With the driver's feature `recovery`, it repairs or replaces a corrupt store.
 //!
 //! `cargo run --example sharded_counter -- one --clients 127.0.0.1:7001 --peers 127.0.0.1:8001`
 //!
@@ -85,7 +85,7 @@ fn decode(bytes: &[u8]) -> io::Result<u64> {
 struct Shards {
     store: Store,
     /// The id of this host in the shards that it creates.
-    founder: NodeId,
+    initial_member: NodeId,
     options: NodeOptions,
     nodes: Mutex<BTreeMap<GroupId, Node<Counter>>>,
 }
@@ -138,7 +138,10 @@ impl Shards {
         let shard = shard.parse()?;
         let node = self.node(shard);
         match (*verb, arguments) {
-            ("create", []) => self.start(shard, Origin::Bootstrap(self.founder)).await,
+            ("create", []) => {
+                self.start(shard, Origin::Bootstrap(self.initial_member))
+                    .await
+            }
             ("join", peers) => {
                 let peers = peers.iter().map(ToString::to_string).collect();
                 let origin = Origin::Join(peers, JoinOptions::default());
@@ -206,7 +209,7 @@ pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Res
         [authority, certificate, key] => Some(Tls::read(authority, certificate, key)?),
         _ => None,
     };
-    let founder = match tls.as_ref().map(Tls::party) {
+    let initial_member = match tls.as_ref().map(Tls::party) {
         Some(Party::Node(number)) => number.first_id(),
         _ => NodeId(1),
     };
@@ -217,7 +220,7 @@ pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Res
     let service = |store| {
         let shards = Arc::new(Shards {
             store,
-            founder,
+            initial_member,
             options: options.clone(),
             nodes: Mutex::default(),
         });

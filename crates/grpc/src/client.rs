@@ -242,7 +242,7 @@ impl ClusterClient {
         self.request(ON_NODE, (), call).await.map(drop)
     }
 
-    /// Makes the node read its whole store to find damage.
+    /// Makes the node read its whole store to find corruption.
     ///
     /// # Errors
     /// As [`status`](Self::status), or the server has no [scrub function](crate::Server::with_scrub).

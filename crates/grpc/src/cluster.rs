@@ -30,8 +30,8 @@ const ENTRIES_BYTES_MAX: u64 = 4 << 20;
 pub(crate) type Current<T> = Arc<dyn Fn() -> Option<T> + Send + Sync>;
 /// Starts to read the node's whole store.
 pub(crate) type StartScrub = Arc<dyn Fn() + Send + Sync>;
-/// Returns whether the node knows of damage in its store.
-pub(crate) type IsDamaged = Arc<dyn Fn() -> bool + Send + Sync>;
+/// Returns whether the node knows of corruption in its store.
+pub(crate) type IsCorrupt = Arc<dyn Fn() -> bool + Send + Sync>;
 
 pub(crate) struct ClusterService<M: StateMachine> {
     pub node: Current<Node<M>>,
@@ -39,7 +39,7 @@ pub(crate) struct ClusterService<M: StateMachine> {
     pub invitations: Option<Invitations>,
     pub entries: Current<EntrySupplier>,
     pub scrub: Option<StartScrub>,
-    pub is_damaged: IsDamaged,
+    pub is_corrupt: IsCorrupt,
 }
 
 impl<M: StateMachine> ClusterService<M> {
@@ -73,8 +73,8 @@ impl<M: StateMachine> Cluster for ClusterService<M> {
         let node = self.node_for(&request)?;
         let status = node.status().await.map_err(to_status)?;
         let cluster_id = node.cluster_id();
-        let damaged = (self.is_damaged)();
-        Ok(Response::new(status_response(status, cluster_id, damaged)))
+        let corrupt = (self.is_corrupt)();
+        Ok(Response::new(status_response(status, cluster_id, corrupt)))
     }
 
     async fn propose(

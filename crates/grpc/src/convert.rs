@@ -75,7 +75,7 @@ pub(crate) fn consistency_from_proto(consistency: proto::Consistency) -> Consist
 pub(crate) fn status_response(
     status: NodeStatus,
     cluster_id: Vec<u8>,
-    damaged: bool,
+    corrupt: bool,
 ) -> StatusResponse {
     let raft = status.raft;
     let role = match raft.role {
@@ -111,7 +111,7 @@ pub(crate) fn status_response(
         voters_outgoing: raft.conf_state.get_voters_outgoing().to_vec(),
         members: members.collect(),
         progress: progress.collect(),
-        damaged,
+        corrupt,
         removed: status.removed,
         replaces_members: true,
         differing_members: status.differing_members.iter().map(|id| id.0).collect(),

@@ -1,10 +1,10 @@
-//! Fetches entries from running nodes for a closed store whose own copies are damaged.
+//! Fetches entries from running nodes for a closed store whose own copies are corrupt.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_rocks::internal::SuppliedEntries;
-use raft_rocks::tools::{DamagedEntries, HealError};
+use raft_rocks::tools::{CorruptEntries, HealError};
 use tokio::time::{Instant, timeout};
 
 use crate::client::{ClientError, ClusterClient};
@@ -24,7 +24,7 @@ pub struct FetchedEntries {
     pub entries: Vec<SuppliedEntries>,
     /// The addresses of the nodes that have supplied them.
     pub nodes: BTreeSet<String>,
-    /// The first of each range of damaged entries that no node has supplied.
+    /// The first of each range of corrupt entries that no node has supplied.
     pub missing: Vec<u64>,
 }
 
@@ -41,7 +41,7 @@ pub enum SupplyError {
     /// The node belongs to another cluster, whose entries can have the same indexes and terms.
     #[error("node at {0} belongs to another cluster")]
     ForeignCluster(String),
-    /// The response does not contain the damaged entries.
+    /// The response does not contain the corrupt entries.
     #[error("node at {address}: {cause}")]
     Entries {
         /// Address of the node.
@@ -50,7 +50,7 @@ pub enum SupplyError {
         cause: HealError,
     },
     /// The entries of all nodes are too large to be kept in memory.
-    #[error("more than {} MiB of entries are damaged", BYTES_MAX >> 20)]
+    #[error("more than {} MiB of entries are corrupt", BYTES_MAX >> 20)]
     TooLarge,
 }
 
@@ -72,18 +72,18 @@ struct Supplier<'a> {
 }
 
 impl Supplier<'_> {
-    /// Gets the first of the damaged entries and as many of the following as fit in a response.
+    /// Gets the first of the corrupt entries and as many of the following as fit in a response.
     async fn fetch(
         &mut self,
         tls: Option<&Tls>,
         cluster_id: Option<&[u8]>,
-        damaged: &mut DamagedEntries,
+        corrupt: &mut CorruptEntries,
     ) -> Result<SuppliedEntries, SupplyError> {
         let request = EntriesRequest {
-            group: damaged.group,
-            first: damaged.indexes.start,
-            end: damaged.indexes.end,
-            anchor: damaged.anchor.index,
+            group: corrupt.group,
+            first: corrupt.indexes.start,
+            end: corrupt.indexes.end,
+            anchor: corrupt.anchor.index,
         };
         let (address, begun) = (self.address.to_owned(), Instant::now());
         let response = timeout(self.time_left, async {
@@ -103,13 +103,13 @@ impl Supplier<'_> {
             return Err(SupplyError::ForeignCluster(address));
         }
         let entries = supplied_entries(response);
-        let accepted = damaged.accept(&entries);
+        let accepted = corrupt.accept(&entries);
         accepted.map_err(|cause| SupplyError::Entries { address, cause })?;
         Ok(entries)
     }
 }
 
-/// Fetches damaged entries from the nodes at `addresses`, one after the other, and calls `on_error`
+/// Fetches corrupt entries from the nodes at `addresses`, one after the other, and calls `on_error`
 /// for each failure. Checks that the entries belong to the log of the store, and the nodes to the
 /// cluster `cluster_id` if it is known.
 ///
@@ -118,7 +118,7 @@ pub async fn fetch_entries(
     addresses: &[String],
     tls: Option<&Tls>,
     cluster_id: Option<&[u8]>,
-    damaged: Vec<DamagedEntries>,
+    corrupt: Vec<CorruptEntries>,
     mut on_error: impl FnMut(&SupplyError),
 ) -> FetchedEntries {
     let suppliers = addresses.iter().map(|address| Supplier {
@@ -128,14 +128,14 @@ pub async fn fetch_entries(
     });
     let mut suppliers: Vec<_> = suppliers.collect();
     let (mut fetched, mut bytes) = (FetchedEntries::default(), 0);
-    for mut damaged in damaged {
+    for mut corrupt in corrupt {
         // Each node may lack other entries, so all are asked again after a success.
         let mut failures = 0;
-        while !damaged.indexes.is_empty() && failures < suppliers.len() && bytes <= BYTES_MAX {
+        while !corrupt.indexes.is_empty() && failures < suppliers.len() && bytes <= BYTES_MAX {
             let Some(supplier) = suppliers.first_mut() else {
                 break;
             };
-            let error = match supplier.fetch(tls, cluster_id, &mut damaged).await {
+            let error = match supplier.fetch(tls, cluster_id, &mut corrupt).await {
                 Ok(entries) => {
                     bytes += entries.records.iter().map(Vec::len).sum::<usize>();
                     fetched.nodes.insert(supplier.address.to_owned());
@@ -156,8 +156,8 @@ pub async fn fetch_entries(
         if bytes > BYTES_MAX {
             on_error(&SupplyError::TooLarge);
         }
-        if !damaged.indexes.is_empty() || bytes > BYTES_MAX {
-            fetched.missing.push(damaged.indexes.start);
+        if !corrupt.indexes.is_empty() || bytes > BYTES_MAX {
+            fetched.missing.push(corrupt.indexes.start);
         }
         if bytes > BYTES_MAX {
             break;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use crate::call::{Guard, MESSAGE_BYTES_MAX};
-use crate::cluster::{ClusterService, Current, IsDamaged, StartScrub};
+use crate::cluster::{ClusterService, Current, IsCorrupt, StartScrub};
 use crate::incoming::{BoundedIncoming, TlsIncoming};
 use crate::invitation::{Invitations, NewcomerService};
 use crate::peer::PeerService;
@@ -47,7 +47,7 @@ pub struct Server {
     invitations: Option<Invitations>,
     entries: Current<EntrySupplier>,
     scrub: Option<StartScrub>,
-    is_damaged: IsDamaged,
+    is_corrupt: IsCorrupt,
     cluster: Option<AddCluster>,
 }
 
@@ -79,7 +79,7 @@ impl Server {
             invitations: None,
             entries: Arc::new(|| None),
             scrub: None,
-            is_damaged: Arc::new(|| false),
+            is_corrupt: Arc::new(|| false),
             cluster: None,
         }
     }
@@ -117,11 +117,11 @@ impl Server {
         }
     }
 
-    /// Lets the status of the `Cluster` service report whether the node knows of damage in its store.
+    /// Lets the status of the `Cluster` service report whether the node knows of corruption in its store.
     #[must_use]
-    pub fn with_damage(self, is_damaged: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+    pub fn with_corruption(self, is_corrupt: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Server {
-            is_damaged: Arc::new(is_damaged),
+            is_corrupt: Arc::new(is_corrupt),
             ..self
         }
     }
@@ -155,7 +155,7 @@ impl Server {
             invitations: self.invitations.clone(),
             entries: self.entries.clone(),
             scrub: self.scrub.clone(),
-            is_damaged: Arc::clone(&self.is_damaged),
+            is_corrupt: Arc::clone(&self.is_corrupt),
         };
         let cluster = ClusterServer::new(cluster).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Server {

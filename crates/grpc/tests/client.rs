@@ -274,7 +274,7 @@ async fn server_uses_settings_that_follow_with_cluster() {
     let node = cluster.nodes.values().next().unwrap().clone();
     let server = Server::new(node.host().transport_handle(), None)
         .with_cluster(Arc::new(OnceLock::from(node.clone())))
-        .with_damage(|| true)
+        .with_corruption(|| true)
         .with_scrub(|| SCRUBBED.store(true, Ordering::SeqCst))
         .with_entries(|| {
             SUPPLIED.store(true, Ordering::SeqCst);
@@ -285,7 +285,7 @@ async fn server_uses_settings_that_follow_with_cluster() {
     tokio::spawn(server.serve(listener, std::future::pending()));
 
     let mut client = ClusterClient::connect(&address, None).await.unwrap();
-    assert!(client.status().await.unwrap().damaged);
+    assert!(client.status().await.unwrap().corrupt);
     client.scrub().await.unwrap();
     assert!(SCRUBBED.load(Ordering::SeqCst));
     let endpoint = tonic::transport::Endpoint::new(format!("http://{address}")).unwrap();

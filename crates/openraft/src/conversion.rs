@@ -13,7 +13,7 @@ const CONVERTED_BYTES_MAX: u64 = 64 << 20;
 /// Warns if a log begins or ends with an entry without names, unless the application has chosen that.
 pub(crate) fn warn_of_postcard(group: &RaftMachineStorage, codec: &str) {
     let log = group.log_range();
-    // A damaged entry is reported when openraft needs it.
+    // A corrupt entry is reported when openraft needs it.
     let is_old = |index| {
         let read = group.read_entries(index..log.end, 0);
         read.is_ok_and(|entries| entries.iter().any(is_postcard))

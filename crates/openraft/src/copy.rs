@@ -34,7 +34,7 @@ impl<T: Types> GroupLog<T> {
         let end = after(&source.bounds.last);
         // A node votes before it receives entries, but it writes entry 0 itself.
         if source.vote.is_none() && end > 1 {
-            return Err(damaged("it has entries, but no vote"));
+            return Err(corrupt("it has entries, but no vote"));
         }
         submit(self.batch().put_metadata(COPYING, [])).await?;
         if let Some(purged) = &source.bounds.purged {
@@ -54,7 +54,7 @@ impl<T: Types> GroupLog<T> {
     ) -> Result<()> {
         let indexes = entries.iter().map(|entry| T::index(&T::log_id(entry)));
         if !indexes.eq(range.clone()) {
-            return Err(damaged(&format!("it lacks some of the entries {range:?}")));
+            return Err(corrupt(&format!("it lacks some of the entries {range:?}")));
         }
         let (on_durable, outcome) = acknowledgement();
         self.append(entries, on_durable)?;
@@ -75,7 +75,7 @@ impl<T: Types> GroupLog<T> {
             }));
         }
         if self.bounds()? != source.bounds {
-            return Err(damaged(
+            return Err(corrupt(
                 "its last entry has another log id than its log state",
             ));
         }
@@ -89,7 +89,7 @@ impl<T: Types> GroupLog<T> {
     }
 }
 
-fn damaged(evidence: &str) -> Error {
+fn corrupt(evidence: &str) -> Error {
     Error(Reason::InvalidArgument {
         field: "source",
         reason: format!("{evidence}; replace the node instead of copying its log"),

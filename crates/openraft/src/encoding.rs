@@ -194,7 +194,7 @@ pub(crate) fn decode_record<T: Record>(group: u64, key: &str, bytes: &[u8]) -> R
     decoded.map_err(|e| undecodable(key, group, &e))
 }
 
-/// The engine has verified the checksum, so the cause is no damage.
+/// The engine has verified the checksum, so the cause is no corruption.
 fn undecodable(what: impl Display, group: u64, error: &io::Error) -> Error {
     Error(Reason::InvalidArgument {
         field: "types",

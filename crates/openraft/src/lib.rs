@@ -95,7 +95,7 @@
 //!   in between, delete its data and let it join again, unless the leader sends the snapshot once more.
 //! - Entries that are no longer in the cache are read from the disk on the calling thread. Writes block that thread
 //!   while the [write queue](raft_rocks::StoreOptions::write_queue_bytes) is full.
-//! - `raft_rocks::tools` cannot copy damaged entries from another member: that needs a single
+//! - `raft_rocks::tools` cannot copy corrupt entries from another member: that needs a single
 //!   leader per term, but openraft can have several.
 //! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.
 //!

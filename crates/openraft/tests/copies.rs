@@ -1,4 +1,4 @@
-//! `copy_from` after random valid operations, compared with a model, and from damaged and running sources.
+//! `copy_from` after random valid operations, compared with a model, and from corrupt and running sources.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
 use std::fmt::Debug;

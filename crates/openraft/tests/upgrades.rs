@@ -131,7 +131,7 @@ async fn types_that_need_names_are_stored() {
 }
 
 #[tokio::test]
-async fn undecodable_entry_is_no_damage() {
+async fn undecodable_entry_is_no_corruption() {
     let dir = scratch().unwrap();
     append::<V2>(dir.path(), entries(0, [New::Wide(7, 0.1)])).await;
     let error = open::<V1>(dir.path())
@@ -140,7 +140,7 @@ async fn undecodable_entry_is_no_damage() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("is intact") && !error.contains("damage"),
+        error.contains("is intact") && !error.contains("corruption"),
         "{error}"
     );
     assert_eq!(
@@ -384,7 +384,7 @@ fn group_with_records_in_the_old_family_is_refused_unchanged() {
     for id in [1, 2] {
         let error = open(id).unwrap_err();
         assert!(error.to_string().contains("a7b9baf"), "{error}");
-        assert!(!error.is_damage());
+        assert!(!error.is_corruption());
     }
     open(3).unwrap();
     assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 2);

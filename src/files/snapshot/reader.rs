@@ -13,7 +13,7 @@ use crate::error::{CorruptionKind, Error, Result};
 use crate::format::record;
 
 /// Reads a stored snapshot's data and verifies each chunk before returning its bytes. Reports
-/// damage as an [`io::Error`] of kind `InvalidData`. Each error wraps an [`Error`].
+/// corruption as an [`io::Error`] of kind `InvalidData`. Each error wraps an [`Error`].
 #[derive(Debug)]
 pub struct SnapshotReader {
     source: Source,
@@ -209,7 +209,7 @@ impl ChunkReader {
         self.input.read_exact(&mut header)?;
         let [l0, l1, l2, l3, c0, c1, c2, c3] = header;
         let crc = u32::from_be_bytes([c0, c1, c2, c3]);
-        // The length may be damaged: check it before allocating memory.
+        // The length may be corrupt: check it before allocating memory.
         let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
         if len > CHUNK_BYTES_MAX {
             return Err(invalid("a chunk longer than 1 MiB"));
@@ -289,9 +289,9 @@ mod tests {
         let path = dir.file_path(record.file.as_ref().unwrap());
         let whole = fs::read(&path).unwrap();
         for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            fs::write(&path, &damaged).unwrap();
+            let mut corrupt = whole.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, &corrupt).unwrap();
             let error = verify(&dir, 3, &record, true).unwrap_err();
             let is_corruption = matches!(error, Error(Reason::Corruption { .. }));
             assert!(is_corruption, "bit {bit}: {error}");

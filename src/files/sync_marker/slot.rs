@@ -152,9 +152,9 @@ mod tests {
         let whole = file(record(7), record(8));
         for slot in [Slot::First, Slot::Second] {
             for bit in 0..RECORD_LEN * 8 {
-                let mut damaged = whole.clone();
-                damaged[slot.offset() + bit / 8] ^= 1 << (bit % 8);
-                let (_, found) = Record::newest(&damaged).unwrap();
+                let mut corrupt = whole.clone();
+                corrupt[slot.offset() + bit / 8] ^= 1 << (bit % 8);
+                let (_, found) = Record::newest(&corrupt).unwrap();
                 assert_eq!(found, slot.other(), "{slot:?}, bit {bit}");
             }
         }

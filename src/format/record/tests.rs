@@ -87,9 +87,9 @@ fn invalid_compressed_data_is_refused() {
 fn decode_refuses_every_flipped_bit_of_an_entry() {
     let bytes = encoded(1, &entry(7, 5, b"context", b"some data"));
     for bit in 0..bytes.len() * 8 {
-        let mut damaged = bytes.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(decode_entry(1, 7, &damaged).is_err(), "bit {bit}");
+        let mut corrupt = bytes.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(decode_entry(1, 7, &corrupt).is_err(), "bit {bit}");
     }
 }
 
@@ -104,9 +104,9 @@ fn decode_refuses_every_flipped_bit_of_a_state_record() {
         },
     );
     for bit in 0..bytes.len() * 8 {
-        let mut damaged = bytes.clone();
-        damaged[bit / 8] ^= 1 << (bit % 8);
-        assert!(decode_meta::<HardState>(4, &damaged).is_err(), "bit {bit}");
+        let mut corrupt = bytes.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(decode_meta::<HardState>(4, &corrupt).is_err(), "bit {bit}");
     }
 }
 
@@ -135,8 +135,8 @@ fn decode_refuses_a_context_longer_than_its_entry() {
     bytes[16..20].copy_from_slice(&u32::MAX.to_be_bytes());
     let crc = checksum([1, 0x10, 0, 0], 0, 7, &bytes[8..]).to_be_bytes();
     bytes[4..8].copy_from_slice(&crc);
-    let damage = decode_entry(0, 7, &bytes).unwrap_err();
-    assert!(damage.expected.contains("context"), "{damage:?}");
+    let corruption = decode_entry(0, 7, &bytes).unwrap_err();
+    assert!(corruption.expected.contains("context"), "{corruption:?}");
 }
 
 /// Asserts that record and message decode each other's bytes. The bytes may differ, because not

@@ -29,7 +29,7 @@ const DESTROY_BYTES: usize = 512;
 pub(crate) enum Part<'a> {
     /// A log and its write, which the staging takes.
     Write(&'a RaftLog, &'a mut Write<'static>),
-    /// The id of a group to destroy, and its log if it is open. No record is read, so that a damaged group
+    /// The id of a group to destroy, and its log if it is open. No record is read, so that a corrupt group
     /// can be destroyed.
     Destroy(u64, Option<&'a RaftLog>),
 }
@@ -241,6 +241,6 @@ impl Member<'_> {
 fn remove_files(snapshots: &SnapshotDir, groups: &[u64]) {
     for group in groups {
         snapshots.remove_of_group(*group, None);
-        snapshots.unmark_damaged(*group);
+        snapshots.unmark_corrupt(*group);
     }
 }

@@ -28,7 +28,7 @@ impl RaftLog {
         if let Some(fetched) = self.try_fetch(low, high, max_size)? {
             return Ok(fetched);
         }
-        // Either a concurrent write changed the log, or the disk is damaged: exclude writes.
+        // Either a concurrent write changed the log, or the disk is corrupt: exclude writes.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
         match self.try_fetch(low, high, max_size)? {
@@ -144,7 +144,7 @@ impl RaftLog {
             .scan_entries(self.group, range, |index, value| {
                 let key = || keys::display(&keys::entry(self.group, index));
                 let entry = record::decode_entry(self.group, index, value)
-                    .map_err(|damage| damage.at(CorruptionKind::Entry, key()))?;
+                    .map_err(|corruption| corruption.at(CorruptionKind::Entry, key()))?;
                 Ok(if fetched.push(entry) {
                     ControlFlow::Continue(())
                 } else {

@@ -27,7 +27,7 @@ impl Db {
             copy()?;
         }
         unlink_logs(&path)?;
-        if !self.health.damage().is_empty() {
+        if !self.health.corruption().is_empty() {
             Suspensions::new(Some(dir)).create_file();
         }
         // RocksDB copies the logs into the same directory as the tables.

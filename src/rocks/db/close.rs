@@ -1,4 +1,4 @@
-//! A close that leaves nothing to replay, and no damaged table of the states.
+//! A close that leaves nothing to replay, and no corrupt table of the states.
 
 use std::sync::atomic::Ordering;
 
@@ -11,15 +11,15 @@ use crate::rocks::check::min_log_number;
 use crate::rocks::{fifo, live_logs};
 
 impl Db {
-    /// Writes all states again from memory if a table of them is damaged, once. The store then opens without reading
+    /// Writes all states again from memory if a table of them is corrupt, once. The store then opens without reading
     /// that table, and a close deletes it.
     ///
     /// # Errors
     /// As [`Db::write`].
-    pub(crate) fn replace_damaged_states(&self) -> Result<()> {
-        let is_damaged =
+    pub(crate) fn replace_corrupt_states(&self) -> Result<()> {
+        let is_corrupt =
             self.wal.own.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
-        if is_damaged && self.replaced_states.tables.get().is_none() {
+        if is_corrupt && self.replaced_states.tables.get().is_none() {
             let old = fifo::OldTables::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
             self.write_states_again()?;
             self.replaced_states.tables.get_or_init(|| old);
@@ -47,7 +47,7 @@ impl Db {
         let Some(dir) = self.wal.logs_dir() else {
             return Ok(());
         };
-        self.replace_damaged_states()?;
+        self.replace_corrupt_states()?;
         let is_cancelled = self.space.compactions.is_cancelled.load(Ordering::Relaxed);
         if is_cancelled
             || self.space.is_nearly_full()

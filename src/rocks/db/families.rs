@@ -120,7 +120,7 @@ impl Families {
         })
     }
 
-    /// Converts an error of RocksDB; damage becomes [`Reason::Corruption`].
+    /// Converts an error of RocksDB; corruption becomes [`Reason::Corruption`].
     pub(super) fn failed(&self, op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Error {
         database_error(op, self.rocks.path())
     }

@@ -1,4 +1,4 @@
-//! Known damage of tables. RocksDB refuses all writes once a compaction has met a damaged block, so
+//! Known corruption of tables. RocksDB refuses all writes once a compaction has met a corrupt block, so
 //! the store does not compact a column family in which a read has found one.
 
 pub(crate) mod scrub;
@@ -12,28 +12,28 @@ use parking_lot::{Mutex, RwLockWriteGuard};
 use super::families::{Families, has_segments};
 use super::suspensions::{Suspension, Suspensions};
 use crate::config::{
-    DamageCallback, DamageReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
+    CorruptionCallback, CorruptionReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
 };
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 
-/// A column family with a damaged table.
+/// A column family with a corrupt table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TableDamage {
+pub(crate) struct TableCorruption {
     /// The column family.
     pub family: String,
-    /// RocksDB's description of the first damage that was found in it.
+    /// RocksDB's description of the first corruption that was found in it.
     pub cause: String,
 }
 
-/// The known damage of a database. This type alone switches RocksDB's compactions on and off.
+/// The known corruption of a database. This type alone switches RocksDB's compactions on and off.
 pub(crate) struct Health {
     families: Arc<Families>,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
     suspensions: Option<Suspensions>,
     /// Whether RocksDB's own compactions are off since an open on a nearly full disk.
     is_deferred: AtomicBool,
-    on_damage: Option<DamageCallback>,
-    /// The number of reads that have failed for damage.
+    on_corruption: Option<CorruptionCallback>,
+    /// The number of reads that have failed for corruption.
     findings: AtomicU64,
     states_scrubbed_at: Mutex<Option<Instant>>,
 }
@@ -43,13 +43,13 @@ impl Health {
         families: &Arc<Families>,
         suspensions: Option<Suspensions>,
         is_deferred: bool,
-        on_damage: Option<DamageCallback>,
+        on_corruption: Option<CorruptionCallback>,
     ) -> Arc<Self> {
         Arc::new(Health {
             families: Arc::clone(families),
             suspensions,
             is_deferred: AtomicBool::new(is_deferred),
-            on_damage,
+            on_corruption,
             findings: AtomicU64::new(0),
             states_scrubbed_at: Mutex::default(),
         })
@@ -59,12 +59,12 @@ impl Health {
         self.suspensions.is_none()
     }
 
-    /// Makes the next open look for damage in all families.
+    /// Makes the next open look for corruption in all families.
     pub(super) fn check_at_next_open(&self) {
         self.suspensions.iter().for_each(Suspensions::create_file);
     }
 
-    /// Returns whether the tables of a family must not be compacted: one is known to be damaged, or a
+    /// Returns whether the tables of a family must not be compacted: one is known to be corrupt, or a
     /// tool has opened the database. RocksDB does not refuse manual compactions by itself.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
         let suspensions = self.suspensions.as_ref();
@@ -72,20 +72,20 @@ impl Health {
             .is_none_or(|suspensions| suspensions.families.upgradable_read().contains_key(family))
     }
 
-    /// Returns the families that are known to be damaged.
-    pub(crate) fn damage(&self) -> Vec<TableDamage> {
+    /// Returns the families that are known to be corrupt.
+    pub(crate) fn corruption(&self) -> Vec<TableCorruption> {
         let Some(suspensions) = &self.suspensions else {
             return Vec::new();
         };
         let families = suspensions.families.read();
-        let damage = families.iter().map(|(family, suspension)| TableDamage {
+        let corruption = families.iter().map(|(family, suspension)| TableCorruption {
             family: family.clone(),
             cause: suspension.cause.clone(),
         });
-        damage.collect()
+        corruption.collect()
     }
 
-    /// Converts the error of a read; damage suspends the compactions of the family.
+    /// Converts the error of a read; corruption suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
         // Only tools open a database that lacks a table, and RocksDB then reports an I/O error for its keys.
@@ -94,8 +94,8 @@ impl Health {
             return Error::corruption(CorruptionKind::Database, key, "all tables", cause);
         }
         let error = self.families.failed(RocksOp::Read)(error);
-        if error.is_damage() {
-            self.found_damage(
+        if error.is_corruption() {
+            self.found_corruption(
                 None,
                 Some(family),
                 self.suspend(family, cause).then_some(&error),
@@ -104,17 +104,17 @@ impl Health {
         error
     }
 
-    /// Counts a read that has failed for damage in a group or in a table, and reports the damage if it is new.
-    pub(crate) fn found_damage(
+    /// Counts a read that has failed for corruption in a group or in a table, and reports the corruption if it is new.
+    pub(crate) fn found_corruption(
         &self,
         group: Option<u64>,
         family: Option<&str>,
         new: Option<&Error>,
     ) {
         self.findings.fetch_add(1, Ordering::Relaxed);
-        if let Some((callback, error)) = self.on_damage.as_ref().zip(new) {
+        if let Some((callback, error)) = self.on_corruption.as_ref().zip(new) {
             let (family, cause) = (family.map(str::to_owned), error.to_string());
-            callback.call(&DamageReport {
+            callback.call(&CorruptionReport {
                 group,
                 family,
                 cause,
@@ -122,7 +122,7 @@ impl Health {
         }
     }
 
-    /// Returns the number of reads that have failed for damage.
+    /// Returns the number of reads that have failed for corruption.
     pub(crate) fn findings(&self) -> u64 {
         self.findings.load(Ordering::Relaxed)
     }
@@ -141,7 +141,7 @@ impl Health {
             cause: cause.clone(),
             intact_below: Vec::new(),
         };
-        // Before the I/O, which may stall on this disk: other nodes rely on a store that reports no damage.
+        // Before the I/O, which may stall on this disk: other nodes rely on a store that reports no corruption.
         families.insert(family.to_owned(), suspension);
         let _changing = RwLockWriteGuard::downgrade_to_upgradable(families);
         self.set_compactions(family, false);
@@ -150,7 +150,7 @@ impl Health {
         true
     }
 
-    /// Records that the keys in `[low, high)`, or from `low` on, were read without damage.
+    /// Records that the keys in `[low, high)`, or from `low` on, were read without corruption.
     pub(super) fn record_intact(&self, family: &str, low: &[u8], high: Option<&[u8]>) {
         // The owner of a database may have switched compactions off itself.
         let Some(suspensions) = self
@@ -178,17 +178,17 @@ impl Health {
         families.with_upgraded(|families| families.remove(family));
     }
 
-    /// Reads the damaged families of segments again, after a drop. Returns whether none is damaged any more.
+    /// Reads the corrupt families of segments again, after a drop. Returns whether none is corrupt any more.
     pub(crate) fn recheck_segments(&self) -> bool {
-        let mut damaged = self.damage();
-        damaged.retain(|TableDamage { family, .. }| {
+        let mut corrupt = self.corruption();
+        corrupt.retain(|TableCorruption { family, .. }| {
             has_segments(family)
                 && self
                     .scrub_family(family)
                     .map(|()| self.record_intact(family, b"", None))
                     .is_err()
         });
-        damaged.is_empty()
+        corrupt.is_empty()
     }
 
     /// Starts the compactions of the intact families, in a database that was opened without any.
@@ -196,17 +196,17 @@ impl Health {
         for family in self.families.names() {
             match self.scrub_family(family) {
                 Ok(()) => self.set_compactions(family, true),
-                Err(e) if e.is_damage() => {}
+                Err(e) if e.is_corruption() => {}
                 Err(e) => return Err(e),
             }
         }
-        if self.damage().is_empty() {
+        if self.corruption().is_empty() {
             self.suspensions.iter().for_each(Suspensions::remove_file);
         }
         Ok(())
     }
 
-    /// Starts the deferred compactions of the families without known damage.
+    /// Starts the deferred compactions of the families without known corruption.
     pub(super) fn enable_unsuspended(&self) {
         self.is_deferred.store(false, Ordering::SeqCst);
         let Some(suspensions) = &self.suspensions else {
@@ -223,7 +223,7 @@ impl Health {
             return;
         };
         // A move out of level 0 reads and copies nothing, and no table can be dropped before it. A later table of
-        // group 0 can overlap a damaged one.
+        // group 0 can overlap a corrupt one.
         let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
             && !self.families.do_tables_overlap(family);
         let is_disabled = (!only_moves && (!is_enabled || self.defers_compactions())).to_string();

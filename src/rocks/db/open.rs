@@ -20,7 +20,7 @@ use crate::config::{
 };
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
-    DAMAGE_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file,
+    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file,
 };
 use crate::files::incremental::Deletion;
 use crate::files::presence::Presence;
@@ -189,9 +189,9 @@ impl Db {
         let wanted = wanted.filter(|name| !existing.contains(name));
         let families: Vec<&String> = existing.iter().chain(wanted).collect();
         let suspensions = options.compacts_tables.then(|| Suspensions::new(Some(dir)));
-        let was_damaged = options.compacts_tables && dir.join(DAMAGE_FILE).exists();
+        let was_corrupt = options.compacts_tables && dir.join(CORRUPTION_FILE).exists();
         let mut options = options.clone();
-        options.compacts_tables &= !was_damaged && !is_nearly_full;
+        options.compacts_tables &= !was_corrupt && !is_nearly_full;
         let options = &options;
         let mut rocks_options = writable_options(options, dir, logs, is_nearly_full)?;
         // Makes errors of a log final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the log again
@@ -219,16 +219,16 @@ impl Db {
             &families,
             suspensions,
             is_nearly_full,
-            options.on_damage.clone(),
+            options.on_corruption.clone(),
         );
         let mut tables = Tables::new(&families, &health, true, options.compress_bytes_min)?;
         for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
             compatibility::complete_segment_options(&families.rocks, family);
-            if is_nearly_full && !was_damaged && !health.is_for_tools() {
+            if is_nearly_full && !was_corrupt && !health.is_for_tools() {
                 health.set_compactions(family, true);
             }
         }
-        if was_damaged {
+        if was_corrupt {
             health.resume_intact()?;
         }
         let recorded = marker.as_ref().map(|(record, _)| record);
@@ -291,7 +291,7 @@ impl Db {
             &families,
             Some(Suspensions::new(None)),
             false,
-            options.on_damage.clone(),
+            options.on_corruption.clone(),
         );
         let tables = Tables::new(&families, &health, false, options.compress_bytes_min)?;
         let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
@@ -365,7 +365,7 @@ fn open_marker(
 /// Brings a store to the latest format, in one write.
 fn upgrade(wal: &Wal, tables: &mut Tables, old: StoreFormat, may_move_states: bool) -> Result<()> {
     let map = match (!old.has_segments).then(|| entries::first_map(tables)) {
-        Some(Err(e)) if e.is_damage() => None,
+        Some(Err(e)) if e.is_corruption() => None,
         map => map.transpose()?.flatten(),
     };
     let mut changes = BatchEncoder::default();

@@ -2,7 +2,7 @@
 //!
 //! A manual compaction must not harm a store that was serving:
 //! 1. RocksDB begins it with a flush, for which the [`Wal`] has to be prepared.
-//! 2. RocksDB refuses all writes after a compaction has met damage, so the range is read first.
+//! 2. RocksDB refuses all writes after a compaction has met corruption, so the range is read first.
 //! 3. It starts only if the disk has space for its output. Writes that would take this space wait for its end. It uses
 //!    the reserve only if it frees enough to create that again: writes would take the rest, which the next open needs.
 //! 4. If it may free nothing, it leaves the room for logs and flushes, too.

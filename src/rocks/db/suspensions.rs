@@ -1,20 +1,20 @@
-//! The record of damaged column families, in memory and for the next open.
+//! The record of corrupt column families, in memory and for the next open.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use parking_lot::RwLock;
 
-use crate::files::fs::{DAMAGE_FILE, create_empty, remove_file};
+use crate::files::fs::{CORRUPTION_FILE, create_empty, remove_file};
 
 /// The column families whose compactions are suspended.
 ///
-/// Invariants, which hold for a new family once the read that found its damage has returned:
+/// Invariants, which hold for a new family once the read that found its corruption has returned:
 /// 1. RocksDB starts no compaction in a listed family. It then also ignores the number of the
 ///    family's tables when it decides to delay writes (`GetWriteStallConditionAndCause`).
-/// 2. The damage file exists while a family is listed, unless the disk refused it. An open that finds
+/// 2. The corruption file exists while a family is listed, unless the disk refused it. An open that finds
 ///    it reads each family before compacting it. The file is empty, so it needs no free block.
-/// 3. A family leaves the list only after it was read from start to end without damage.
+/// 3. A family leaves the list only after it was read from start to end without corruption.
 pub(super) struct Suspensions {
     /// `None` for a caller's database.
     file: Option<PathBuf>,
@@ -24,7 +24,7 @@ pub(super) struct Suspensions {
 
 pub(super) struct Suspension {
     pub(super) cause: String,
-    /// The scrub has read all keys below this one since damage was last found.
+    /// The scrub has read all keys below this one since corruption was last found.
     pub(super) intact_below: Vec<u8>,
 }
 
@@ -32,16 +32,16 @@ impl Suspensions {
     /// `dir` is the directory of a store that owns its database.
     pub(super) fn new(dir: Option<&Path>) -> Self {
         Suspensions {
-            file: dir.map(|dir| dir.join(DAMAGE_FILE)),
+            file: dir.map(|dir| dir.join(CORRUPTION_FILE)),
             families: RwLock::default(),
         }
     }
 
-    /// Makes the next open look for damage.
+    /// Makes the next open look for corruption.
     pub(super) fn create_file(&self) {
         let Some(path) = &self.file else { return };
         if let Err(e) = create_empty(path) {
-            log::warn!("the next open will not know of the damaged table: {e}");
+            log::warn!("the next open will not know of the corrupt table: {e}");
         }
     }
 

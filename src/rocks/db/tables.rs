@@ -53,7 +53,7 @@ impl Tables {
     ) -> Result<Self> {
         let mut tables = Tables {
             families: Arc::clone(families),
-            // The caller reads the format record again, and damage is reported then.
+            // The caller reads the format record again, and corruption is reported then.
             health: Health::new(families, None, false, None),
             put_tag: learn_put_tag(&families.rocks, &families.log)?,
             states: None,
@@ -102,7 +102,7 @@ impl Tables {
     /// Returns the store's id.
     ///
     /// # Errors
-    /// [`Reason::Corruption`]: the format record is missing or damaged.
+    /// [`Reason::Corruption`]: the format record is missing or corrupt.
     pub(crate) fn store_id(&self) -> Result<[u8; 16]> {
         let none = || format_record::corrupt("a format record", "none");
         format_record::store_id(&self.format()?.ok_or_else(none)?)

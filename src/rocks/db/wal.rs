@@ -190,7 +190,7 @@ impl Writer<'_> {
                 events.deleted_records |= deletes_records;
             });
         }
-        // A write fails after a compaction in the background has found a damaged table.
+        // A write fails after a compaction in the background has found a corrupt table.
         written.map_err(|e| wal.fail(wal.families.failed(RocksOp::Write)(e)))
     }
 }
@@ -506,7 +506,7 @@ impl Wal {
 
     pub(super) fn fail(&self, error: Error) -> Error {
         self.poison_with(error.to_string().into());
-        if error.is_damage() {
+        if error.is_corruption() {
             // A compaction has found it, in an unknown family.
             self.health.check_at_next_open();
         }

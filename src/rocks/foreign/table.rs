@@ -27,7 +27,7 @@ const ZERO: &[&str] = &["0"];
 
 const EXPERIMENTAL: &str = "RocksDB calls it experimental";
 const UNTESTED: &str = "the store is not tested with it";
-const HIDES_DAMAGE: &str = "it disables a check that detects lost records";
+const HIDES_CORRUPTION: &str = "it disables a check that detects lost records";
 const KEEPS_TOMBSTONES: &str = "RocksDB then keeps the tombstones of compacted entries";
 const UNSYNCED_BLOBS: &str = "a synced write then refers to a blob file that is not synced";
 const SCANS_DELETE: &str = "a scan can then delete live keys";
@@ -51,10 +51,10 @@ pub(super) const DATABASE: Rows = &[
     ("allow_mmap_writes two_write_queues", Doubtful(FALSE, UNTESTED)),
     ("wal_recovery_mode", Doubtful(
         &["kPointInTimeRecovery", "kTolerateCorruptedTailRecords", "kAbsoluteConsistency"],
-        "recovery then skips damaged votes and entries")),
-    ("paranoid_checks", Doubtful(TRUE, "recovery then skips damaged votes and entries")),
+        "recovery then skips corrupt votes and entries")),
+    ("paranoid_checks", Doubtful(TRUE, "recovery then skips corrupt votes and entries")),
     ("verify_sst_unique_id_in_manifest flush_verify_memtable_count compaction_verify_record_count",
-        Doubtful(TRUE, HIDES_DAMAGE)),
+        Doubtful(TRUE, HIDES_CORRUPTION)),
     ("async_wal_precreate fast_sst_open optimize_manifest_for_recovery reuse_manifest_on_open
       track_and_verify_wals", Doubtful(FALSE, EXPERIMENTAL)),
     ("allow_ingest_behind", Doubtful(FALSE, KEEPS_TOMBSTONES)),
@@ -109,7 +109,7 @@ pub(super) const FAMILY: Rows = &[
     ("min_tombstones_for_range_conversion", Unsafe(ZERO, SCANS_DELETE)),
     ("disallow_memtable_writes", Unsafe(FALSE, "every write then fails")),
     ("memtable_factory", Doubtful(&["SkipListFactory"], "other memtables sort all their keys for each scan")),
-    ("force_consistency_checks", Doubtful(TRUE, HIDES_DAMAGE)),
+    ("force_consistency_checks", Doubtful(TRUE, HIDES_CORRUPTION)),
     ("cf_allow_ingest_behind", Doubtful(FALSE, KEEPS_TOMBSTONES)),
     ("experimental_mempurge_threshold", Doubtful(&["0.000000"], EXPERIMENTAL)),
     ("preclude_last_level_data_seconds preserve_internal_time_seconds", Doubtful(ZERO, EXPERIMENTAL)),
@@ -154,7 +154,7 @@ pub(super) const FAMILY: Rows = &[
 pub(super) const TABLE: Rows = &[
     ("index_type", Unsafe(&["kBinarySearch", "kTwoLevelIndexSearch", "kBinarySearchWithFirstKey"],
         "a hash index misses keys that are shorter than its prefix")),
-    ("checksum", Doubtful(&["kXXH3", "kCRC32c", "kxxHash", "kxxHash64"], HIDES_DAMAGE)),
+    ("checksum", Doubtful(&["kXXH3", "kCRC32c", "kxxHash", "kxxHash64"], HIDES_CORRUPTION)),
     ("format_version", Doubtful(&["2", "3", "4", "5", "6", "7"], UNTESTED)),
     ("user_defined_index_factory", Doubtful(NULL, EXPERIMENTAL)),
     ("fail_if_no_udi_on_open use_udi_as_primary_index", Doubtful(FALSE, EXPERIMENTAL)),

@@ -10,7 +10,7 @@ use crate::rocks::{check, manifest};
 
 /// The WAL files of a closed RocksDB that is no store.
 ///
-/// RocksDB stops at a damaged record of a WAL or a MANIFEST, and opens an older state without an error.
+/// RocksDB stops at a corrupt record of a WAL or a MANIFEST, and opens an older state without an error.
 /// [`scan`](Self::scan) the database before a read-only open, and [`check`](Self::check) it afterwards. Neither
 /// changes a file. Without a sync marker, the loss of the newest writes as a whole cannot be detected.
 pub struct ForeignWal {
@@ -20,7 +20,7 @@ pub struct ForeignWal {
     flushed: u64,
 }
 
-/// The end of a WAL file that RocksDB has not read: a torn write, or a damaged last one.
+/// The end of a WAL file that RocksDB has not read: a torn write, or a corrupt last one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalTail {
@@ -36,7 +36,7 @@ impl ForeignWal {
     /// Reads the MANIFEST in `database` and the WAL files in `wal_dir`. Returns `None` if there is no WAL file.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the MANIFEST is damaged, or a file has records that stores
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the MANIFEST is corrupt, or a file has records that stores
     /// do not write, such as those of blob files or a compressed WAL. [`ErrorKind::Io`](crate::ErrorKind::Io).
     pub fn scan(database: &Path, wal_dir: &Path) -> Result<Option<ForeignWal>> {
         manifest::check(database)?;
@@ -49,13 +49,16 @@ impl ForeignWal {
     /// Checks that `rocks` has recovered all valid records, and returns the ends that follow them.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is damaged, or sequence numbers are missing.
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is corrupt, or sequence numbers are missing.
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed).
     pub fn check(&self, rocks: &DB) -> Result<Vec<WalTail>> {
         let min_log = check::min_log_number(rocks)?;
         let needed = || self.logs.iter().filter(|log| log.number >= min_log);
-        let Recoverable { sequences, damage } = live_logs::join(needed(), self.flushed)?;
-        damage.map_or(Ok(()), Err)?;
+        let Recoverable {
+            sequences,
+            corruption,
+        } = live_logs::join(needed(), self.flushed)?;
+        corruption.map_or(Ok(()), Err)?;
         let last = sequences.map(|sequences| sequences.end.saturating_sub(1));
         check::check_recovered(rocks, &self.dir, last)?;
         let tails = needed().filter(|log| log.has_tail()).map(|log| WalTail {

@@ -1,4 +1,4 @@
-//! The longest valid prefix of a damaged store's logs, and the cuts that leave it.
+//! The longest valid prefix of a corrupt store's logs, and the cuts that leave it.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -47,7 +47,7 @@ pub(crate) fn consistent_prefix(
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
         let (prefix, is_valid) = match wal_scan::check(&bytes, number) {
             Ok(prefix) => (prefix, true),
-            Err(damage) => (damage.prefix, false),
+            Err(corruption) => (corruption.prefix, false),
         };
         let next = end.or(flushed.map(|flushed| flushed + 1));
         if let (Some(sequences), Some(next)) = (&prefix.sequences, next) {

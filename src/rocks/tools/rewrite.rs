@@ -1,4 +1,4 @@
-//! Replaces the tables of damaged families, as [`fifo`](crate::rocks::fifo) describes.
+//! Replaces the tables of corrupt families, as [`fifo`](crate::rocks::fifo) describes.
 
 use std::path::Path;
 

@@ -47,7 +47,7 @@ pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
     Err(Error::corruption(kind, key, expected, found))
 }
 
-/// Makes a store of the data that `view` reads: cuts the logs at the first damage and gives the
+/// Makes a store of the data that `view` reads: cuts the logs at the first corruption and gives the
 /// store a new identity. The caller holds the lock and has called [`check_acceptable`].
 pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
     let logs = wal_dir::find(dir)?;

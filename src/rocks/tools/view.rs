@@ -1,7 +1,7 @@
 //! Reads a store without changing it, even one that an open refuses.
 //!
 //! RocksDB writes its info log next to a database that it only reads, refuses a database without
-//! `CURRENT`, and skips damaged parts of a log or loops on them. It therefore gets a *replica* in a
+//! `CURRENT`, and skips corrupt parts of a log or loops on them. It therefore gets a *replica* in a
 //! scratch directory: links to the tables, which it never changes, and copies of all other files.
 //! The checks of an open run on the replica, including the cutting of torn writes, and return the
 //! same errors as on the store.
@@ -50,7 +50,7 @@ pub(crate) struct View {
     /// `None` if RocksDB cannot read the database.
     pub db: Option<Db>,
     pub families: Vec<String>,
-    /// The parts of a refused store's logs that are not read: everything from the first damaged or
+    /// The parts of a refused store's logs that are not read: everything from the first corrupt or
     /// torn record on.
     pub cuts: Vec<Cut>,
     /// Whether some families were flushed past the end of the logs without the cuts, so that the
@@ -248,14 +248,14 @@ pub(crate) fn write_current(path: &Path, manifest: &str) -> Result<()> {
     )
 }
 
-/// Opens a replica for reading as far as RocksDB can, despite missing or damaged tables.
+/// Opens a replica for reading as far as RocksDB can, despite missing or corrupt tables.
 fn open_leniently(path: &Path, logs: &Path, families: &[String]) -> Result<DB> {
     let open = |mode| {
         let mut rocks_options = lenient(logs);
         rocks_options.set_wal_recovery_mode(mode);
         options::open_read_only(path, &rocks_options, &StoreOptions::default(), families)
     };
-    // The first mode may refuse valid batches after damage: see `Check::open_with_tails`.
+    // The first mode may refuse valid batches after corruption: see `Check::open_with_tails`.
     open(DBRecoveryMode::SkipAnyCorruptedRecord).or_else(|_| open(DBRecoveryMode::PointInTime))
 }
 
@@ -273,7 +273,7 @@ fn lenient(logs: &Path) -> rocksdb::Options {
     let mut options = database_options(&StoreOptions::default(), logs);
     options.create_if_missing(false);
     options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-    // Reports a missing or damaged table when it is read instead of at open.
+    // Reports a missing or corrupt table when it is read instead of at open.
     options.set_paranoid_checks(false);
     options
 }

@@ -174,17 +174,17 @@ fn check_refuses_every_flipped_bit_of_header() {
     }
 }
 
-/// In a recycled log, a torn last write looks like a damaged one.
+/// In a recycled log, a torn last write looks like a corrupt one.
 #[test]
-fn check_refuses_damaged_payload_except_last_of_recycled_log() {
+fn check_refuses_corrupt_payload_except_last_of_recycled_log() {
     let log = written(Format::Recyclable, NUMBER);
     let image = over_stale(&log.bytes, 113);
     let payload = |header: usize| (header + RECYCLABLE_HEADER_LEN + 2) * 8;
     for header in &log.headers {
-        let mut damaged = image.clone();
-        flip(&mut damaged, payload(*header));
+        let mut corrupt = image.clone();
+        flip(&mut corrupt, payload(*header));
         let is_last = Some(header) == log.headers.last();
-        assert_eq!(check(&damaged, NUMBER).is_ok(), is_last, "header {header}");
+        assert_eq!(check(&corrupt, NUMBER).is_ok(), is_last, "header {header}");
     }
 }
 
@@ -193,9 +193,9 @@ fn check_refuses_zeros_before_valid_record() {
     for format in [Format::Plain, Format::Recyclable] {
         let log = written(format, NUMBER);
         let at = log.headers[log.headers.len() - 2];
-        let mut damaged = log.bytes.clone();
-        damaged[at..at + format.header_len()].fill(0);
-        let damage = Damage {
+        let mut corrupt = log.bytes.clone();
+        corrupt[at..at + format.header_len()].fill(0);
+        let corruption = Corruption {
             offset: at,
             reason: INVALID_BEFORE_VALID,
             prefix: ValidPrefix {
@@ -204,23 +204,23 @@ fn check_refuses_zeros_before_valid_record() {
                 format_change: KeyChange::Other,
             },
         };
-        assert_eq!(check(&damaged, NUMBER), Err(damage));
+        assert_eq!(check(&corrupt, NUMBER), Err(corruption));
     }
 }
 
-/// Also after damage to the second fragment of a batch, whose first one is still valid.
+/// Also after corruption to the second fragment of a batch, whose first one is still valid.
 #[test]
 fn check_accepts_log_cut_after_valid_prefix() {
     for format in [Format::Plain, Format::Recyclable] {
         let log = written(format, NUMBER);
         for header in &log.headers[log.headers.len() - 6..] {
             for image in [log.bytes.clone(), over_stale(&log.bytes, 113)] {
-                let mut damaged = image;
-                damaged[header + format.header_len() + 2] ^= 1;
-                let prefix = check(&damaged, NUMBER).unwrap_or_else(|damage| damage.prefix);
+                let mut corrupt = image;
+                corrupt[header + format.header_len() + 2] ^= 1;
+                let prefix = check(&corrupt, NUMBER).unwrap_or_else(|corruption| corruption.prefix);
                 assert!(prefix.end <= *header);
-                damaged.truncate(prefix.end);
-                assert_eq!(check(&damaged, NUMBER), Ok(prefix));
+                corrupt.truncate(prefix.end);
+                assert_eq!(check(&corrupt, NUMBER), Ok(prefix));
             }
         }
     }
@@ -257,14 +257,14 @@ fn has_foreign_record_finds_valid_record_of_unknown_type() {
         log.batch(10);
         assert!(is_foreign(&log.bytes), "{format:?}");
         log.bytes[end + RECYCLABLE_HEADER_LEN] ^= 1;
-        assert!(!is_foreign(&log.bytes), "{format:?}: damage");
+        assert!(!is_foreign(&log.bytes), "{format:?}: corruption");
     }
     assert!(!has_foreign_record(&[0; 70_000], NUMBER, 0));
     assert!(!has_foreign_record(&[9; 12], NUMBER, 0));
 }
 
 #[test]
-fn torn_tail_ignores_damage_before_valid_record() {
+fn torn_tail_ignores_corruption_before_valid_record() {
     let mut log = Writer::new(Format::Plain, 0);
     log.batch(100);
     let first = log.bytes.len();
@@ -275,17 +275,17 @@ fn torn_tail_ignores_damage_before_valid_record() {
     torn[first + 20..].fill(0);
     assert_eq!(torn_tail(&torn), Some(first));
     assert_eq!(torn_tail(&whole[..whole.len() - 1]), Some(first));
-    let mut damaged = whole.clone();
-    damaged[20] ^= 1;
-    assert_eq!(torn_tail(&damaged), None, "no valid record before it");
+    let mut corrupt = whole.clone();
+    corrupt[20] ^= 1;
+    assert_eq!(torn_tail(&corrupt), None, "no valid record before it");
     log.batch(50);
-    let mut damaged = log.bytes.clone();
-    damaged[first + 20] ^= 1;
-    assert_eq!(torn_tail(&damaged), None, "a valid record after it");
+    let mut corrupt = log.bytes.clone();
+    corrupt[first + 20] ^= 1;
+    assert_eq!(torn_tail(&corrupt), None, "a valid record after it");
 }
 
 #[test]
-fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_damage() {
+fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_corruption() {
     let mut log = Writer::new(Format::Plain, NUMBER);
     log.batch(100);
     let end = log.bytes.len();
@@ -295,7 +295,7 @@ fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_damage() {
     bytes.extend(recycled);
     assert_eq!(hangs_rocksdb_at(&bytes, 0), Some(end));
     assert_eq!(hangs_rocksdb_at(&bytes, end), Some(end));
-    // RocksDB skips the rest of a damaged block.
+    // RocksDB skips the rest of a corrupt block.
     let mut bytes = log.bytes.clone();
     bytes.resize(BLOCK_LEN, 9);
     bytes.extend(recycled);
@@ -326,7 +326,7 @@ fn check_computes_no_checksums_within_old_payloads() {
 }
 
 #[test]
-fn check_searches_only_the_old_payload_that_a_torn_first_record_has_damaged() {
+fn check_searches_only_the_old_payload_that_a_torn_first_record_has_corrupted() {
     let mut old = Writer::new(Format::Recyclable, OLDER);
     for _ in 0..8 {
         old.record(1, &[1; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
@@ -344,8 +344,8 @@ fn check_finds_plain_records_after_a_misdirected_write_of_a_recycled_log() {
         let mut log = written(Format::Plain, NUMBER).bytes;
         log.resize(len, 0);
         log[..overwritten].copy_from_slice(&other[..overwritten]);
-        let damage = check(&log, NUMBER).unwrap_err();
-        assert_eq!(damage.reason, INVALID_BEFORE_VALID);
+        let corruption = check(&log, NUMBER).unwrap_err();
+        assert_eq!(corruption.reason, INVALID_BEFORE_VALID);
     }
 }
 

@@ -33,7 +33,7 @@ pub enum System {
     RaftRocksThreads,
     /// This project with one `StoreBatch` for all groups in each round.
     RaftRocksBatch,
-    /// This project with a damage callback, so that it opens without reading the applied entries.
+    /// This project with a corruption callback, so that it opens without reading the applied entries.
     RaftRocksQuick,
     /// This project without `StoreOptions::recycle_wal`.
     RaftRocksPlain,
@@ -134,8 +134,8 @@ pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>
     Ok(match store {
         Store::RaftRocks => ours(StoreOptions::default())?,
         Store::RaftRocksQuick => {
-            let options =
-                StoreOptions::default().with_damage_policy(::raft_rocks::DamagePolicy::Continue);
+            let options = StoreOptions::default()
+                .with_corruption_policy(::raft_rocks::CorruptionPolicy::Continue);
             // The scrub never ends, so a wait for the end of background I/O would not either.
             ours(options.with_scrub_bytes_per_second(Some(0)))?
         }

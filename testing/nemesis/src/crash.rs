@@ -1,6 +1,6 @@
 //! `make crash`: runs all fault tests of the storage engine and reports their results.
 //!
-//! The tests are in `tests/faults` of raft-rocks: power cuts, I/O errors, full disks, damaged files.
+//! The tests are in `tests/faults` of raft-rocks: power cuts, I/O errors, full disks, corrupt files.
 //! Each can run alone, takes a seed, and writes its counts to the file in `RAFT_ROCKS_REPORT`. This
 //! module builds them, runs them at the given scale with a progress bar, and adds the counts up.
 

@@ -4,7 +4,7 @@
 //! possible before. The caller heals the cluster afterwards, but not between a fault that
 //! [`Kind::lasts`] and the next one.
 
-mod damage;
+mod corruption;
 mod foreign;
 mod kills;
 mod machine;
@@ -56,8 +56,8 @@ pub enum Kind {
     Quota,
     /// Idle clients take all file descriptors that a node has for them.
     Descriptors,
-    /// Files of a killed node are damaged or lost.
-    Damage,
+    /// Files of a killed node are corrupt or lost.
+    Corruption,
     /// The time of day jumps.
     Clock,
     /// A node is removed, wiped, and joins as a new one.
@@ -91,7 +91,7 @@ impl Kind {
         Kind::FullDisk,
         Kind::Quota,
         Kind::Descriptors,
-        Kind::Damage,
+        Kind::Corruption,
         Kind::Clock,
         Kind::Members,
         Kind::Move,
@@ -118,7 +118,7 @@ impl Kind {
             Kind::FullDisk => "full-disk",
             Kind::Quota => "quota",
             Kind::Descriptors => "descriptors",
-            Kind::Damage => "damage",
+            Kind::Corruption => "corruption",
             Kind::Clock => "clock",
             Kind::Members => "members",
             Kind::Move => "move",
@@ -169,7 +169,7 @@ impl Injector<'_> {
             Kind::FullDisk => self.fill_disk(Errno::ENOSPC).await,
             Kind::Quota => self.fill_disk(Errno::EDQUOT).await,
             Kind::Descriptors => self.take_descriptors().await,
-            Kind::Damage => self.damage_store().await,
+            Kind::Corruption => self.corrupt_store().await,
             Kind::Clock => self.shift_clock().await,
             Kind::Members => self.replace_member().await,
             Kind::Move => self.move_nodes().await,

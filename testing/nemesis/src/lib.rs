@@ -7,15 +7,15 @@
 //! - [`history`], [`load`], [`checker`]: the operations of clients, and the check of their results.
 //! - [`fault`]: the faults of a cluster under load.
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
-//! - [`damage`]: damage to the files of one node, in many cases.
+//! - [`corruption`]: corruption of the files of one node, in many cases.
 //! - [`crash`]: the fault tests of a single store.
 //! - [`sharded`]: hosts of many groups under faults, with the sharded counter of `raft-rocks-grpc`.
 
 pub mod admin;
 pub mod checker;
 pub mod cluster;
+pub mod corruption;
 pub mod crash;
-pub mod damage;
 pub mod demo;
 pub mod dialer;
 pub mod expiry;

@@ -12,7 +12,7 @@ use raft_rocks_testkit::{command, free_address};
 use crate::process::{Process, Program};
 use crate::shim::{Control, Shim};
 
-/// Fast enough to find damage within seconds.
+/// Fast enough to find corruption within seconds.
 const SCRUB_KIB: u64 = 10 << 10;
 /// The same for a store with small files.
 const SMALL_SCRUB_KIB: u64 = 1 << 10;

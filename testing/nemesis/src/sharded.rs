@@ -29,7 +29,7 @@ use self::hosts::Hosts;
 use self::scenario::{Counts, HOSTS, Scenario};
 use crate::process::die_with_parent;
 
-/// Fast enough to find damage within a second.
+/// Fast enough to find corruption within a second.
 const SCRUB_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// Arguments of `sharded`.

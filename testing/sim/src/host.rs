@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use raft_rocks_driver::core::MemoryLimits;
-use raft_rocks_driver::recovery::{Damage, Limits, Report, Tried};
+use raft_rocks_driver::recovery::{Corruption, Limits, Report, Tried};
 
 use super::network::Time;
 
@@ -14,9 +14,9 @@ pub(crate) struct Host {
     pub recovery: Option<Recovery>,
 }
 
-/// The state of a host that knows of damage.
+/// The state of a host that knows of corruption.
 pub(crate) struct Recovery {
-    pub damage: Damage,
+    pub corruption: Corruption,
     /// When the host found it.
     pub since: Time,
     /// The group whose node it has stopped.
@@ -33,7 +33,7 @@ pub(crate) struct Recovery {
 }
 
 impl Host {
-    /// Returns whether its damage keeps the node of this group from running.
+    /// Returns whether its corruption keeps the node of this group from running.
     pub(crate) fn keeps_down(&self, group: u64) -> bool {
         let recovery = self.recovery.as_ref();
         recovery.is_some_and(|recovery| recovery.is_closed || recovery.stopped == Some(group))

@@ -52,7 +52,7 @@ pub(crate) enum Caller {
     Client(usize),
     /// The new store of this lost node.
     Replacement(u64),
-    /// A damaged host, which has requested reports at this time.
+    /// A corrupt host, which has requested reports at this time.
     Recovery {
         host: u64,
         asked_at: Time,

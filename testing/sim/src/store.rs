@@ -35,8 +35,8 @@ pub(crate) trait SimStore: LogStore {
     fn fetch_one(&self) {}
     /// Fails the disk.
     fn fail(&self);
-    /// Sets the result of [`LogStore::is_damaged`] until the next crash.
-    fn set_damaged(&self, is_damaged: bool);
+    /// Sets the result of [`LogStore::is_corrupt`] until the next crash.
+    fn set_corrupt(&self, is_corrupt: bool);
     /// Returns the store after a crash, with `kept` of its unsynced writes.
     fn after_crash(self, kept: usize) -> io::Result<Self>;
     /// Returns the term of a durable entry, or `Some(None)` if a snapshot contains it.
@@ -74,8 +74,8 @@ impl SimStore for MemoryLog {
         MemoryLog::fail(self);
     }
 
-    fn set_damaged(&self, is_damaged: bool) {
-        MemoryLog::set_damaged(self, is_damaged);
+    fn set_corrupt(&self, is_corrupt: bool) {
+        MemoryLog::set_corrupt(self, is_corrupt);
     }
 
     fn after_crash(self, kept: usize) -> io::Result<Self> {
@@ -109,7 +109,7 @@ pub(crate) struct DurableLog {
 struct Held {
     waiting: std::collections::VecDeque<Box<dyn FnOnce(Result<()>) + Send>>,
     failed: bool,
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
 fn poisoned() -> raft_rocks::Error {
@@ -172,8 +172,8 @@ impl SimStore for DurableLog {
         }
     }
 
-    fn set_damaged(&self, is_damaged: bool) {
-        self.held.lock().is_damaged = is_damaged;
+    fn set_corrupt(&self, is_corrupt: bool) {
+        self.held.lock().is_corrupt = is_corrupt;
     }
 
     fn after_crash(self, _kept: usize) -> io::Result<Self> {
@@ -249,8 +249,8 @@ impl LogStore for DurableLog {
         LogStore::group_id(&self.storage)
     }
 
-    fn is_damaged(&self) -> bool {
-        self.held.lock().is_damaged
+    fn is_corrupt(&self) -> bool {
+        self.held.lock().is_corrupt
     }
 
     fn submit_ready(

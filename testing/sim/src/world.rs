@@ -3,8 +3,8 @@
 //! Each event belongs to a group. Node ids and most methods refer to the current one, [`World::group`].
 
 mod clients;
+mod corrupt_entries;
 mod crashes;
-mod damaged_entries;
 mod divergence;
 mod end;
 mod event;
@@ -297,7 +297,7 @@ impl<S: SimStore> World<S> {
         self.check_supplied_entries(id)?;
         let (group, address, seeds) = (self.group.id, self.address(id), self.seeds());
         let host = self.host(id);
-        let (memory, is_damaged) = (host.memory.clone(), host.recovery.is_some());
+        let (memory, is_corrupt) = (host.memory.clone(), host.recovery.is_some());
         if host.keeps_down(group) {
             return Ok(());
         }
@@ -314,7 +314,7 @@ impl<S: SimStore> World<S> {
         options.seeds.extend(node.extra_seed.clone());
         node.address = address;
         if let Some(store) = &node.store {
-            store.set_damaged(is_damaged);
+            store.set_corrupt(is_corrupt);
         }
         let start = (group, self.rng.u64(..));
         let failed_store = node.store.clone().filter(|_| node.disk_failed);

@@ -1,10 +1,10 @@
 //! Test utilities: an in-memory log, clusters in one process ([`Nodes`]) and of processes
-//! ([`Servers`]), free local addresses, functions that wait for a condition, and kinds of [`Damage`] to a
+//! ([`Servers`]), free local addresses, functions that wait for a condition, and kinds of [`Corruption`] to a
 //! file. [`model`] checks the engine against a model with random operations.
 
 mod address;
 mod background;
-mod damage;
+mod corruption;
 pub mod environment;
 mod full_wal;
 mod local;
@@ -19,7 +19,7 @@ mod wait;
 
 pub use address::free_address;
 pub use background::settle;
-pub use damage::Damage;
+pub use corruption::Corruption;
 pub use full_wal::fail_wal_writes;
 pub use local::{Faults, LocalNetwork, Traffic};
 pub use memory_log::{MemoryLog, MemorySnapshot, MemoryStaged};

@@ -35,7 +35,7 @@ struct Inner {
     held: Option<Held>,
     store_id: [u8; 16],
     failed: bool,
-    is_damaged: bool,
+    is_corrupt: bool,
     /// Whether the log is compacted up to the stored snapshot only.
     needs_snapshots: bool,
 }
@@ -223,7 +223,7 @@ impl MemoryLog {
             held,
             store_id,
             failed: false,
-            is_damaged: false,
+            is_corrupt: false,
             needs_snapshots: true,
         };
         MemoryLog {
@@ -291,9 +291,9 @@ impl MemoryLog {
         }
     }
 
-    /// Sets the result of [`LogStore::is_damaged`]. All data stays readable.
-    pub fn set_damaged(&self, is_damaged: bool) {
-        self.inner.lock().is_damaged = is_damaged;
+    /// Sets the result of [`LogStore::is_corrupt`]. All data stays readable.
+    pub fn set_corrupt(&self, is_corrupt: bool) {
+        self.inner.lock().is_corrupt = is_corrupt;
     }
 
     /// Returns the store after a crash, with the durable writes and the first `kept` unsynced ones.
@@ -462,8 +462,8 @@ impl LogStore for MemoryLog {
         0
     }
 
-    fn is_damaged(&self) -> bool {
-        self.inner.lock().is_damaged
+    fn is_corrupt(&self) -> bool {
+        self.inner.lock().is_corrupt
     }
 
     fn submit_ready(

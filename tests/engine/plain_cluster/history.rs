@@ -49,8 +49,8 @@ pub fn is_change(entry: &Entry) -> bool {
 }
 
 impl History {
-    pub fn new(founders: &[u64]) -> Self {
-        let first = ConfState::from((founders.to_vec(), vec![]));
+    pub fn new(initial_members: &[u64]) -> Self {
+        let first = ConfState::from((initial_members.to_vec(), vec![]));
         let storage = MemStorage::new_with_conf_state(first.clone());
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         History {

@@ -64,10 +64,15 @@ pub struct Member {
 }
 
 impl Member {
-    pub fn create(id: u64, founders: Option<&[u64]>, shared: Rc<Shared>, mut rng: Rng) -> Self {
+    pub fn create(
+        id: u64,
+        initial_members: Option<&[u64]>,
+        shared: Rc<Shared>,
+        mut rng: Rng,
+    ) -> Self {
         let root = scratch().unwrap();
         let dir = root.path().join("store");
-        let create = || start::create(&dir, shared.options.clone(), id, founders).unwrap();
+        let create = || start::create(&dir, shared.options.clone(), id, initial_members).unwrap();
         if rng.u8(..16) == 0 {
             stoppable(&mut Some(rng.u32(..3)), create);
             shared.count("repeated creations");

@@ -169,7 +169,7 @@ impl Ran {
         if let Some(wrong) = self.report.iter().find(|line| line.starts_with("wrong")) {
             return Err(wrong.clone());
         }
-        // An I/O error must not look like damage, which would require a new node.
+        // An I/O error must not look like corruption, which would require a new node.
         for word in ["open-failed", "read-failed"] {
             if let Some(words) = self.lines(word).next()
                 && !["Io", "Rocks", "NoSpace", "SyncMarker"].contains(&words[1])

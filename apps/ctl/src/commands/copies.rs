@@ -31,7 +31,7 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
 
 /// Refuses a store that an open would upgrade: its own version could then read neither it nor the backup.
 fn check_format(common: &Common, dir: &Path) -> Result<()> {
-    // The open reports damage.
+    // The open reports corruption.
     let found = Reading::open(common, dir)?.view.get(keys::FORMAT);
     let found = found.ok().flatten();
     match found.and_then(|bytes| record::decode_format(&bytes).ok()) {
@@ -53,7 +53,7 @@ pub fn restore(args: &CopyArgs) -> Result<Exit> {
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
     store.close()?;
     eprintln!(
-        "The store lacks all votes and entries since the backup. Use it only to found a new cluster; \
+        "The store lacks all votes and entries since the backup. Use it only to create a new cluster; \
          in the old one its node may vote twice in a term."
     );
     Ok(Exit::Sound)

@@ -1,4 +1,4 @@
-//! `doctor`: explains the damage and the remedies.
+//! `doctor`: explains the corruption and the remedies.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ fn print(diagnosis: &Diagnosis) -> Result<()> {
         return Ok(());
     }
     if diagnosis.opens {
-        outln!("The node can start, but the store is damaged.");
+        outln!("The node can start, but the store is corrupt.");
     } else {
         outln!("The node cannot start on this store.");
     }
@@ -78,12 +78,12 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
         Exit::Failed => {
             vec!["resolve the error, and run this command again; the store may be intact"]
         }
-        Exit::Damaged => vec![REPAIR, REPLACE],
+        Exit::Corrupt => vec![REPAIR, REPLACE],
         _ if diagnosis.opens => vec![REPLACE, BACKUP],
         _ => {
             let findings = diagnosis.findings.iter();
             // No copy of entries or snapshots helps while RocksDB refuses the database.
-            let can_help = findings.clone().all(|f| f.code != Code::DatabaseDamaged);
+            let can_help = findings.clone().all(|f| f.code != Code::DatabaseCorrupt);
             let mut choices =
                 Vec::from_iter(findings.filter(|_| can_help).find_map(|f| remedy(f.code)));
             choices.extend([REPLACE, BACKUP]);
@@ -95,7 +95,7 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
     }
 }
 
-/// Returns the lossless remedy that one kind of damage has.
+/// Returns the lossless remedy that one kind of corruption has.
 fn remedy(code: Code) -> Option<&'static str> {
     match code {
         Code::SyncMarkerMissing => {
@@ -106,7 +106,7 @@ fn remedy(code: Code) -> Option<&'static str> {
             "if the store has its own snapshot directory, name it with --snapshots; otherwise copy the snapshot \
              file back from a backup of this store that has the same file",
         ),
-        Code::Hole | Code::EntryDamaged | Code::TableDamaged => Some(
+        Code::Hole | Code::EntryCorrupt | Code::TableCorrupt => Some(
             "copy the entries from another node of the cluster (`raft-rocks-ctl repair STORE --from \
              HOST:PORT --yes`); nothing is lost",
         ),

@@ -1,4 +1,4 @@
-//! `dump`: prints states and entries, with the damage of those that have any.
+//! `dump`: prints states and entries, with the corruption of those that have any.
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -21,7 +21,7 @@ pub fn run(common: &Common, args: &DumpArgs) -> Result<Exit> {
     let reading = Reading::open(common, &args.store.dir)?;
     let mut exit = reading.view.refusal().map_or(Exit::Sound, Exit::from_store);
     if let Some(refusal) = reading.view.refusal() {
-        eprintln!("raft-rocks-ctl: the store is damaged: {refusal}");
+        eprintln!("raft-rocks-ctl: the store is corrupt: {refusal}");
     }
     for group in reading.groups() {
         if !args.group.is_empty() && !args.group.contains(&group) {
@@ -84,18 +84,18 @@ fn entries(common: &Common, args: &DumpArgs, reading: &Reading, group: u64) -> R
 
 fn entry(group: u64, key: &[u8], value: &[u8], data: Data) -> (Value, bool) {
     let Some(Key::Entry(_, index)) = keys::parse(key) else {
-        let damage = "unknown key";
+        let corruption = "unknown key";
         return (
-            json!({"group": group, "key": keys::display(key), "damaged": damage}),
+            json!({"group": group, "key": keys::display(key), "corrupt": corruption}),
             false,
         );
     };
     match record::view_entry(group, index, value) {
         Ok(view) => (sound(group, index, &view, data), true),
-        Err(damage) => {
-            let why = format!("{}, expected {}", damage.found, damage.expected);
+        Err(corruption) => {
+            let why = format!("{}, expected {}", corruption.found, corruption.expected);
             (
-                json!({"group": group, "index": index, "damaged": why, "bytes": value.len()}),
+                json!({"group": group, "index": index, "corrupt": why, "bytes": value.len()}),
                 false,
             )
         }
@@ -127,12 +127,12 @@ fn line(entry: &Value) -> String {
         Some(other) => other.to_string(),
         None => "?".to_owned(),
     };
-    if entry.get("damaged").is_some() {
+    if entry.get("corrupt").is_some() {
         return format!(
-            "{} {} damaged: {}",
+            "{} {} corrupt: {}",
             field("group"),
             field("index"),
-            field("damaged")
+            field("corrupt")
         );
     }
     format!(

@@ -18,10 +18,10 @@ use crate::scan::States;
 pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     let reading = Reading::open(common, &store.dir)?;
     let mut groups = Vec::new();
-    let mut is_damaged = false;
+    let mut is_corrupt = false;
     for group in reading.groups() {
         let states = States::read(&reading.view, group)?;
-        is_damaged |= !states.faults().is_empty();
+        is_corrupt |= !states.faults().is_empty();
         groups.push(states_json(&states));
     }
     let mut document = store_json(&reading.view, &store.dir);
@@ -34,7 +34,7 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     output::print(common.json, &document)?;
     Ok(match reading.view.refusal() {
         Some(refusal) => Exit::from_store(refusal),
-        None if is_damaged => Exit::Lost,
+        None if is_corrupt => Exit::Lost,
         None => Exit::Sound,
     })
 }

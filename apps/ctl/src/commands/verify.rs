@@ -1,4 +1,4 @@
-//! `verify`: reads the whole store and lists the damage.
+//! `verify`: reads the whole store and lists the corruption.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -35,14 +35,14 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     }
     let left_out: u64 = scans.iter().map(|scan| scan.log.problems_left_out).sum();
     if left_out > 0 {
-        outln!("{left_out} more places are damaged");
+        outln!("{left_out} more places are corrupt");
     }
     if exit == Exit::Sound {
         outln!("sound");
     } else if matches!(exit, Exit::Failed | Exit::Newer) {
         eprintln!("the store was not verified; `raft-rocks-ctl doctor` explains the remedies");
     } else {
-        eprintln!("the store is damaged; `raft-rocks-ctl doctor` explains the remedies");
+        eprintln!("the store is corrupt; `raft-rocks-ctl doctor` explains the remedies");
     }
     Ok(exit)
 }

@@ -1,4 +1,4 @@
-//! One damage and its evidence.
+//! One corruption and its evidence.
 
 use std::fmt;
 
@@ -10,21 +10,21 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     AcknowledgedWritesLost,
-    LogDamaged,
+    LogCorrupt,
     SyncMarkerMissing,
-    SyncMarkerDamaged,
+    SyncMarkerCorrupt,
     SyncMarkerForeign,
     CurrentMissing,
-    DatabaseDamaged,
-    FormatDamaged,
+    DatabaseCorrupt,
+    FormatCorrupt,
     FormatNewer,
     Unreadable,
     RecordMissing,
-    RecordDamaged,
+    RecordCorrupt,
     Hole,
-    EntryDamaged,
+    EntryCorrupt,
     TermsFall,
-    TableDamaged,
+    TableCorrupt,
     LastIndexWrong,
     UncommitIndexWrong,
     CommitOutside,
@@ -40,16 +40,16 @@ impl Code {
                 "acknowledged-writes-lost",
                 "the log reaches the sequence number in the sync marker",
             ),
-            Code::LogDamaged => (
-                "log-damaged",
+            Code::LogCorrupt => (
+                "log-corrupt",
                 "the write-ahead log is intact up to its last sync",
             ),
             Code::SyncMarkerMissing => (
                 "sync-marker-missing",
                 "the sync marker, the file `witness`, is next to the database",
             ),
-            Code::SyncMarkerDamaged => (
-                "sync-marker-damaged",
+            Code::SyncMarkerCorrupt => (
+                "sync-marker-corrupt",
                 "at least one slot of the sync marker is intact",
             ),
             Code::SyncMarkerForeign => (
@@ -57,19 +57,19 @@ impl Code {
                 "sync marker and database belong to the same store",
             ),
             Code::CurrentMissing => ("current-missing", "the file CURRENT names the MANIFEST"),
-            Code::DatabaseDamaged => ("database-damaged", "RocksDB's files are as it wrote them"),
-            Code::FormatDamaged => (
-                "format-damaged",
+            Code::DatabaseCorrupt => ("database-corrupt", "RocksDB's files are as it wrote them"),
+            Code::FormatCorrupt => (
+                "format-corrupt",
                 "the record /format contains the store's id and format",
             ),
             Code::FormatNewer => ("format-newer", "this version knows the store's format"),
             Code::Unreadable => ("unreadable", "the store's files can be read"),
             Code::RecordMissing => ("record-missing", "each group has all of its records"),
-            Code::RecordDamaged => ("record-damaged", "a record is as it was written"),
+            Code::RecordCorrupt => ("record-corrupt", "a record is as it was written"),
             Code::Hole => ("hole", "the log has no gaps"),
-            Code::EntryDamaged => ("entry-damaged", "an entry is as it was written"),
+            Code::EntryCorrupt => ("entry-corrupt", "an entry is as it was written"),
             Code::TermsFall => ("terms-fall", "terms never decrease along the log"),
-            Code::TableDamaged => ("table-damaged", "RocksDB's tables are as it wrote them"),
+            Code::TableCorrupt => ("table-corrupt", "RocksDB's tables are as it wrote them"),
             Code::LastIndexWrong => (
                 "last-index-wrong",
                 "the last index and its term are those of the last entry",
@@ -98,7 +98,7 @@ impl fmt::Display for Code {
     }
 }
 
-/// One damage.
+/// One corruption.
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub code: Code,

@@ -69,7 +69,7 @@ impl Examination<'_> {
         for (meta, fault) in self.scan.states.faults() {
             let code = match fault {
                 RecordFault::Missing => Code::RecordMissing,
-                RecordFault::Damaged(_) => Code::RecordDamaged,
+                RecordFault::Corrupt(_) => Code::RecordCorrupt,
             };
             let key = keys::meta(self.group, meta);
             self.add(
@@ -80,10 +80,10 @@ impl Examination<'_> {
                 meaning_of_record(meta),
             );
         }
-        if let Some(error) = &self.scan.metadata_damage {
+        if let Some(error) = &self.scan.metadata_corruption {
             let meaning = "state of the layer above is lost, such as the node's identity or vote";
             let finding =
-                Finding::from_error(Code::RecordDamaged, Some(self.group), error, meaning);
+                Finding::from_error(Code::RecordCorrupt, Some(self.group), error, meaning);
             self.findings.push(finding);
         }
     }
@@ -99,9 +99,9 @@ impl Examination<'_> {
             } = problem;
             let code = match fault {
                 Fault::Missing => Code::Hole,
-                Fault::Damaged => Code::EntryDamaged,
+                Fault::Corrupt => Code::EntryCorrupt,
                 Fault::FallingTerm => Code::TermsFall,
-                Fault::Unreadable => Code::TableDamaged,
+                Fault::Unreadable => Code::TableCorrupt,
             };
             let expected = match high - low {
                 0 => "an entry".to_owned(),
@@ -210,7 +210,7 @@ impl Examination<'_> {
     }
 
     fn snapshot_file(&mut self) {
-        if let Some(damage) = &self.scan.snapshot_damage {
+        if let Some(corruption) = &self.scan.snapshot_corruption {
             let meaning = "log and vote are intact, but a state machine that starts from the \
                            snapshot cannot start, and lagging followers cannot be served; copying \
                            the file back from a backup of this store repairs it";
@@ -218,7 +218,7 @@ impl Examination<'_> {
             self.findings.push(Finding::from_error(
                 Code::SnapshotFile,
                 group,
-                damage,
+                corruption,
                 meaning,
             ));
         }

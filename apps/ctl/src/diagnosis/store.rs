@@ -17,13 +17,13 @@ pub fn findings(view: &View) -> Vec<Finding> {
     errors.map(finding).collect()
 }
 
-/// Returns the column families that have damage outside of the groups' records.
-pub fn damaged_tables(view: &View) -> impl Iterator<Item = (&str, Finding)> {
-    let meaning = "the column family is not compacted while its damage is known, so it frees no space; \
-                   reads of damaged keys fail";
+/// Returns the column families that have corruption outside of the groups' records.
+pub fn corrupt_tables(view: &View) -> impl Iterator<Item = (&str, Finding)> {
+    let meaning = "the column family is not compacted while its corruption is known, so it frees no space; \
+                   reads of corrupt keys fail";
     view.families().iter().filter_map(move |family| {
         let error = view.check_tables(family).err()?;
-        let finding = Finding::from_error(Code::TableDamaged, None, &error, meaning);
+        let finding = Finding::from_error(Code::TableCorrupt, None, &error, meaning);
         Some((family.as_str(), finding))
     })
 }
@@ -37,18 +37,18 @@ fn classify(error: &Error) -> Code {
     match error {
         Error(Reason::AcknowledgedWritesLost { .. }) => Code::AcknowledgedWritesLost,
         Error(Reason::Corruption { kind, .. }) => match kind {
-            CorruptionKind::WriteAheadLog => Code::LogDamaged,
+            CorruptionKind::WriteAheadLog => Code::LogCorrupt,
             CorruptionKind::SyncMarkerMissing => Code::SyncMarkerMissing,
             CorruptionKind::SyncMarkerForeign => Code::SyncMarkerForeign,
-            CorruptionKind::SyncMarker => Code::SyncMarkerDamaged,
-            CorruptionKind::FormatRecord => Code::FormatDamaged,
+            CorruptionKind::SyncMarker => Code::SyncMarkerCorrupt,
+            CorruptionKind::FormatRecord => Code::FormatCorrupt,
             CorruptionKind::CurrentMissing => Code::CurrentMissing,
-            _ => Code::DatabaseDamaged,
+            _ => Code::DatabaseCorrupt,
         },
         Error(Reason::UnsupportedFormat { .. } | Reason::UnsupportedRocksDb { .. }) => {
             Code::FormatNewer
         }
-        other if Exit::from_store(other) == Exit::Lost => Code::DatabaseDamaged,
+        other if Exit::from_store(other) == Exit::Lost => Code::DatabaseCorrupt,
         _ => Code::Unreadable,
     }
 }
@@ -61,10 +61,10 @@ fn meaning(code: Code) -> &'static str {
              committed entries. Nothing is lost if RepairDB of RocksDB was run on an intact store: it \
              gives the writes new sequence numbers"
         }
-        Code::LogDamaged => {
-            "all writes after the damage are lost, including acknowledged votes and entries"
+        Code::LogCorrupt => {
+            "all writes after the corruption are lost, including acknowledged votes and entries"
         }
-        Code::SyncMarkerMissing | Code::SyncMarkerDamaged => {
+        Code::SyncMarkerMissing | Code::SyncMarkerCorrupt => {
             "the end of the log may be lost, including acknowledged votes and entries; only the \
              sync marker can prove that it is not"
         }
@@ -72,12 +72,12 @@ fn meaning(code: Code) -> &'static str {
             "one of the two was copied from another store, or a repair or restore was interrupted; \
              a foreign sync marker cannot prove that the log is complete"
         }
-        Code::FormatDamaged => "nothing else in the store can be trusted without this record",
+        Code::FormatCorrupt => "nothing else in the store can be trusted without this record",
         Code::CurrentMissing => {
             "RocksDB would create a new database here; the other files may be intact"
         }
-        Code::FormatNewer => "the store is not damaged; it needs a newer raft-rocks",
+        Code::FormatNewer => "the store is not corrupt; it needs a newer raft-rocks",
         Code::Unreadable => "the state of the store is unknown until its files can be read",
-        _ => "tables or logs are missing or damaged: entries and votes may be lost",
+        _ => "tables or logs are missing or corrupt: entries and votes may be lost",
     }
 }

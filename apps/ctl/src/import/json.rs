@@ -110,7 +110,7 @@ impl Json<'_> {
         let lock = lock(source)?;
         let wal_dir = args.wal_dir.as_ref().unwrap_or(source);
         options.set_wal_dir(wal_dir);
-        let wal = ForeignWal::scan(source, wal_dir).map_err(damaged)?;
+        let wal = ForeignWal::scan(source, wal_dir).map_err(corrupt)?;
         let wal = wal.with_context(|| {
             let dir = wal_dir.display();
             format!("no WAL file in {dir}; name the source's wal_dir with --wal-dir")
@@ -120,7 +120,7 @@ impl Json<'_> {
         let db = db
             .map_err(explained)
             .with_context(|| format!("opening {}", source.display()))?;
-        for tail in wal.check(&db).map_err(damaged)? {
+        for tail in wal.check(&db).map_err(corrupt)? {
             args.torn_tail.accept(&tail.path, tail.kept, tail.len)?;
         }
         let family = match &args.family {
@@ -333,7 +333,7 @@ fn lock(dir: &Path) -> Result<Option<File>> {
 }
 
 /// Replaces the remedy of an error, which is that for a store.
-fn damaged(error: Error) -> anyhow::Error {
+fn corrupt(error: Error) -> anyhow::Error {
     match error {
         Error(Reason::Corruption {
             key,
@@ -341,7 +341,7 @@ fn damaged(error: Error) -> anyhow::Error {
             found,
             ..
         }) => {
-            anyhow!("the source is damaged at {key}: expected {expected}, found {found}; {REPLACE}")
+            anyhow!("the source is corrupt at {key}: expected {expected}, found {found}; {REPLACE}")
         }
         other => other.into(),
     }

@@ -45,7 +45,7 @@ impl Paths {
 #[derive(Args)]
 pub struct TornTail {
     /// Leave out an incomplete write at the end of the newest file. Use this only if the node was killed or lost
-    /// power: after a clean stop such an end is damage, and contained acknowledged writes
+    /// power: after a clean stop such an end is corruption, and contained acknowledged writes
     #[arg(long)]
     accept_torn_tail: bool,
 }
@@ -61,7 +61,7 @@ impl TornTail {
         ensure!(
             self.accept_torn_tail,
             "{tail} are no complete write; if the node was killed or lost power, add --accept-torn-tail; \
-             otherwise the file is damaged: {REPLACE}"
+             otherwise the file is corrupt: {REPLACE}"
         );
         eprintln!("raft-rocks-ctl: dropped {tail}");
         Ok(())

@@ -149,6 +149,6 @@ pub async fn scrub(common: &Common, target: &Target) -> Result<()> {
     let mut node = Connection::open(target).await?;
     let id = node.client.status().await?.id;
     node.client.scrub().await?;
-    let line = format!("node {id} reads its store; its log and its metrics report damage");
+    let line = format!("node {id} reads its store; its log and its metrics report corruption");
     report(common, &json!({ "id": id }), &line)
 }

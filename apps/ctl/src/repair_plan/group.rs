@@ -71,11 +71,11 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     let Ok(conf_state) = &states.conf_state else {
         return Err("configuration and applied index are lost".into());
     };
-    if let Err(RecordFault::Damaged(_)) = states.snapshot {
-        return Err("the snapshot record is damaged".into());
+    if let Err(RecordFault::Corrupt(_)) = states.snapshot {
+        return Err("the snapshot record is corrupt".into());
     }
-    if scan.metadata_damage.is_some() {
-        return Err("a metadata record is damaged".into());
+    if scan.metadata_corruption.is_some() {
+        return Err("a metadata record is corrupt".into());
     }
     let base = base(scan, conf_state.applied)?;
     let mut planner = Planner {
@@ -109,7 +109,7 @@ fn base(scan: &GroupScan, applied: u64) -> Result<Base, String> {
         });
     }
     let snapshot = states.snapshot.as_ref().ok();
-    let snapshot = snapshot.filter(|_| scan.snapshot_damage.is_none());
+    let snapshot = snapshot.filter(|_| scan.snapshot_corruption.is_none());
     match log.lowest() {
         Some(1) => Ok(Base { index: 0, term: 0 }),
         Some(lowest) => match snapshot {
@@ -167,7 +167,7 @@ impl Planner<'_> {
             let (from, to) = (self.last + 1, self.highest());
             let what = format!(
                 "delete the entries [{from}, {}), which are not known to be committed; entry \
-                 {from} is missing or damaged",
+                 {from} is missing or corrupt",
                 to.saturating_add(1)
             );
             let group = self.states.group;
@@ -186,10 +186,10 @@ impl Planner<'_> {
                 "entry {lost} is committed and lost, and no snapshot covers it"
             ));
         };
-        if self.scan.snapshot_damage.is_some() {
+        if self.scan.snapshot_corruption.is_some() {
             return Err(format!(
                 "entry {lost} is committed and lost, and the file of the snapshot that covers it \
-                 is missing or damaged"
+                 is missing or corrupt"
             ));
         }
         self.base = Base {
@@ -278,9 +278,9 @@ impl Planner<'_> {
     }
 
     fn repair_snapshot(&mut self) {
-        if let (Some(_), Ok(record)) = (&self.scan.snapshot_damage, &self.states.snapshot) {
+        if let (Some(_), Ok(record)) = (&self.scan.snapshot_corruption, &self.states.snapshot) {
             let what = format!(
-                "delete the record of the snapshot at {}, whose file is missing or damaged; a \
+                "delete the record of the snapshot at {}, whose file is missing or corrupt; a \
                  state machine that starts from it starts empty",
                 record.index
             );

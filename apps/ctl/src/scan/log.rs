@@ -18,7 +18,7 @@ pub enum Fault {
     /// There are entries on both sides.
     Missing,
     /// The bytes are not those that were written under this key.
-    Damaged,
+    Corrupt,
     /// The term is 0 or lower than that of the previous entry.
     FallingTerm,
     /// RocksDB cannot read the table that contains the entry.
@@ -146,9 +146,9 @@ impl LogScan {
         self.highest = index;
         let term = match record::view_entry(group, index, value) {
             Ok(view) => view.term,
-            Err(damage) => {
-                let detail = format!("{} instead of {}", damage.found, damage.expected);
-                return self.problem(index, index, Fault::Damaged, &detail);
+            Err(corruption) => {
+                let detail = format!("{} instead of {}", corruption.found, corruption.expected);
+                return self.problem(index, index, Fault::Corrupt, &detail);
             }
         };
         let previous = self.runs.last().map_or(0, Run::last_term);

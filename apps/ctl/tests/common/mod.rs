@@ -1,4 +1,4 @@
-//! Stores to damage, and the tool to run on them.
+//! Stores to corrupt, and the tool to run on them.
 #![allow(
     dead_code,
     clippy::unwrap_used,
@@ -6,7 +6,7 @@
     reason = "each test uses some of the helpers, and tests may panic"
 )]
 
-pub mod damage;
+pub mod corruption;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -138,7 +138,7 @@ pub fn members() -> ConfState {
     ConfState::from((vec![1, 2, 3], Vec::new()))
 }
 
-/// Creates the store that all damages start from. Group 0 has the entries [11, 61), of term 1 up to
+/// Creates the store that all corruptions start from. Group 0 has the entries [11, 61), of term 1 up to
 /// 30 and term 3 after it, commit index 50, applied index 40 and a snapshot at 20 in a file; group
 /// 7 has 5 entries. Entries up to 30 are in tables, the others in the log.
 pub fn make_store(dir: &Path) {

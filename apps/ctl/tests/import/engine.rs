@@ -326,7 +326,7 @@ fn twenty_votes(dir: &Path) -> PathBuf {
 
 /// The library cut the file at the changed bit, and term 20 became 5.
 #[test]
-fn import_refuses_damage_before_valid_writes() {
+fn import_refuses_corruption_before_valid_writes() {
     let places = Places::new();
     let file = twenty_votes(&places.source);
     let sound = fs::read(&file).unwrap();
@@ -334,7 +334,7 @@ fn import_refuses_damage_before_valid_writes() {
     for at in [0, 60, 68, 90].into_iter().chain(400..450) {
         common::flip_bit(&file, at);
         let refusal = places.refusal(LAYOUT, &format!("{WHOLE} --accept-torn-tail"));
-        assert!(refusal.contains("is damaged at byte"), "{at}: {refusal}");
+        assert!(refusal.contains("is corrupt at byte"), "{at}: {refusal}");
         fs::write(&file, &sound).unwrap();
     }
 }
@@ -348,7 +348,7 @@ fn import_drops_a_torn_write_only_on_request() {
     let refusal = places.refusal(LAYOUT, WHOLE);
     let report = places.imported(LAYOUT, &format!("{WHOLE} --accept-torn-tail"));
     expect![[r#"
-        raft-rocks-ctl: the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog are no complete write; if the node was killed or lost power, add --accept-torn-tail; otherwise the file is damaged: replace the node instead of importing it (docs/guide/migration.md)
+        raft-rocks-ctl: the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog are no complete write; if the node was killed or lost power, add --accept-torn-tail; otherwise the file is corrupt: replace the node instead of importing it (docs/guide/migration.md)
         raft-rocks-ctl: dropped the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog
     "#]].assert_eq(&(refusal + &report));
     assert_eq!(stored_hard_state(&places, 3).term, 19);
@@ -728,13 +728,13 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
         .iter()
         .map(|queue| queue.last().unwrap().clone())
         .collect();
-    let damageable = if random.bool() {
+    let corruptible = if random.bool() {
         queues.concat()
     } else {
         newest
     };
-    model::damage(&damageable, &deletable, random);
-    met.push(places.import_damaged(LAYOUT, &options, &report, assert_equals_model));
+    model::corrupt(&corruptible, &deletable, random);
+    met.push(places.import_corrupt(LAYOUT, &options, &report, assert_equals_model));
     met
 }
 

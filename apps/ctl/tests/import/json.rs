@@ -144,8 +144,8 @@ fn import_refuses_members_that_may_be_ahead_and_a_store_in_the_source() {
 }
 
 #[test]
-fn import_refuses_damaged_json_layout() {
-    let damages: [fn(&Origin); 9] = [
+fn import_refuses_corrupt_json_layout() {
+    let corruptions: [fn(&Origin); 9] = [
         |origin| origin.delete("/raft/entry/50"),
         |origin| origin.delete("/raft/hard_state"),
         |origin| origin.delete("/raft/conf_state"),
@@ -157,10 +157,10 @@ fn import_refuses_damaged_json_layout() {
         |origin| origin.put("/raft/hard_state", members().write_to_bytes().unwrap()),
     ];
     let mut refusals = Places::new().refusal("json", "--keep-term");
-    for damage in damages {
+    for corruption in corruptions {
         let places = Places::new();
         let origin = Origin::make(&places.source, &random_entries(1..101), 9, 80);
-        damage(&origin);
+        corruption(&origin);
         drop(origin);
         refusals += &places.refusal("json", "--keep-term");
     }
@@ -212,7 +212,7 @@ fn vote_up_to_term_20(origin: &Origin) {
 
 /// RocksDB stopped at the changed bit, and the import took an earlier vote for the last one.
 #[test]
-fn import_refuses_a_damaged_wal() {
+fn import_refuses_a_corrupt_wal() {
     let places = Places::new();
     vote_up_to_term_20(&Origin::make(&places.source, &entries(1..4, 1), 2, 3));
     let wal = files(&places.source, ".log").pop().unwrap();
@@ -220,7 +220,7 @@ fn import_refuses_a_damaged_wal() {
     for at in (sound.len() - 400..sound.len() - 340).step_by(3) {
         common::flip_bit(&wal, at);
         let refusal = places.refusal("json", "--accept-torn-tail");
-        assert!(refusal.contains("the source is damaged"), "{refusal}");
+        assert!(refusal.contains("the source is corrupt"), "{refusal}");
         fs::write(&wal, &sound).unwrap();
     }
     fs::write(&wal, &sound[..sound.len() - 5]).unwrap();
@@ -425,8 +425,8 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
         name.ends_with(".sst") || name.starts_with("MANIFEST") || name == "CURRENT"
     });
     let wals = files(&places.source, ".log");
-    let damageable = [&deletable[..], &wals, &wals].concat();
-    model::damage(&damageable, &deletable, random);
-    met.push(places.import_damaged("json", &options, &report, assert_equals_model));
+    let corruptible = [&deletable[..], &wals, &wals].concat();
+    model::corrupt(&corruptible, &deletable, random);
+    met.push(places.import_corrupt("json", &options, &report, assert_equals_model));
     met
 }

@@ -116,9 +116,9 @@ impl Places {
         assert!(!self.store.exists());
     }
 
-    /// Imports a damaged source. It must be refused or right, unless the options allow a loss and the messages
+    /// Imports a corrupt source. It must be refused or right, unless the options allow a loss and the messages
     /// report another one than for the sound source.
-    fn import_damaged(
+    fn import_corrupt(
         &self,
         layout: &str,
         options: &str,
@@ -129,14 +129,14 @@ impl Places {
         let allows_loss =
             options.contains("--accept-torn-tail") || options.contains("--skip-purged-files");
         match output.code {
-            0 if allows_loss && output.stderr != sound => "damage reported",
+            0 if allows_loss && output.stderr != sound => "corruption reported",
             0 => {
                 assert_right();
-                "damage without effect"
+                "corruption without effect"
             }
             code => {
                 assert_eq!(code, 1, "{output}");
-                "damage refused"
+                "corruption refused"
             }
         }
     }

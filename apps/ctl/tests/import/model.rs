@@ -195,9 +195,9 @@ pub fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Damages one of `files`, or deletes one of `deletable`. No cut is as long as a write, because no reader
+/// Corrupts one of `files`, or deletes one of `deletable`. No cut is as long as a write, because no reader
 /// can detect the loss of the last write as a whole.
-pub fn damage(files: &[PathBuf], deletable: &[PathBuf], random: &mut Rng) {
+pub fn corrupt(files: &[PathBuf], deletable: &[PathBuf], random: &mut Rng) {
     let files: Vec<_> = files
         .iter()
         .filter(|file| file.metadata().unwrap().len() > 0)

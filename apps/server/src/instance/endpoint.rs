@@ -112,7 +112,7 @@ fn with_services(server: Server, current: &Arc<RwLock<Current>>) -> Server {
     server
         .with_entries(move || entries()?.entries())
         .with_scrub(move || scrubbed().iter().for_each(StoreObserver::start_scrub))
-        .with_damage(move || store().is_some_and(|store| store.has_damage()))
+        .with_corruption(move || store().is_some_and(|store| store.has_corruption()))
         .with_current_node(move || current.read().as_ref().map(|(node, _)| node.clone()))
 }
 

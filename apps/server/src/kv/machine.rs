@@ -87,7 +87,7 @@ impl Machine {
     /// Loads the state from its rows.
     ///
     /// # Errors
-    /// The rows cannot be read, or are damaged.
+    /// The rows cannot be read, or are corrupt.
     pub fn open(rows: impl Rows) -> io::Result<Self> {
         let mut machine = Machine {
             rows: Box::new(rows),

@@ -80,9 +80,9 @@ impl Meta {
     }
 
     fn from_row(row: &[u8]) -> io::Result<Self> {
-        let row: &[u8; 25] = row.try_into().map_err(|_| damaged("metadata row"))?;
+        let row: &[u8; 25] = row.try_into().map_err(|_| corrupt("metadata row"))?;
         if row.first() != Some(&FORMAT) {
-            return Err(damaged("metadata row"));
+            return Err(corrupt("metadata row"));
         }
         Ok(Meta {
             time: number_at(row, 1)?,
@@ -136,7 +136,7 @@ pub(crate) fn value_rows(generation: u64) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the key in a value's row.
 pub(crate) fn key_of_value_row(row: &[u8]) -> io::Result<&[u8]> {
-    row.get(9..).ok_or_else(|| damaged("value row"))
+    row.get(9..).ok_or_else(|| corrupt("value row"))
 }
 
 pub(crate) fn due_row(generation: u64, expiry: u64, key: &[u8]) -> Vec<u8> {
@@ -155,7 +155,7 @@ pub(crate) fn due_rows(generation: u64, from: u64, until: u64) -> (Vec<u8>, Vec<
 /// Returns the expiry and the key.
 pub(crate) fn parse_due_row(row: &[u8]) -> io::Result<(u64, &[u8])> {
     let key = row.get(17..);
-    let key = key.ok_or_else(|| damaged("expiry row"))?;
+    let key = key.ok_or_else(|| corrupt("expiry row"))?;
     Ok((number_at(row, 9)?, key))
 }
 
@@ -177,13 +177,13 @@ pub(crate) fn rows_after(generation: u64) -> [(Vec<u8>, Vec<u8>); 2] {
 
 fn number_at(bytes: &[u8], at: usize) -> io::Result<u64> {
     let number = bytes.get(at..).and_then(<[u8]>::first_chunk);
-    let number = number.ok_or_else(|| damaged("row"))?;
+    let number = number.ok_or_else(|| corrupt("row"))?;
     Ok(u64::from_be_bytes(*number))
 }
 
-pub(crate) fn damaged(what: &str) -> io::Error {
+pub(crate) fn corrupt(what: &str) -> io::Error {
     let problem = format!(
-        "damaged {what}; restore the node from a backup, or add it again with an empty directory"
+        "corrupt {what}; restore the node from a backup, or add it again with an empty directory"
     );
     io::Error::new(io::ErrorKind::InvalidData, problem)
 }

@@ -71,9 +71,9 @@ pub enum Redirect {
     Forward,
 }
 
-/// What a node does whose store is damaged or lost.
+/// What a node does whose store is corrupt or lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum OnDamage {
+pub enum OnCorruption {
     /// Copy the data from the other members, under a new id
     Heal,
     /// Stop and keep the store as it is
@@ -197,10 +197,10 @@ pub struct Config {
     /// --join and an empty directory; ignored once joined
     #[arg(long)]
     pub replace: bool,
-    /// What the node does if its store is damaged, and the other members have a leader
-    #[arg(long, default_value = "heal")]
-    pub on_damage: OnDamage,
-    /// Kibibytes of the store to check for damage per second; 0: only on request
+    /// What the node does if its store is corrupt, and the other members have a leader
+    #[arg(long, value_name = "POLICY", default_value = "heal")]
+    pub on_corruption: OnCorruption,
+    /// Kibibytes of the store to check for corruption per second; 0: only on request
     #[arg(long, value_name = "KIB", default_value_t = 1_024,
         value_parser = clap::value_parser!(u64).range(..=1 << 30))]
     pub scrub_kib: u64,
@@ -381,7 +381,7 @@ pub struct Settings {
     pub store: StoreOptions,
     /// Milliseconds that are added to the node's clock, for tests. Default: 0.
     pub clock_error_ms: i64,
-    /// Replacements of a damaged store per day; more mean that the disk is failing. Default: 2.
+    /// Replacements of a corrupt store per day; more mean that the disk is failing. Default: 2.
     pub replacements_max: usize,
 }
 

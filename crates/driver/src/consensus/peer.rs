@@ -10,7 +10,7 @@
 mod changes;
 mod commits;
 mod compaction;
-mod damage;
+mod corruption;
 mod flow;
 mod followers;
 mod options;
@@ -245,10 +245,10 @@ impl<S: LogStore> Peer<S> {
             .is_multiple_of(self.options.election_ticks as u64)
         {
             self.leave_joint();
-            let is_damaged = self.store().is_damaged();
+            let is_corrupt = self.store().is_corrupt();
             // The pauses after failed attempts leave rounds for the second remedy.
-            if !self.prefer_priority(is_damaged) {
-                self.lead_despite_damage(is_damaged);
+            if !self.prefer_priority(is_corrupt) {
+                self.lead_despite_corruption(is_corrupt);
             }
         }
     }

@@ -257,11 +257,11 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
         }
     }
 
-    /// Logs the failure of a snapshot, and lets the store know if the cause is damage.
+    /// Logs the failure of a snapshot, and lets the store know if the cause is corruption.
     pub(super) fn snapshot_failed(&self, what: &str, error: &Error) {
         log::warn!("group {} cannot {what}: {error}", self.place.group);
-        if error.is_damage() {
-            self.store.report_damage();
+        if error.is_corruption() {
+            self.store.report_corruption();
         }
     }
 }

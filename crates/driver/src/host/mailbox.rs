@@ -140,12 +140,12 @@ impl Mailbox {
     }
 
     /// Stops the node: drops all inputs, and refuses later ones. The first cause stays, unless a later one
-    /// reveals damage.
+    /// reveals corruption.
     pub(crate) fn close(&self, cause: Error) {
         self.stopped.send_if_modified(|stopped| {
             let is_new = stopped
                 .as_ref()
-                .is_none_or(|first| cause.is_damage() && !first.is_damage());
+                .is_none_or(|first| cause.is_corruption() && !first.is_corruption());
             if is_new {
                 *stopped = Some(Arc::new(cause));
             }
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_mailbox_refuses_everything_and_keeps_damage_as_its_cause() {
+    fn closed_mailbox_refuses_everything_and_keeps_corruption_as_its_cause() {
         let mailbox = Mailbox::new(1);
         for cause in [
             Error::ShutDown,
@@ -272,6 +272,6 @@ mod tests {
         assert!(!mailbox.input(Input::Campaign));
         mailbox.deliver(packet(None), &Budget::new(0));
         assert!(mailbox.take().is_none());
-        assert!(mailbox.stopped.borrow().as_ref().unwrap().is_damage());
+        assert!(mailbox.stopped.borrow().as_ref().unwrap().is_corruption());
     }
 }

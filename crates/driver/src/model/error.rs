@@ -28,8 +28,8 @@ pub enum ErrorKind {
     Stopped,
     /// The group has removed this node. Destroy its replica.
     Removed,
-    /// The data of the node is damaged, outdated or lost. Repair or replace its store.
-    Damaged,
+    /// The data of the node is corrupt, outdated or lost. Repair or replace its store.
+    Corruption,
     /// The store, the state machine or the operating system has failed, or a thread has panicked.
     Failed,
 }
@@ -37,7 +37,7 @@ pub enum ErrorKind {
 /// An error that stops a node. The outcome of its last writes is unknown.
 ///
 /// Wait until the node has [stopped](crate::Node::stopped), and correct the cause. Then open the node again with a
-/// new machine, unless the error [is damage](Error::is_damage). After a failed write or sync, first stop the nodes of all
+/// new machine, unless the error [is corruption](Error::is_corruption). After a failed write or sync, first stop the nodes of all
 /// groups of the store, drop all its handles, and open the store again: until then each start is refused.
 ///
 /// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
@@ -156,7 +156,7 @@ pub enum Error {
          with commit a7b9baf on a copy of the store that no later build has opened, or join with an empty directory"
     )]
     OldLayout,
-    /// A record in the store was not written by this driver, or is damaged.
+    /// A record in the store was not written by this driver, or is corrupt.
     #[doc(hidden)]
     #[error("invalid {what}: {found}; open the store with the program that wrote it")]
     Format {
@@ -180,12 +180,12 @@ impl Error {
     /// Returns the kind of the error.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Store(_) | Self::Raft(_) | Self::StateMachine { .. } if self.is_damage() => {
-                ErrorKind::Damaged
+            Self::Store(_) | Self::Raft(_) | Self::StateMachine { .. } if self.is_corruption() => {
+                ErrorKind::Corruption
             }
             Self::AcknowledgedEntriesLost { .. }
             | Self::StateDiverged { .. }
-            | Self::StoreReplaced { .. } => ErrorKind::Damaged,
+            | Self::StoreReplaced { .. } => ErrorKind::Corruption,
             Self::ShutDown | Self::RuntimeEnded => ErrorKind::Stopped,
             Self::Removed => ErrorKind::Removed,
             Self::MissingState { .. }
@@ -220,18 +220,18 @@ impl Error {
         }
     }
 
-    /// Returns whether the node's data is damaged or lost. Its store must not be opened again; the node
+    /// Returns whether the node's data is corrupt or lost. Its store must not be opened again; the node
     /// can [replace](crate::JoinOptions::replaces) it.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
-            Error::Store(error) => error.is_damage(),
+            Error::Store(error) => error.is_corruption(),
             Error::StateMachine { cause, .. } => {
                 let source = cause.get_ref().and_then(|inner| inner.downcast_ref());
-                source.is_some_and(raft_rocks::Error::is_damage)
+                source.is_some_and(raft_rocks::Error::is_corruption)
             }
             Error::Raft(raft::Error::Store(raft::StorageError::Other(source))) => {
                 let source = source.downcast_ref();
-                source.is_some_and(raft_rocks::Error::is_damage)
+                source.is_some_and(raft_rocks::Error::is_corruption)
             }
             Error::AcknowledgedEntriesLost { .. }
             | Error::StateDiverged { .. }

@@ -160,15 +160,15 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         true
     }
 
-    /// Returns whether a read has found damage that has not been repaired, without reading. By default never.
+    /// Returns whether a read has found corruption that has not been repaired, without reading. By default never.
     #[doc(hidden)]
-    fn is_damaged(&self) -> bool {
+    fn is_corrupt(&self) -> bool {
         false
     }
 
-    /// Reports that a snapshot could not be made or read because of damage. It does not block.
+    /// Reports that a snapshot could not be made or read because of corruption. It does not block.
     #[doc(hidden)]
-    fn report_damage(&self) {}
+    fn report_corruption(&self) {}
 
     /// Removes the entries before `to`.
     #[doc(hidden)]
@@ -316,12 +316,12 @@ impl LogStore for RaftMachineStorage {
         RaftMachineStorage::is_cached_from(self, index)
     }
 
-    fn is_damaged(&self) -> bool {
-        self.damage().is_some() || !self.store().table_damage().is_empty()
+    fn is_corrupt(&self) -> bool {
+        self.corruption().is_some() || !self.store().table_corruption().is_empty()
     }
 
-    fn report_damage(&self) {
-        self.store().suspect_damage();
+    fn report_corruption(&self) {
+        self.store().suspect_corruption();
     }
 
     fn compact(&self, to: u64) -> Result<()> {

@@ -67,7 +67,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// # Errors
     /// A snapshot is impossible now; the driver tries again later. If the error of this call or of the function
-    /// wraps a [`raft_rocks::Error`] about damage, the store is scrubbed at once.
+    /// wraps a [`raft_rocks::Error`] about corruption, the store is scrubbed at once.
     fn snapshot_source(&self) -> io::Result<SnapshotSource>;
 
     /// Replaces the whole state by the data of a reader. An interrupted restore of a durable

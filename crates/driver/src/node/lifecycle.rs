@@ -171,9 +171,9 @@ impl StartError {
         }
     }
 
-    /// Returns whether the node's data is damaged or lost ([`Error::is_damage`]).
-    pub fn is_damage(&self) -> bool {
-        matches!(self, StartError::Node(error) if error.is_damage())
+    /// Returns whether the node's data is corrupt or lost ([`Error::is_corruption`]).
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, StartError::Node(error) if error.is_corruption())
     }
 }
 
@@ -345,7 +345,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     ///   storage is a restored copy, or the state machine has the data of an earlier replica.
     /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): the id, the members or the addresses are
     ///   invalid.
-    /// - [`Damaged`](crate::ErrorKind::Damaged), [`Failed`](crate::ErrorKind::Failed): the store or
+    /// - [`Corruption`](crate::ErrorKind::Corruption), [`Failed`](crate::ErrorKind::Failed): the store or
     ///   the state machine cannot be used.
     ///
     /// A join can also fail like a [request](RequestError::kind).
@@ -375,7 +375,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 
     pub(crate) fn bootstrap(self, id: NodeId) -> Result<Node<M>, StartError> {
-        self.check_founder()?;
+        self.check_may_bootstrap()?;
         let members = vec![self.node_info(id)?];
         let cluster_id = random()?;
         self.bootstrap_with(id, cluster_id, members)
@@ -387,12 +387,12 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         cluster_id: [u8; 16],
         members: Vec<NodeInfo>,
     ) -> Result<Node<M>, StartError> {
-        self.check_founder()?;
+        self.check_may_bootstrap()?;
         check_number(self.host(), id)?;
         let rule =
             "must be at most 64 valid nodes, with unique addresses and ids from 1 to 2^63 - 1";
-        let founders = members.iter().cloned().map(MemberChange::Voter).collect();
-        let ((change, added), empty) = (encode_changes(founders), Membership::default());
+        let initial_members = members.iter().cloned().map(MemberChange::Voter).collect();
+        let ((change, added), empty) = (encode_changes(initial_members), Membership::default());
         let checked = (empty.check(&change, &added)).and(empty.check_addresses(&change, &added));
         checked.map_err(|_| invalid("members", rule))?;
         let Some(own) = members.iter().find(|member| member.id == id) else {
@@ -474,7 +474,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     }
 
     /// Checks the store of an initial member, whose machine's state becomes the first snapshot.
-    fn check_founder(&self) -> Result<(), StartError> {
+    fn check_may_bootstrap(&self) -> Result<(), StartError> {
         self.check_empty()?;
         let is_shared = self.machine.durability() == Durability::Shared;
         if is_shared && destruction::has_machine_data(&self.store)? {
@@ -509,7 +509,7 @@ fn load<S: LogStore, M: StateMachine>(
     level: u32,
 ) -> Result<Applier<S, M>, Error> {
     let mut applier = Applier::open(store, machine)?;
-    // A repair may have deleted a damaged snapshot, so that its absence does not mean a new log.
+    // A repair may have deleted a corrupt snapshot, so that its absence does not mean a new log.
     if identity.is_initial_member && applier.store().last_index()? == 0 {
         let members = identity.members.iter();
         let voters: Vec<_> = members.clone().map(|member| member.id.0).collect();

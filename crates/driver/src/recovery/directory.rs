@@ -20,7 +20,7 @@ pub fn check_directory(dir: &Path) -> Result<bool> {
     if classify(&store)?.has_store(&store)? {
         return Ok(true);
     }
-    // A new store next to the data would start empty groups, and a founder would create its clusters again.
+    // A new store next to the data would start empty groups, and an initial member would create its clusters again.
     match classify(dir)? {
         Contents::Store => Err(RecoveryError::UnsupervisedStore(dir.to_owned())),
         // Stores that were set aside, copies, and names that matter only in the store's own directory.

@@ -1,4 +1,4 @@
-//! The errors of a supervised store, and the damage that an error proves.
+//! The errors of a supervised store, and the corruption that an error proves.
 
 use std::error::Error as StdError;
 use std::io;
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::task::JoinError;
 
-use super::remedy::{Damage, Obstacle};
+use super::remedy::{Corruption, Obstacle};
 use crate::model::error::{Error, ErrorKind};
 use crate::model::ids::{GroupId, NodeId};
 use crate::node::lifecycle::StartError;
@@ -26,12 +26,12 @@ pub enum RecoveryError {
     #[doc(hidden)]
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The store is damaged, and no remedy is left. It is closed, and has not been set aside.
+    /// The store is corrupt, and no remedy is left. It is closed, and has not been set aside.
     #[doc(hidden)]
-    #[error("the store is damaged: {damage}; it is not replaced: {obstacle}")]
+    #[error("the store is corrupt: {corruption}; it is not replaced: {obstacle}")]
     NotReplaced {
-        /// The description of the damage.
-        damage: String,
+        /// The description of the corruption.
+        corruption: String,
         /// The reason.
         obstacle: Obstacle,
         /// The cluster of the [awaited group](Obstacle::awaited_group) in hexadecimal digits, if there is one.
@@ -49,7 +49,7 @@ pub enum RecoveryError {
         /// The node's latest id.
         by: NodeId,
     },
-    /// The record is damaged and the store is empty, so the host may have been a member of any group.
+    /// The record is corrupt and the store is empty, so the host may have been a member of any group.
     #[doc(hidden)]
     #[error("{}: {cause}; delete it if this host is new, or joins as a replacement", path.display())]
     InvalidRecord {
@@ -118,9 +118,9 @@ impl RecoveryError {
     /// Returns the kind of the error.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Store(error) if error.is_damage() => ErrorKind::Damaged,
+            Self::Store(error) if error.is_corruption() => ErrorKind::Corruption,
             Self::Start(error) => error.kind(),
-            Self::NotReplaced { .. } | Self::Replaced { .. } => ErrorKind::Damaged,
+            Self::NotReplaced { .. } | Self::Replaced { .. } => ErrorKind::Corruption,
             Self::InvalidRecord { .. }
             | Self::OnlyReplicaLost { .. }
             | Self::UnsupervisedStore(_)
@@ -140,7 +140,7 @@ impl RecoveryError {
         }
     }
 
-    /// Returns the reason why a damaged store was not replaced, if that is the error.
+    /// Returns the reason why a corrupt store was not replaced, if that is the error.
     pub fn obstacle(&self) -> Option<&Obstacle> {
         match self {
             Self::NotReplaced { obstacle, .. } => Some(obstacle),
@@ -181,7 +181,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 
 impl Error {
     /// Returns whether the data cannot be used although it may be readable: it lacks acknowledged entries,
-    /// or the state is wrong. Other damage is found by reads, and may be one of the memory.
+    /// or the state is wrong. Other corruption is found by reads, and may be one of the memory.
     pub fn needs_new_store(&self) -> bool {
         matches!(
             self,
@@ -192,38 +192,41 @@ impl Error {
     }
 }
 
-/// Returns the damage that an error or one of its sources proves; a failed read is of the kind `read`.
-pub(super) fn damage_of(error: &(dyn StdError + 'static), read: Damage) -> Option<Damage> {
+/// Returns the corruption that an error or one of its sources proves; a failed read is of the kind `read`.
+pub(super) fn corruption_of(
+    error: &(dyn StdError + 'static),
+    read: Corruption,
+) -> Option<Corruption> {
     successors(Some(error), |error| (*error).source()).find_map(|error| {
         // These wrappers do not return the wrapped error as their source.
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return damage_of(error.get_ref()?, read);
+            return corruption_of(error.get_ref()?, read);
         }
         if let Some(StartError::Node(error)) = error.downcast_ref() {
-            return damage_of(error, read);
+            return corruption_of(error, read);
         }
         match error.downcast_ref() {
-            Some(Error::StateMachine { cause, .. }) => return damage_of(cause, read),
+            Some(Error::StateMachine { cause, .. }) => return corruption_of(cause, read),
             Some(Error::Raft(raft::Error::Store(raft::StorageError::Other(cause)))) => {
-                return damage_of(&**cause, read);
+                return corruption_of(&**cause, read);
             }
             _ => {}
         }
         match error.downcast_ref() {
-            Some(RecoveryError::Io { cause, .. }) => return damage_of(cause, read),
-            Some(RecoveryError::Store(error)) => return damage_of(error, read),
-            Some(RecoveryError::Start(error)) => return damage_of(error, read),
-            Some(RecoveryError::Replaced { .. }) => return Some(Damage::Unusable),
+            Some(RecoveryError::Io { cause, .. }) => return corruption_of(cause, read),
+            Some(RecoveryError::Store(error)) => return corruption_of(error, read),
+            Some(RecoveryError::Start(error)) => return corruption_of(error, read),
+            Some(RecoveryError::Replaced { .. }) => return Some(Corruption::Unusable),
             _ => {}
         }
         if error.downcast_ref().is_some_and(Error::needs_new_store) {
-            return Some(Damage::Unusable);
+            return Some(Corruption::Unusable);
         }
-        let is_damage = error.downcast_ref().is_some_and(Error::is_damage)
+        let is_corruption = error.downcast_ref().is_some_and(Error::is_corruption)
             || error
                 .downcast_ref()
-                .is_some_and(raft_rocks::Error::is_damage);
-        is_damage.then_some(read)
+                .is_some_and(raft_rocks::Error::is_corruption);
+        is_corruption.then_some(read)
     })
 }
 
@@ -236,9 +239,9 @@ mod tests {
     struct Wrapper(#[source] Error);
 
     #[test]
-    fn damage_is_found_within_the_error_of_a_machine() {
+    fn corruption_is_found_within_the_error_of_a_machine() {
         let cause = io::Error::other(Wrapper(Error::StateDiverged { index: 1 }));
         let error = RecoveryError::from(Error::machine("apply commands")(cause));
-        assert!(damage_of(&error, Damage::Unusable).is_some());
+        assert!(corruption_of(&error, Corruption::Unusable).is_some());
     }
 }

@@ -53,7 +53,7 @@ pub(super) struct ReportsRequest {
 pub(super) struct Reports {
     #[prost(message, repeated, tag = "1")]
     pub members: Vec<MemberReport>,
-    /// Whether the host suspects no damage, and its disk does not stall.
+    /// Whether the host suspects no corruption, and its disk does not stall.
     #[prost(bool, tag = "2")]
     pub is_intact: bool,
 }
@@ -70,7 +70,7 @@ pub(super) struct MemberReport {
     /// raft's `ConfState`.
     #[prost(bytes = "vec", tag = "4")]
     pub conf_state: Vec<u8>,
-    /// The addresses of the other members, which the record of the damaged host may lack.
+    /// The addresses of the other members, which the record of the corrupt host may lack.
     #[prost(string, repeated, tag = "5")]
     pub peers: Vec<String>,
     /// The learners that the leader is about to promote.

@@ -113,7 +113,7 @@ impl GroupRecord {
 ///    and until its destruction is durable. Only the store can complete a record that was lost.
 /// 2. A store that was set aside is not opened again as a member: the record has a later id.
 /// 3. A group with peers that the store lacks has lost its replica. It is never new.
-/// 4. A damaged record counts as none, so it has a checksum: a wrong id would condemn an intact store. It is
+/// 4. A corrupt record counts as none, so it has a checksum: a wrong id would condemn an intact store. It is
 ///    overwritten only by one that was completed from the store.
 /// 5. A replica counts as removed only if its group has retired the recorded id. A member that merely lacks this id may
 ///    lag behind its join.
@@ -248,7 +248,7 @@ struct State {
 }
 
 impl RecordFile {
-    /// Reads the record in `dir`. One that is missing, unreadable or damaged lists no groups.
+    /// Reads the record in `dir`. One that is missing, unreadable or corrupt lists no groups.
     pub fn read(dir: &Path) -> Self {
         let read = match fs::read_to_string(dir.join(FILE)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Record::default()),
@@ -341,7 +341,7 @@ impl RecordFile {
         self.state.lock().defect.take_if(|_| has_member);
     }
 
-    /// Fails if the file is damaged and the store has not replaced its content.
+    /// Fails if the file is corrupt and the store has not replaced its content.
     pub fn check(&self) -> Result<()> {
         let defect = self.state.lock().defect.clone();
         defect.map_or(Ok(()), |cause| {
@@ -375,7 +375,7 @@ impl RecordFile {
     pub async fn save_or_warn(&self) -> bool {
         let saved = self.save().await;
         saved
-            .inspect_err(|e| log::warn!("a damaged store could not be replaced: {e}"))
+            .inspect_err(|e| log::warn!("a corrupt store could not be replaced: {e}"))
             .is_ok()
     }
 }
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_record_is_refused_or_unchanged() {
+    fn corrupt_record_is_refused_or_unchanged() {
         for groups in [&[0, 7][..], &[u64::MAX]] {
             let groups = groups
                 .iter()
@@ -427,8 +427,8 @@ mod tests {
             for at in 0..text.len() {
                 let mut flipped = text.clone().into_bytes();
                 flipped[at] ^= 1;
-                for damaged in [&text[..at], str::from_utf8(&flipped).unwrap()] {
-                    assert!(Record::parse(damaged).is_err(), "{damaged}");
+                for corrupt in [&text[..at], str::from_utf8(&flipped).unwrap()] {
+                    assert!(Record::parse(corrupt).is_err(), "{corrupt}");
                 }
             }
         }
@@ -451,9 +451,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damaged_file_stays_until_the_store_lists_a_member() {
+    async fn corrupt_file_stays_until_the_store_lists_a_member() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), "damaged").unwrap();
+        fs::write(dir.path().join(FILE), "corrupt").unwrap();
         let file = RecordFile::read(dir.path());
         file.complete(vec![(GroupId(1), GroupRecord::default())]);
         assert!(matches!(

@@ -1,4 +1,4 @@
-//! Chooses the remedy for a damaged store. Pure: the supervisor and the simulator run this function.
+//! Chooses the remedy for a corrupt store. Pure: the supervisor and the simulator run this function.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,10 @@ use crate::consensus::peer::RaftStatus;
 use crate::model::ids::{GroupId, NodeId, RaftId, node_number, zone_of};
 use crate::model::membership::contains;
 
-/// How the damage has shown. Later variants are worse.
+/// How the corruption has shown. Later variants are worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Damage {
-    /// The scrub has confirmed damage that stops no node.
+pub enum Corruption {
+    /// The scrub has confirmed corruption that stops no node.
     Latent,
     /// The store, a group or a state machine could not be opened.
     AtStart,
@@ -21,7 +21,7 @@ pub enum Damage {
     Unusable,
 }
 
-/// The remedies that have not helped against this damage.
+/// The remedies that have not helped against this corruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tried {
     /// [`Remedy::Reread`].
@@ -54,7 +54,7 @@ pub struct Report {
     pub promoted: Vec<RaftId>,
     /// The [zones](crate::PeerOptions::commit_zones) that apply while this member leads.
     pub commit_zones: BTreeMap<NodeId, u64>,
-    /// Whether its host neither suspects damage in any group nor has a stalled disk.
+    /// Whether its host neither suspects corruption in any group nor has a stalled disk.
     pub is_intact: bool,
 }
 
@@ -74,18 +74,18 @@ impl Report {
     }
 }
 
-/// A group of the damaged store, and the reports of its members.
+/// A group of the corrupt store, and the reports of its members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GroupReports {
     /// The group.
     pub group: GroupId,
-    /// The id of the damaged node; `None` if the id or the other members are unknown, or there are none.
+    /// The id of the corrupt node; `None` if the id or the other members are unknown, or there are none.
     pub id: Option<RaftId>,
     /// Whether the group has committed the removal of that id, or the application destroys the replica.
     pub has_ended: bool,
-    /// The configuration of the damaged node while it runs.
+    /// The configuration of the corrupt node while it runs.
     pub conf_state: Option<ConfState>,
-    /// The reports that were requested after the damaged host began to report its own damage.
+    /// The reports that were requested after the corrupt host began to report its own corruption.
     pub reports: Vec<Report>,
 }
 
@@ -93,19 +93,19 @@ pub struct GroupReports {
 ///
 /// Invariants of the result:
 /// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a majority of each
-///    known configuration, also after the promotion of a learner. The damaged node is never one of them, under
+///    known configuration, also after the promotion of a learner. The corrupt node is never one of them, under
 ///    any of its ids. These voters also satisfy the commit zones of every report: the join of the replacement
 ///    needs a commit. Groups whose replicas have ended are exempt, but one group must remain.
 /// 2. A store that serves is closed under the same condition, so that its groups stay available. The exception
 ///    is the first repair for a node that has stopped: its group may need that node.
 /// 3. A remedy that keeps the store precedes its replacement.
 ///
-/// The caller ensures that a host reports its damage before it requests reports, and until it has acted on
-/// them. Two damaged hosts then never count on each other.
+/// The caller ensures that a host reports its corruption before it requests reports, and until it has acted on
+/// them. Two corrupt hosts then never count on each other.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
-    /// The worst damage.
-    pub damage: Damage,
+    /// The worst corruption.
+    pub corruption: Corruption,
     /// Whether a node still runs on the store.
     pub is_serving: bool,
     /// The remedies so far.
@@ -116,16 +116,16 @@ pub struct Situation<'a> {
     pub groups: &'a [GroupReports],
 }
 
-/// The next step for a damaged store.
+/// The next step for a corrupt store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// Serve with the damage, and ask again later.
+    /// Serve with the corruption, and ask again later.
     KeepRunning(Obstacle),
     /// Stop all nodes and close the store; then ask again, with new reports.
     Close,
     /// Open the store again, from the disk instead of the page cache.
     Reread,
-    /// Copy damaged entries from other members, or delete damaged data that is not needed.
+    /// Copy corrupt entries from other members, or delete corrupt data that is not needed.
     Repair,
     /// Read the whole store from the disk, and use it again if it is intact.
     Verify,
@@ -135,7 +135,7 @@ pub enum Remedy {
     Refuse(Obstacle),
 }
 
-/// The reason why a damaged store is not replaced.
+/// The reason why a corrupt store is not replaced.
 ///
 /// The message names the remedy. The variants are not part of the API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -180,7 +180,7 @@ pub enum Obstacle {
     #[doc(hidden)]
     #[error(
         "the intact voters {intact:?} are no majority of {voters:?} in group {group}; start or add other members, \
-         or restart those that serve with damage"
+         or restart those that serve with corruption"
     )]
     NoMajority {
         /// The group.
@@ -239,26 +239,27 @@ impl Obstacle {
     }
 }
 
-/// Returns the next step for a damaged store. Missing reports never make it more drastic.
+/// Returns the next step for a corrupt store. Missing reports never make it more drastic.
 pub fn remedy(situation: &Situation<'_>) -> Remedy {
     let Situation {
-        damage,
+        corruption,
         tried,
         limits,
         ..
     } = *situation;
-    let may_repair = limits.is_enabled && limits.repairs_left > 0 && damage != Damage::Unusable;
+    let may_repair =
+        limits.is_enabled && limits.repairs_left > 0 && corruption != Corruption::Unusable;
     if situation.is_serving {
-        if damage != Damage::Latent && may_repair && !tried.repair {
+        if corruption != Corruption::Latent && may_repair && !tried.repair {
             return Remedy::Close;
         }
         return check_replaceable(situation).map_or_else(Remedy::KeepRunning, |()| Remedy::Close);
     }
-    if damage == Damage::AtStart && !tried.reread {
+    if corruption == Corruption::AtStart && !tried.reread {
         Remedy::Reread
     } else if may_repair && !tried.repair {
         Remedy::Repair
-    } else if may_repair && !tried.verify && damage != Damage::AtStart {
+    } else if may_repair && !tried.verify && corruption != Corruption::AtStart {
         Remedy::Verify
     } else {
         check_replaceable(situation).map_or_else(Remedy::Refuse, |()| Remedy::Replace)
@@ -280,7 +281,7 @@ fn check_replaceable(situation: &Situation<'_>) -> Result<(), Obstacle> {
     remaining().try_for_each(check_group)
 }
 
-/// Checks that a group continues without the damaged node, and would accept it with a new store.
+/// Checks that a group continues without the corrupt node, and would accept it with a new store.
 fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
     let group = known.group;
     let own_number = node_number(known.id.ok_or(Obstacle::NoPeers { group })?);
@@ -383,7 +384,7 @@ mod tests {
         replacements_left: 1,
     };
 
-    /// Returns a group of the damaged node 1 in which these members report that they are intact.
+    /// Returns a group of the corrupt node 1 in which these members report that they are intact.
     fn group(voters: &[u64], outgoing: &[u64], intact: &[u64]) -> GroupReports {
         let mut conf_state = ConfState::from((voters.to_vec(), vec![]));
         conf_state.set_voters_outgoing(outgoing.to_vec());
@@ -403,9 +404,9 @@ mod tests {
         }
     }
 
-    fn closed(damage: Damage, groups: &[GroupReports]) -> Situation<'_> {
+    fn closed(corruption: Corruption, groups: &[GroupReports]) -> Situation<'_> {
         Situation {
-            damage,
+            corruption,
             is_serving: false,
             tried: Tried::default(),
             limits: LIMITS,
@@ -414,7 +415,7 @@ mod tests {
     }
 
     fn is_replaced(groups: &[GroupReports]) -> bool {
-        remedy(&closed(Damage::Unusable, groups)) == Remedy::Replace
+        remedy(&closed(Corruption::Unusable, groups)) == Remedy::Replace
     }
 
     /// Returns the remedies in order if none helps.
@@ -519,7 +520,7 @@ mod tests {
         let zones = [(1, 8), (2, 7), (3, 7)];
         let mut groups = in_zones(group(&[1, 2, 3], &[], &[2, 3]), &zones);
         let decide = |groups: &[_]| {
-            let mut situation = closed(Damage::Latent, groups);
+            let mut situation = closed(Corruption::Latent, groups);
             situation.is_serving = true;
             remedy(&situation)
         };
@@ -533,13 +534,13 @@ mod tests {
     }
 
     #[test]
-    fn damaged_nodes_are_never_counted() {
+    fn corrupt_nodes_are_never_counted() {
         assert!(!is_replaced(&[group(&[1, 2, 3], &[], &[1, 2])]));
         let later = 1_000_000_001;
         assert!(!is_replaced(&[group(&[later, 2, 3], &[], &[later, 2])]));
-        let mut other_is_damaged = group(&[1, 2, 3], &[], &[2, 3]);
-        other_is_damaged.reports[1].is_intact = false;
-        assert!(!is_replaced(&[other_is_damaged]));
+        let mut other_is_corrupt = group(&[1, 2, 3], &[], &[2, 3]);
+        other_is_corrupt.reports[1].is_intact = false;
+        assert!(!is_replaced(&[other_is_corrupt]));
     }
 
     #[test]
@@ -567,7 +568,7 @@ mod tests {
             group(&[1, 2, 3], &[], &[2, 3]),
             group(&[2, 3], &[], &[2, 3]),
         ];
-        let decide = |groups: &[_]| remedy(&closed(Damage::Unusable, groups));
+        let decide = |groups: &[_]| remedy(&closed(Corruption::Unusable, groups));
         let lags = Obstacle::UnknownToMember { group: GroupId(7) };
         assert_eq!(lags.awaited_group(), Some(GroupId(7)));
         assert_eq!(decide(&groups), Remedy::Refuse(lags));
@@ -584,31 +585,31 @@ mod tests {
     fn remedies_that_keep_the_store_come_first() {
         use Remedy::{Repair, Replace, Reread, Verify};
         let groups = [group(&[1, 2, 3], &[], &[2, 3])];
-        let after = |damage| steps(closed(damage, &groups));
-        assert_eq!(after(Damage::AtStart), [Reread, Repair, Replace]);
-        assert_eq!(after(Damage::WhileRunning), [Repair, Verify, Replace]);
-        assert_eq!(after(Damage::Latent), [Repair, Verify, Replace]);
-        assert_eq!(after(Damage::Unusable), [Replace]);
+        let after = |corruption| steps(closed(corruption, &groups));
+        assert_eq!(after(Corruption::AtStart), [Reread, Repair, Replace]);
+        assert_eq!(after(Corruption::WhileRunning), [Repair, Verify, Replace]);
+        assert_eq!(after(Corruption::Latent), [Repair, Verify, Replace]);
+        assert_eq!(after(Corruption::Unusable), [Replace]);
     }
 
     #[test]
     fn needed_store_closes_only_to_repair_a_stopped_node() {
         let groups = [group(&[1, 2, 3], &[], &[2])];
-        let closes = |damage, repair| {
-            let mut situation = closed(damage, &groups);
+        let closes = |corruption, repair| {
+            let mut situation = closed(corruption, &groups);
             (situation.is_serving, situation.tried.repair) = (true, repair);
             remedy(&situation) == Remedy::Close
         };
-        assert!(!closes(Damage::Latent, false));
-        assert!(!closes(Damage::Unusable, false));
-        assert!(closes(Damage::WhileRunning, false));
-        assert!(!closes(Damage::WhileRunning, true));
+        assert!(!closes(Corruption::Latent, false));
+        assert!(!closes(Corruption::Unusable, false));
+        assert!(closes(Corruption::WhileRunning, false));
+        assert!(!closes(Corruption::WhileRunning, true));
     }
 
     #[test]
     fn limits_end_the_remedies() {
         let groups = [group(&[1, 2, 3], &[], &[2, 3])];
-        let mut situation = closed(Damage::WhileRunning, &groups);
+        let mut situation = closed(Corruption::WhileRunning, &groups);
         situation.limits.is_enabled = false;
         assert_eq!(steps(situation), [Remedy::Refuse(Obstacle::Disabled)]);
         (situation.limits.is_enabled, situation.limits.repairs_left) = (true, 0);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::internal::{EntryId, Reason, ScrubPosition, SuppliedEntries};
-use raft_rocks::tools::{self, DamagedEntries, Editor, HealError, Locked};
+use raft_rocks::tools::{self, CorruptEntries, Editor, HealError, Locked};
 use raft_rocks::{RaftStore, VerifyOnOpen};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -38,7 +38,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) enum Failure {
     #[error("no member has supplied entry {index} of group {group}")]
     NotSupplied { group: GroupId, index: u64 },
-    #[error("more than {} MiB of entries are damaged", ENTRIES_BYTES_MAX >> 20)]
+    #[error("more than {} MiB of entries are corrupt", ENTRIES_BYTES_MAX >> 20)]
     TooLarge,
     #[error("group {0} belongs to no node")]
     NoIdentity(GroupId),
@@ -132,14 +132,14 @@ pub(super) async fn release(site: &Site, mut editor: Arc<Editor>) -> Editor {
     }
 }
 
-/// Repairs every group and then the tables. Returns whether anything was damaged.
+/// Repairs every group and then the tables. Returns whether anything was corrupt.
 pub(super) async fn repair(site: &Arc<Site>) -> Result<bool, Failure> {
     let editor = edit(site).await?;
     let repaired = repair_groups(site, &editor).await;
     let editor = release(site, editor).await;
     let may_rewrite = repaired.is_ok();
     let has_new_tables = site
-        .blocking(move || Ok(may_rewrite && editor.replace_damaged_tables()?))
+        .blocking(move || Ok(may_rewrite && editor.replace_corrupt_tables()?))
         .await?;
     Ok(repaired? || has_new_tables)
 }
@@ -198,7 +198,7 @@ struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    /// Returns whether the group was damaged.
+    /// Returns whether the group was corrupt.
     async fn repair_group(&mut self, group: GroupId) -> Result<bool, Failure> {
         let failure = match self.copy_entries(group).await {
             Ok(has_copied) => return Ok(has_copied),
@@ -213,31 +213,31 @@ impl Copier<'_> {
             return Err(failure);
         }
         log::warn!(
-            "the store was damaged: deleted old entries or an old snapshot that group {group} does not need"
+            "the store was corrupt: deleted old entries or an old snapshot that group {group} does not need"
         );
         Ok(true)
     }
 
-    /// Replaces all damaged entries of a group by those of other members. Returns whether there were any.
+    /// Replaces all corrupt entries of a group by those of other members. Returns whether there were any.
     async fn copy_entries(&mut self, group: GroupId) -> Result<bool, Failure> {
-        let damaged = with(self.site, self.editor, move |editor| {
-            Ok(editor.damaged_entries(group.0)?)
+        let corrupt = with(self.site, self.editor, move |editor| {
+            Ok(editor.corrupt_entries(group.0)?)
         })
         .await?;
-        if damaged.is_empty() {
+        if corrupt.is_empty() {
             return Ok(false);
         }
-        let names: Vec<_> = damaged.iter().map(ToString::to_string).collect();
+        let names: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
         let identity = with(self.site, self.editor, move |editor| {
             identity_in(editor, group)
         })
         .await?;
         let identity = identity.ok_or(Failure::NoIdentity(group))?;
         let (mut entries, mut sources, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
-        for mut damaged in damaged {
-            while !damaged.indexes.is_empty() {
-                let index = damaged.indexes.start;
-                let fetched = self.fetch(&identity, &mut damaged).await;
+        for mut corrupt in corrupt {
+            while !corrupt.indexes.is_empty() {
+                let index = corrupt.indexes.start;
+                let fetched = self.fetch(&identity, &mut corrupt).await;
                 let (source, supplied) = fetched.ok_or(Failure::NotSupplied { group, index })?;
                 bytes += supplied.records.iter().map(Vec::len).sum::<usize>();
                 if bytes > ENTRIES_BYTES_MAX {
@@ -253,30 +253,30 @@ impl Copier<'_> {
         .await??;
         let (names, sources) = (names.join(", "), Vec::from_iter(sources).join(", "));
         log::warn!(
-            "the store was damaged: copied {names} of group {group} from {sources}; no data is lost"
+            "the store was corrupt: copied {names} of group {group} from {sources}; no data is lost"
         );
         Ok(true)
     }
 
-    /// Asks all members for the first damaged entries, and returns the first response that `damaged` accepts.
+    /// Asks all members for the first corrupt entries, and returns the first response that `corrupt` accepts.
     async fn fetch(
         &mut self,
         identity: &Identity,
-        damaged: &mut DamagedEntries,
+        corrupt: &mut CorruptEntries,
     ) -> Option<(String, SuppliedEntries)> {
         let (first, anchor, id) = (
-            damaged.indexes.start,
-            damaged.anchor.index,
+            corrupt.indexes.start,
+            corrupt.anchor.index,
             identity.node_id,
         );
         let request = Content::EntriesRequest(EntriesRequest {
-            group: damaged.group,
+            group: corrupt.group,
             cluster_id: identity.cluster_id.clone(),
             first,
-            end: damaged.indexes.end,
+            end: corrupt.indexes.end,
             anchor,
         });
-        let peers = self.site.record.group(GroupId(damaged.group))?.peers;
+        let peers = self.site.record.group(GroupId(corrupt.group))?.peers;
         let mut responses = JoinSet::new();
         for address in peers.into_iter().filter(|peer| !self.silent.contains(peer)) {
             let (site, request) = (Arc::clone(self.site), request.clone());
@@ -304,11 +304,11 @@ impl Copier<'_> {
                 },
                 commit: entries.commit,
             };
-            match damaged.accept(&supplied) {
+            match corrupt.accept(&supplied) {
                 Ok(()) => return Some((address, supplied)),
                 Err(e) => log::warn!(
-                    "node at {address}, {damaged} of group {}: {e}",
-                    damaged.group
+                    "node at {address}, {corrupt} of group {}: {e}",
+                    corrupt.group
                 ),
             }
         }
@@ -316,7 +316,7 @@ impl Copier<'_> {
     }
 }
 
-/// Reads the whole store from the disk. Returns the description of its damage, if it has any.
+/// Reads the whole store from the disk. Returns the description of its corruption, if it has any.
 pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
     let (dir, mut options) = (site.store_dir(), store_options(site.options.store.clone()));
     options.verify = VerifyOnOpen::Full;
@@ -332,13 +332,16 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
             store.group(group)?;
         }
         let mut position = Some(ScrubPosition::default());
-        while let Some(from) = position.filter(|_| store.table_damage().is_empty()) {
+        while let Some(from) = position.filter(|_| store.table_corruption().is_empty()) {
             if is_cancelled() {
                 return Err(RecoveryError::Closed);
             }
             position = store.scrub(&from, CHECKED_BYTES)?;
         }
-        Ok(store.table_damage().pop().map(|damage| damage.cause))
+        Ok(store
+            .table_corruption()
+            .pop()
+            .map(|corruption| corruption.cause))
     })
     .await
 }
@@ -347,7 +350,7 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
 ///
 /// The last store with data that the others may still need is kept. It is deleted when another one is set aside,
 /// after the host has been a voter again in all its groups.
-pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
+pub(super) async fn set_aside(site: &Site, corruption: &str) -> Result<()> {
     // Without the list of groups, an empty store would look like that of a new host.
     site.record.save().await?;
     let mut groups = site.record.get(|record| record.groups.clone());
@@ -379,14 +382,14 @@ pub(super) async fn set_aside(site: &Site, damage: &str) -> Result<()> {
     site.record.save_or_warn().await;
     let ids: BTreeSet<String> = groups.values().map(|group| group.id.to_string()).collect();
     log::error!(
-        "the store was damaged: {damage}; the node joins its cluster again as a replacement of node {} and copies \
-         the data. No committed write is lost. The damaged store {fate}",
+        "the store was corrupt: {corruption}; the node joins its cluster again as a replacement of node {} and copies \
+         the data. No committed write is lost. The corrupt store {fate}",
         Vec::from_iter(ids).join(", ")
     );
     Ok(())
 }
 
-/// Deletes a store of this host, or the files that damage or an interrupted deletion has left of it.
+/// Deletes a store of this host, or the files that corruption or an interrupted deletion has left of it.
 fn delete_store(dir: &std::path::Path) -> Result<(), RecoveryError> {
     match tools::delete(dir) {
         Err(e) if e.kind() == raft_rocks::ErrorKind::NotFound => {

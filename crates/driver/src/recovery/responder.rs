@@ -1,4 +1,4 @@
-//! Responds to damaged hosts: with reports while nodes run, and with entries also during a repair.
+//! Responds to corrupt hosts: with reports while nodes run, and with entries also during a repair.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -107,8 +107,8 @@ async fn reports(site: &Site, request: ReportsRequest) -> Reports {
     }
     let reads = reads.join_all().await.into_iter().flatten().flatten();
     let (members, stalls): (Vec<_>, Vec<_>) = reads.unzip();
-    // After the reads, which may find damage.
-    let is_intact = !site.suspects_damage() && stalls.iter().all(|stall| *stall < STALL_MAX);
+    // After the reads, which may find corruption.
+    let is_intact = !site.suspects_corruption() && stalls.iter().all(|stall| *stall < STALL_MAX);
     Reports { members, is_intact }
 }
 
@@ -173,7 +173,7 @@ fn entries(site: &Site, request: &EntriesRequest) -> Option<Entries> {
         };
         let storage = store
             .group(group)
-            .inspect_err(|e| is_pending = e.is_damage())?;
+            .inspect_err(|e| is_pending = e.is_corruption())?;
         if !is_member(identity::load(&storage)?) {
             return Ok(None);
         }

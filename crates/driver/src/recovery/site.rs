@@ -14,11 +14,11 @@ use tokio::sync::RwLock;
 
 use super::abandoned::Abandoned;
 use super::directory::STORE_DIR;
-use super::error::{Result, blocking, damage_of};
+use super::error::{Result, blocking, corruption_of};
 use super::exchange::Exchange;
 use super::options::RecoveryOptions;
 use super::record::{GroupRecord, RecordFile};
-use super::remedy::Damage;
+use super::remedy::Corruption;
 use super::replicas::Replicas;
 use crate::host::state::Host;
 use crate::model::error::Error;
@@ -27,10 +27,10 @@ use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::LogStore;
 use crate::model::membership::Membership;
 
-/// Damage with its description.
+/// Corruption with its description.
 #[derive(Clone, Debug)]
 pub(super) struct Finding {
-    pub damage: Damage,
+    pub corruption: Corruption,
     pub cause: String,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct Finding {
 ///
 /// Invariants:
 /// 1. A site does not keep its store open, so the store closes with its last node.
-/// 2. [`suspects_damage`](Self::suspects_damage) is true from before the supervisor requests reports until the
+/// 2. [`suspects_corruption`](Self::suspects_corruption) is true from before the supervisor requests reports until the
 ///    nodes have stopped, or the supervisor has dropped these reports.
 pub(super) struct Site {
     pub dir: PathBuf,
@@ -51,7 +51,7 @@ pub(super) struct Site {
     pub store: Mutex<WeakStore>,
     /// The store while it is open for a repair.
     pub editor: Mutex<Weak<Editor>>,
-    /// The worst damage since the store was opened.
+    /// The worst corruption since the store was opened.
     pub finding: Mutex<Option<Finding>>,
     pub repairs: AtomicU64,
     /// Threads that use the store hold this for reading.
@@ -120,30 +120,33 @@ impl Site {
         })
     }
 
-    /// Keeps the damage that an error proves, if any; a failed read is of the kind `read`.
-    pub fn note_error(&self, error: &(dyn StdError + 'static), read: Damage) {
-        if let Some(damage) = damage_of(error, read) {
-            self.note(damage, describe(error));
+    /// Keeps the corruption that an error proves, if any; a failed read is of the kind `read`.
+    pub fn note_error(&self, error: &(dyn StdError + 'static), read: Corruption) {
+        if let Some(corruption) = corruption_of(error, read) {
+            self.note(corruption, describe(error));
         }
     }
 
-    fn note(&self, damage: Damage, cause: String) {
+    fn note(&self, corruption: Corruption, cause: String) {
         let mut finding = self.finding.lock();
-        if finding.as_ref().is_none_or(|known| known.damage < damage) {
-            *finding = Some(Finding { damage, cause });
+        if finding
+            .as_ref()
+            .is_none_or(|known| known.corruption < corruption)
+        {
+            *finding = Some(Finding { corruption, cause });
         }
     }
 
-    /// Returns the worst damage that lasts. The supervisor alone calls this, between its requests for reports.
+    /// Returns the worst corruption that lasts. The supervisor alone calls this, between its requests for reports.
     pub async fn examine(self: &Arc<Self>) -> Result<Option<Finding>> {
         self.finding
             .lock()
-            .take_if(|finding| finding.damage == Damage::Latent);
+            .take_if(|finding| finding.corruption == Corruption::Latent);
         let Some(store) = self.open_store() else {
             return Ok(self.finding.lock().clone());
         };
-        if let Some(cause) = store.health().confirmed_damage {
-            self.note(Damage::Latent, cause);
+        if let Some(cause) = store.health().confirmed_corruption {
+            self.note(Corruption::Latent, cause);
         }
         for (group, cause) in self.replicas.stop_causes() {
             let Some(cause) =
@@ -152,40 +155,40 @@ impl Site {
                 continue;
             };
             // raft-rs panics if it cannot read an entry, which hides the kind of error.
-            let mut damage = damage_of(&*cause, Damage::WhileRunning);
-            if damage.is_none() && is_damaged(&store, group) {
-                // A failed write or sync must end the process, whatever else is damaged.
+            let mut corruption = corruption_of(&*cause, Corruption::WhileRunning);
+            if corruption.is_none() && is_corrupt(&store, group) {
+                // A failed write or sync must end the process, whatever else is corrupt.
                 let store = store.clone();
-                damage = self
-                    .blocking(move || Ok(store.sync().is_ok().then_some(Damage::WhileRunning)))
+                corruption = self
+                    .blocking(move || Ok(store.sync().is_ok().then_some(Corruption::WhileRunning)))
                     .await?;
             }
-            if let Some(damage) = damage {
-                self.note(damage, describe(&*cause));
+            if let Some(corruption) = corruption {
+                self.note(corruption, describe(&*cause));
             }
         }
         Ok(self.finding.lock().clone())
     }
 
-    /// Returns whether any read has found damage, also before it is confirmed. Other hosts must not count on
+    /// Returns whether any read has found corruption, also before it is confirmed. Other hosts must not count on
     /// this one then.
-    pub fn suspects_damage(&self) -> bool {
+    pub fn suspects_corruption(&self) -> bool {
         let Some(store) = self.open_store() else {
             return true;
         };
         let is_suspect = |(group, cause): &(GroupId, Option<Arc<Error>>)| {
-            cause.as_deref().is_some_and(Error::is_damage) || is_damaged(&store, *group)
+            cause.as_deref().is_some_and(Error::is_corruption) || is_corrupt(&store, *group)
         };
-        store.health().confirmed_damage.is_some()
+        store.health().confirmed_corruption.is_some()
             || self.replicas.stop_causes().iter().any(is_suspect)
             || self.finding.lock().is_some()
     }
 }
 
-fn is_damaged(store: &RaftStore, group: GroupId) -> bool {
+fn is_corrupt(store: &RaftStore, group: GroupId) -> bool {
     store
         .group(group.0)
-        .is_ok_and(|storage| storage.is_damaged())
+        .is_ok_and(|storage| storage.is_corrupt())
 }
 
 /// Describes a stored node by its identity, and by its encoded membership if it has applied one.

@@ -15,9 +15,9 @@ use tokio::time::{sleep, timeout};
 
 use super::abandoned::OnDrop;
 use super::directory::check_directory;
-use super::error::{RecoveryError, Result, blocking, damage_of, joined};
+use super::error::{RecoveryError, Result, blocking, corruption_of, joined};
 use super::record::{Ending, GroupRecord, lost_with_store};
-use super::remedy::Damage;
+use super::remedy::Corruption;
 use super::replicas::AnyNode;
 use super::reports;
 use super::site::{Site, stored_member};
@@ -45,7 +45,7 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// running. Later operations on its group wait for that, and so does the close of the store. They also wait until a
 /// stopped node has released its machine, so call [`group`](Self::group) before loading the machine of the next one.
 ///
-/// An error that proves damage also reaches the supervisor.
+/// An error that proves corruption also reaches the supervisor.
 #[derive(Clone)]
 pub struct Store {
     site: Arc<Site>,
@@ -68,7 +68,7 @@ struct Run {
     opened: tokio::sync::Mutex<Option<RaftStore>>,
     /// The groups that are being started or destroyed.
     busy: Mutex<BTreeSet<GroupId>>,
-    /// The damage for which the store closes.
+    /// The corruption for which the store closes.
     closing: watch::Sender<Option<String>>,
     is_notified: AtomicBool,
 }
@@ -176,7 +176,7 @@ impl Store {
     /// - [`Refused`](crate::ErrorKind::Refused): the node is running, or the group has lost its
     ///   only replica.
     /// - [`Removed`](crate::ErrorKind::Removed): the group has removed this host's replica.
-    /// - [`Damaged`](crate::ErrorKind::Damaged): the store is an older copy that has been replaced.
+    /// - [`Corruption`](crate::ErrorKind::Corruption): the store is an older copy that has been replaced.
     pub async fn start<M: StateMachine>(
         &self,
         group: impl Into<GroupId>,
@@ -242,7 +242,7 @@ impl Store {
     /// new to this host: [`Origin::Bootstrap`] would create a second cluster.
     ///
     /// # Errors
-    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call. If the store is damaged, the group no longer
+    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call. If the store is corrupt, the group no longer
     /// prevents its replacement: return the error to the supervisor, and repeat the call with the next store.
     pub async fn destroy(
         &self,
@@ -285,14 +285,14 @@ impl Store {
     }
 
     /// Reports an error that the application has met in the store, for instance when it opened a state machine.
-    /// Has no effect unless the error or one of its sources proves damage.
+    /// Has no effect unless the error or one of its sources proves corruption.
     pub fn report(&self, error: &(dyn StdError + 'static)) {
-        self.site.note_error(error, Damage::AtStart);
+        self.site.note_error(error, Corruption::AtStart);
     }
 
-    /// Returns a future that completes with a description of the damage when the store must close.
+    /// Returns a future that completes with a description of the corruption when the store must close.
     ///
-    /// By default the supervisor cancels the application's function on damage. After this call it
+    /// By default the supervisor cancels the application's function on corruption. After this call it
     /// waits for the function to return instead, and ignores the result.
     pub fn closing(&self) -> impl Future<Output = String> + Send + use<> {
         self.run.is_notified.store(true, Ordering::Relaxed);
@@ -594,10 +594,10 @@ async fn rejoin<M: StateMachine>(
     }
 }
 
-/// Returns whether an error proves that the store is damaged or lost.
+/// Returns whether an error proves that the store is corrupt or lost.
 fn needs_other_store(error: &RecoveryError) -> bool {
     matches!(error, RecoveryError::OnlyReplicaLost { .. })
-        || damage_of(error, Damage::AtStart).is_some()
+        || corruption_of(error, Corruption::AtStart).is_some()
 }
 
 /// Keeps the record of a group up to date with its membership, until the node stops or is forgotten.

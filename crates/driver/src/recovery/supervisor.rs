@@ -13,22 +13,22 @@ use tokio::time::{Instant, sleep};
 use super::error::{RecoveryError, Result, blocking};
 use super::options::RecoveryOptions;
 use super::record::{add_now, count_recent};
-use super::remedy::{Damage, GroupReports, Limits, Obstacle, Remedy, Situation, Tried, remedy};
+use super::remedy::{Corruption, GroupReports, Limits, Obstacle, Remedy, Situation, Tried, remedy};
 use super::site::{Finding, Site};
 use super::store::Store;
 use super::{repair, reports, responder};
 use crate::host::state::Host;
 
-/// How often the store and the nodes are examined for damage.
+/// How often the store and the nodes are examined for corruption.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a damaged host that serves asks the other members.
+/// How often a corrupt host that serves asks the other members.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the same obstacle is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
-/// Time for which a host serves with its damaged store after its remedies have failed. It doubles with each
+/// Time for which a host serves with its corrupt store after its remedies have failed. It doubles with each
 /// failure, up to 256 times.
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
-/// Damage at a start within this time after a reread counts as the same.
+/// Corruption at a start within this time after a reread counts as the same.
 const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 
 /// Calls `run` with the store in `dir`, and again after each repair or replacement of that store.
@@ -37,15 +37,15 @@ const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 /// [notified](Store::closing), and all nodes are shut down. The application must then drop its other handles of the
 /// store within 30 s. The host and its transport keep running.
 ///
-/// If `run` returns `Ok`, so does this function: the nodes keep running and help damaged members, but the store gets
+/// If `run` returns `Ok`, so does this function: the nodes keep running and help corrupt members, but the store gets
 /// no more remedies. If the future is dropped, the supervisor drops its handles of the nodes.
 ///
 /// `dir` holds the store in `store`, a record of its groups and their members in `member.toml`, and the last store
 /// that was set aside in `store.damaged`. A host has at most one supervisor.
 ///
 /// # Errors
-/// Returns the error of `run`, unless damage caused it. Also fails if an
-/// [obstacle](RecoveryError::obstacle) prevents the replacement of a damaged store, or if the store
+/// Returns the error of `run`, unless corruption caused it. Also fails if an
+/// [obstacle](RecoveryError::obstacle) prevents the replacement of a corrupt store, or if the store
 /// cannot be closed or set aside. All nodes have stopped by then.
 pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
     host: &Host,
@@ -102,7 +102,7 @@ async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<
     mut run: impl FnMut(Store) -> F,
 ) -> Result<T, E> {
     let mut supervisor = Supervisor::new(site);
-    supervisor.repair_recorded_damage().await;
+    supervisor.repair_recorded_corruption().await;
     loop {
         let store = Store::new(site);
         let ended = {
@@ -129,8 +129,9 @@ async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<
             }
         };
         let finding = supervisor.close(&store).await?;
-        // Damage that stops no node has not caused the error.
-        let finding = finding.filter(|found| error.is_none() || found.damage != Damage::Latent);
+        // Corruption that stops no node has not caused the error.
+        let finding =
+            finding.filter(|found| error.is_none() || found.corruption != Corruption::Latent);
         match (finding, error) {
             (Some(finding), error) => {
                 // It may hold a handle of the store.
@@ -146,7 +147,7 @@ async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<
 struct Supervisor<'a> {
     site: &'a Arc<Site>,
     reread_at: Option<Instant>,
-    /// How often in a row the host has continued with its damaged store.
+    /// How often in a row the host has continued with its corrupt store.
     failures: u32,
     /// The store is not closed before this time while a node runs.
     paused_until: Instant,
@@ -177,7 +178,7 @@ impl<'a> Supervisor<'a> {
 
     fn decide(
         &self,
-        damage: Damage,
+        corruption: Corruption,
         is_serving: bool,
         tried: Tried,
         groups: &[GroupReports],
@@ -193,7 +194,7 @@ impl<'a> Supervisor<'a> {
                 .saturating_sub(count_recent(&record.replaced_at)),
         });
         remedy(&Situation {
-            damage,
+            corruption,
             is_serving,
             tried,
             limits,
@@ -201,17 +202,17 @@ impl<'a> Supervisor<'a> {
         })
     }
 
-    /// Repairs the damage that the last run knew. The host is down anyway, and once it runs its groups may not be
+    /// Repairs the corruption that the last run knew. The host is down anyway, and once it runs its groups may not be
     /// able to spare it.
-    async fn repair_recorded_damage(&self) {
-        if tools::had_damage(&self.site.store_dir())
-            && self.decide(Damage::Latent, false, Tried::default(), &[]) == Remedy::Repair
+    async fn repair_recorded_corruption(&self) {
+        if tools::had_corruption(&self.site.store_dir())
+            && self.decide(Corruption::Latent, false, Tried::default(), &[]) == Remedy::Repair
         {
             self.repair().await;
         }
     }
 
-    /// Waits until the store must close. Returns the damage, and whether any node still runs.
+    /// Waits until the store must close. Returns the corruption, and whether any node still runs.
     async fn await_close(&mut self) -> Result<(Finding, bool)> {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -219,7 +220,7 @@ impl<'a> Supervisor<'a> {
                 continue;
             };
             if !self.site.replicas.is_any_running() {
-                if finding.damage == Damage::Latent {
+                if finding.corruption == Corruption::Latent {
                     // The application starts or ends.
                     continue;
                 }
@@ -228,7 +229,8 @@ impl<'a> Supervisor<'a> {
             if Instant::now() < self.paused_until {
                 continue;
             }
-            let decide = |groups: &[_]| self.decide(finding.damage, true, Tried::default(), groups);
+            let decide =
+                |groups: &[_]| self.decide(finding.corruption, true, Tried::default(), groups);
             let mut decision = decide(&reports::unasked(self.site));
             if matches!(&decision, Remedy::KeepRunning(obstacle) if obstacle.awaited_group().is_some())
             {
@@ -246,21 +248,21 @@ impl<'a> Supervisor<'a> {
         let last = self.logged.as_ref();
         if last.is_none_or(|(last, at)| *last != obstacle || at.elapsed() >= LOG_INTERVAL) {
             // Only a closed store shows whether its repair succeeds, so the operator chooses the moment.
-            let advice = match self.decide(finding.damage, false, Tried::default(), &[]) {
+            let advice = match self.decide(finding.corruption, false, Tried::default(), &[]) {
                 Remedy::Repair => {
-                    "; a restart repairs damaged entries: restart the damaged hosts one at a time"
+                    "; a restart repairs corrupt entries: restart the corrupt hosts one at a time"
                 }
                 _ => "",
             };
             log::error!(
-                "the store is damaged: {}; it is not replaced: {obstacle}{advice}",
+                "the store is corrupt: {}; it is not replaced: {obstacle}{advice}",
                 finding.cause
             );
             self.logged = Some((obstacle, Instant::now()));
         }
     }
 
-    /// Stops all nodes, and returns the worst damage; they may have found more meanwhile.
+    /// Stops all nodes, and returns the worst corruption; they may have found more meanwhile.
     async fn close(&self, store: &Store) -> Result<Option<Finding>> {
         store.stop().await;
         let finding = self.site.examine().await?;
@@ -279,7 +281,7 @@ impl<'a> Supervisor<'a> {
             Err(e) if was_serving => {
                 // Another member may have failed meanwhile, so that a group needs this host again.
                 log::error!(
-                    "the node continues with its damaged store: {}",
+                    "the node continues with its corrupt store: {}",
                     describe(&e)
                 );
                 self.paused_until = Instant::now() + FAILURE_PAUSE * (1 << self.failures.min(8));
@@ -291,7 +293,7 @@ impl<'a> Supervisor<'a> {
     }
 
     async fn apply_remedies(&mut self, finding: &Finding) -> Result<()> {
-        let Finding { damage, cause } = finding;
+        let Finding { corruption, cause } = finding;
         let mut tried = Tried {
             reread: self
                 .reread_at
@@ -299,12 +301,12 @@ impl<'a> Supervisor<'a> {
                 .is_some_and(|at| at.elapsed() < REREAD_MEMORY),
             repair: false,
             // Each verification counts against the daily limit.
-            verify: *damage == Damage::Latent && self.failures > 0,
+            verify: *corruption == Corruption::Latent && self.failures > 0,
         };
         loop {
-            let mut decision = self.decide(*damage, false, tried, &reports::unasked(self.site));
+            let mut decision = self.decide(*corruption, false, tried, &reports::unasked(self.site));
             if matches!(&decision, Remedy::Refuse(obstacle) if *obstacle != Obstacle::Disabled) {
-                decision = self.await_majority(*damage, tried).await?;
+                decision = self.await_majority(*corruption, tried).await?;
             }
             match decision {
                 Remedy::Reread => {
@@ -331,14 +333,14 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Asks the members until their reports decide, or the time is over.
-    async fn await_majority(&self, damage: Damage, tried: Tried) -> Result<Remedy> {
-        // The store may know groups that the record lacks, and other damaged hosts may need its entries.
+    async fn await_majority(&self, corruption: Corruption, tried: Tried) -> Result<Remedy> {
+        // The store may know groups that the record lacks, and other corrupt hosts may need its entries.
         let editor = repair::edit(self.site).await.ok();
         let mut deadline = None;
         let is_open = |decision: &Remedy| matches!(decision, Remedy::Refuse(obstacle) if obstacle.awaited_group().is_some());
-        let mut decision = self.decide(damage, false, tried, &reports::unasked(self.site));
+        let mut decision = self.decide(corruption, false, tried, &reports::unasked(self.site));
         while is_open(&decision) {
-            decision = self.decide(damage, false, tried, &reports::gather(self.site).await);
+            decision = self.decide(corruption, false, tried, &reports::gather(self.site).await);
             // The first round can take longer than the timeout, while the members elect a leader and connect.
             let deadline =
                 *deadline.get_or_insert(Instant::now() + self.site.options.members_timeout);
@@ -355,18 +357,18 @@ impl<'a> Supervisor<'a> {
         Ok(decision)
     }
 
-    fn refusal(&self, damage: &str, obstacle: Obstacle) -> RecoveryError {
+    fn refusal(&self, corruption: &str, obstacle: Obstacle) -> RecoveryError {
         let awaited = obstacle
             .awaited_group()
             .and_then(|group| self.site.record.group(group));
         RecoveryError::NotReplaced {
-            damage: damage.to_owned(),
+            corruption: corruption.to_owned(),
             cluster: awaited.map(|known| known.cluster),
             obstacle,
         }
     }
 
-    /// Returns whether the store was damaged and is repaired.
+    /// Returns whether the store was corrupt and is repaired.
     async fn repair(&self) -> bool {
         let repaired = repair::repair(self.site).await;
         let repaired =
@@ -388,7 +390,7 @@ impl<'a> Supervisor<'a> {
                 log::warn!("the store is intact on the disk; check the memory of this machine");
                 return true;
             }
-            Ok(Some(damage)) => log::warn!("{damage}"),
+            Ok(Some(corruption)) => log::warn!("{corruption}"),
             Err(e) => log::warn!("{}", describe(&e)),
         }
         false

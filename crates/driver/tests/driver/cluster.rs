@@ -30,7 +30,7 @@ pub fn address(id: impl Display) -> String {
     format!("node-{id}")
 }
 
-/// Returns the origin that gives up the cluster of the founders.
+/// Returns the origin that gives up the cluster of the initial members.
 pub fn forced_origin() -> Origin {
     let old_cluster_id = CLUSTER_ID.to_vec();
     Origin::ForceNewCluster { old_cluster_id }

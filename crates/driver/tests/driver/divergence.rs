@@ -49,7 +49,7 @@ async fn replace_wrong_node(is_leader: bool) {
         Some(())
     })
     .await;
-    assert!(wrong.stopped().await.is_damage());
+    assert!(wrong.stopped().await.is_corruption());
     cluster.halt(id).await;
     drop(wrong);
     let refused = cluster
@@ -58,7 +58,7 @@ async fn replace_wrong_node(is_leader: bool) {
         .await
         .map(drop)
         .unwrap_err();
-    assert!(refused.is_damage(), "{refused}");
+    assert!(refused.is_corruption(), "{refused}");
     for node in cluster.nodes.values() {
         assert!(node.stop_cause().is_none());
         let status = node.status().await.unwrap();

@@ -45,7 +45,7 @@ async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     assert!(cause.to_string().contains("No space left"), "{cause}");
     cluster.halt(id).await;
 
-    let founders = leader.membership().nodes;
+    let initial_members = leader.membership().nodes;
     let joining = builder(&cluster).start(Origin::Join(
         vec![address(leader.id())],
         JoinOptions::default(),
@@ -64,14 +64,14 @@ async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     assert!(is_poisoned(
         &builder(&cluster).start(Origin::Bootstrap(NodeId(id))).await
     ));
-    let founded = builder(&cluster)
+    let created = builder(&cluster)
         .start(Origin::BootstrapWith {
             id: NodeId(id),
             cluster_id: CLUSTER_ID,
-            members: founders,
+            members: initial_members,
         })
         .await;
-    assert!(is_poisoned(&founded));
+    assert!(is_poisoned(&created));
 
     drop(store);
     let follower = cluster.reopen(id).await;

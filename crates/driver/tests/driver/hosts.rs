@@ -237,9 +237,9 @@ impl Hosts {
             .unwrap()
     }
 
-    /// Founds a group on these hosts. All groups have the same cluster id and node ids, so that only the group
+    /// Creates a group on these hosts. All groups have the same cluster id and node ids, so that only the group
     /// tells their packets apart.
-    async fn found(&mut self, group: u64, hosts: &[u64]) {
+    async fn create_group(&mut self, group: u64, hosts: &[u64]) {
         let builders = Vec::from_iter(
             hosts
                 .iter()
@@ -364,7 +364,7 @@ async fn groups_share_the_threads_but_not_their_commands() {
         (options.apply_threads, options.tick) = (2, 5 * TICK)
     });
     for group in 0..GROUPS {
-        hosts.found(group, &[1, 2, 3]).await;
+        hosts.create_group(group, &[1, 2, 3]).await;
     }
     for group in 0..GROUPS {
         hosts
@@ -389,7 +389,7 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
     });
     hosts.options.peer.request_ticks = 100_000;
     for group in 0..5 {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
     }
     hosts.machine.gate.close();
     let mut waiting = JoinSet::new();
@@ -433,9 +433,9 @@ async fn groups_without_a_quorum_leave_memory_for_others() {
         hosts.options.peer.request_ticks,
     ) = (100, 100_000);
     for group in 0..STUCK {
-        hosts.found(group, &[1, 2]).await;
+        hosts.create_group(group, &[1, 2]).await;
     }
-    hosts.found(STUCK, &[1]).await;
+    hosts.create_group(STUCK, &[1]).await;
     hosts.propose(1, STUCK, "first").await;
     for group in 0..STUCK {
         let node = hosts.node(1, group);
@@ -460,7 +460,7 @@ async fn groups_without_a_quorum_leave_memory_for_others() {
 async fn large_snapshots_do_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, _| {});
     for group in 0..4 {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
     }
     hosts.machine.gate.close();
     for group in 0..3 {
@@ -487,7 +487,7 @@ async fn snapshot_streams_are_limited_per_receiving_host() {
         .network
         .cut_lane(&address(2), &address(1), Lane::Snapshots);
     for group in 0..=GROUPS {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
     }
     for group in 0..GROUPS {
         hosts.propose(1, group, "first").await;
@@ -529,7 +529,7 @@ async fn snapshot_streams_to_removed_members_end() {
         .network
         .cut_lane(&address(1), &address(2), Lane::Snapshots);
     for group in 0..=STREAMS_MAX {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
         hosts.propose(1, group, "first").await;
     }
     for group in 0..STREAMS_MAX {
@@ -559,7 +559,7 @@ async fn snapshot_streams_to_removed_members_end() {
 async fn replica_moves_to_another_host_and_back_as_a_new_member() {
     let mut hosts = Hosts::new(4, |_, _| {});
     for group in 0..2 {
-        hosts.found(group, &[1, 2, 3]).await;
+        hosts.create_group(group, &[1, 2, 3]).await;
     }
     hosts.propose(1, 1, "before").await;
     hosts.move_replica(1, 1, 4).await;
@@ -576,7 +576,7 @@ async fn replica_moves_to_another_host_and_back_as_a_new_member() {
 async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
     let mut hosts = Hosts::new(3, |_, _| {});
     for group in 0..2 {
-        hosts.found(group, &[1, 2, 3]).await;
+        hosts.create_group(group, &[1, 2, 3]).await;
     }
     hosts.propose(3, 1, "before").await;
     hosts.nodes.remove(&(3, 1)).unwrap().halt().await;
@@ -601,7 +601,7 @@ async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
 async fn waiting_entries_are_applied_together() {
     let mut hosts = Hosts::new(1, |_, _| {});
     hosts.options.peer.request_ticks = 100_000;
-    hosts.found(0, &[1]).await;
+    hosts.create_group(0, &[1]).await;
     hosts.propose(1, 0, "first").await;
     hosts.machine.gate.close();
     let (node, mut committed) = (hosts.node(1, 0), JoinSet::new());
@@ -625,7 +625,7 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
         options.runtime = (options.address == address(1)).then(tokio::runtime::Handle::current);
     });
     hosts.options.peer.election_ticks = 1000;
-    hosts.found(0, &[1]).await;
+    hosts.create_group(0, &[1]).await;
     hosts.node(1, 0).campaign();
     hosts.add_learner(2, 0).await;
     hosts.commands(2, 0).await;

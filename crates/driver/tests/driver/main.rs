@@ -10,7 +10,7 @@
 )]
 
 mod cluster;
-mod damage;
+mod corruption;
 mod divergence;
 mod errors;
 mod failed_writes;

@@ -395,7 +395,7 @@ async fn older_copy_of_a_store_is_recognised() {
         matches!(*cause, Error::AcknowledgedEntriesLost { .. }),
         "{cause}"
     );
-    assert!(cause.is_damage());
+    assert!(cause.is_corruption());
     // After a restart it would vote, perhaps for a node without the lost entries.
     cluster.halt(id).await;
     drop(node);
@@ -405,7 +405,7 @@ async fn older_copy_of_a_store_is_recognised() {
         .await
         .map(drop)
         .unwrap_err();
-    assert!(refused.is_damage(), "{refused}");
+    assert!(refused.is_corruption(), "{refused}");
 }
 
 /// The leader would refuse its packet, and the outcome would be unknown.

@@ -72,24 +72,24 @@ async fn destroyed_replica_returns_as_a_new_member() {
     assert_eq!(cluster.agreed(3).await.concat(), b"ABC");
 }
 
-/// The founder began its log again and elected itself: two clusters acknowledged writes.
+/// The initial member began its log again and elected itself: two clusters acknowledged writes.
 #[tokio::test]
-async fn destroyed_founder_does_not_found_its_cluster_again() {
+async fn destroyed_initial_member_does_not_create_its_cluster_again() {
     let mut cluster = Cluster::of(&[1]).await;
-    let founders = cluster.node(1).membership().nodes;
+    let initial_members = cluster.node(1).membership().nodes;
     cluster.halt(1).await;
     destroy_group(&cluster, 1);
     let opened = cluster.builder(1).start(Origin::Existing).await.err();
     assert!(matches!(opened, Some(StartError::NoIdentity)), "{opened:?}");
-    let founded = cluster
+    let created = cluster
         .builder(1)
         .start(Origin::BootstrapWith {
             id: NodeId(1),
             cluster_id: CLUSTER_ID,
-            members: founders,
+            members: initial_members,
         })
         .await;
-    assert!(matches!(founded, Err(StartError::InvalidOption { .. })));
+    assert!(matches!(created, Err(StartError::InvalidOption { .. })));
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! A replicated counter that survives damage and moves, without code for either.
+//! A replicated counter that survives corruption and moves, without code for either.
 
 use std::{error::Error, io, time::Duration};
 

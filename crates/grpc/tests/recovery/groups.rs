@@ -9,14 +9,14 @@ use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
 use raft_rocks_driver::{GroupId, NodeId};
 use raft_rocks_testkit::{DEADLINE, until};
 
-use crate::hosts::{COMMANDS, LOGGED, TestHost, damage_database, damage_entry, start_hosts};
+use crate::hosts::{COMMANDS, LOGGED, TestHost, corrupt_database, corrupt_entry, start_hosts};
 use crate::starts::{start, with_store};
 
 pub const REPLACED: u64 = 1_000_000_000;
 pub const THREE: &[u64] = &[1, 2, 3];
 const FIVE: &[u64] = &[1, 2, 3, 4, 5];
 
-/// Starts a damaged host, and returns why it keeps its store.
+/// Starts a corrupt host, and returns why it keeps its store.
 pub async fn obstacle(host: &mut TestHost) -> Obstacle {
     let timeout = std::mem::replace(&mut host.options.members_timeout, Duration::from_secs(2));
     host.start();
@@ -29,8 +29,8 @@ pub async fn obstacle(host: &mut TestHost) -> Obstacle {
     }
 }
 
-/// Damages the snapshot file of a running group, which no node reads by itself.
-async fn damage_snapshot(host: &TestHost, group: u64) {
+/// Corrupts the snapshot file of a running group, which no node reads by itself.
+async fn corrupt_snapshot(host: &TestHost, group: u64) {
     let node = host.voter(group).await;
     let applied = node.status().await.unwrap().raft.applied;
     node.snapshot_now();
@@ -40,7 +40,7 @@ async fn damage_snapshot(host: &TestHost, group: u64) {
     .await;
     let files = fs::read_dir(host.dir.path().join("store/snapshots")).unwrap();
     let commands: Vec<u8> = (0..COMMANDS).collect();
-    let mut damaged = 0;
+    let mut corrupt = 0;
     for path in files.map(|file| file.unwrap().path()) {
         let mut bytes = fs::read(&path).unwrap_or_default();
         if let Some(at) = bytes
@@ -49,21 +49,21 @@ async fn damage_snapshot(host: &TestHost, group: u64) {
         {
             bytes[at] ^= 1;
             fs::write(path, bytes).unwrap();
-            damaged += 1;
+            corrupt += 1;
         }
     }
-    assert!(damaged > 0);
+    assert!(corrupt > 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_that_are_all_damaged_heal_each_other() {
+async fn hosts_that_are_all_corrupt_heal_each_other() {
     let mut hosts = start_hosts::<3>(&[(0, THREE), (1, THREE), (7, THREE)]).await;
     for host in &mut hosts {
         host.stop().await;
     }
     for host in &mut hosts {
-        damage_entry(host.dir.path(), 1, 3 * host.id);
-        damage_entry(host.dir.path(), 7, 12 - host.id);
+        corrupt_entry(host.dir.path(), 1, 3 * host.id);
+        corrupt_entry(host.dir.path(), 7, 12 - host.id);
         host.start();
     }
     for host in &hosts {
@@ -72,15 +72,15 @@ async fn hosts_that_are_all_damaged_heal_each_other() {
     }
 }
 
-/// Hosts that could not open a damaged group responded that they had no entries, which was final.
+/// Hosts that could not open a corrupt group responded that they had no entries, which was final.
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again() {
     let [mut first, mut second, mut third] = start_hosts(&[(41, THREE), (42, THREE)]).await;
     for host in [&mut first, &mut second, &mut third] {
         host.stop().await;
-        damage_entry(host.dir.path(), 41, 3 * host.id);
+        corrupt_entry(host.dir.path(), 41, 3 * host.id);
     }
-    damage_entry(third.dir.path(), 42, 3);
+    corrupt_entry(third.dir.path(), 42, 3);
     // A group that is not started is not repaired.
     let origins = [&mut first, &mut second].map(|host| {
         let origin = host.groups.remove(&41).unwrap();
@@ -108,7 +108,7 @@ async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_damaged_hosts_are_replaced_only_when_every_group_can_spare_both() {
+async fn two_corrupt_hosts_are_replaced_only_when_every_group_can_spare_both() {
     let groups = [(1, FIVE), (2, FIVE), (3, &[1, 2, 3, 4][..])];
     let [mut first, mut second, third, fourth, _fifth] = start_hosts(&groups).await;
     first.stop().await;
@@ -116,7 +116,7 @@ async fn two_damaged_hosts_are_replaced_only_when_every_group_can_spare_both() {
     let current = second.dir.path().join("store/db/CURRENT");
     let intact = fs::read(&current).unwrap();
     for host in [&mut first, &mut second] {
-        damage_database(host.dir.path());
+        corrupt_database(host.dir.path());
         // Only the record knows group 3 now.
         let origin = host.groups.remove(&3).unwrap();
         assert!(obstacle(host).await.awaited_group().is_some());
@@ -135,7 +135,7 @@ async fn two_damaged_hosts_are_replaced_only_when_every_group_can_spare_both() {
     second.store().destroy(3, |_| Ok(())).await.unwrap();
     second.groups.remove(&3);
     second.stop().await;
-    damage_database(second.dir.path());
+    corrupt_database(second.dir.path());
     first.start();
     second.start();
     first.assert_complete(REPLACED + 1).await;
@@ -145,14 +145,14 @@ async fn two_damaged_hosts_are_replaced_only_when_every_group_can_spare_both() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn host_with_damage_in_another_group_is_not_counted() {
+async fn host_with_corruption_in_another_group_is_not_counted() {
     let [mut first, second, third] = start_hosts(&[(1, THREE), (2, &[2, 3])]).await;
-    // Group 2 cannot spare the second host, which therefore serves with its damage.
+    // Group 2 cannot spare the second host, which therefore serves with its corruption.
     second
         .store()
         .report(&raft_rocks_driver::Error::StateDiverged { index: 1 });
     first.stop().await;
-    damage_database(first.dir.path());
+    corrupt_database(first.dir.path());
     let is_only_third =
         |found: &Obstacle| matches!(found, Obstacle::NoMajority { intact, .. } if intact == &[3]);
     // On a slow machine the others may lack a leader at first.
@@ -173,7 +173,7 @@ async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
     }
     first.assert_complete(1).await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     let (group, intact) = (GroupId(1), vec![NodeId(1), NodeId(2)]);
     let expected = Obstacle::NoSecondZone { group, intact };
     let nodes = [first.voter(1).await, second.voter(1).await];
@@ -208,13 +208,13 @@ async fn lost_record_is_completed_with_groups_that_are_not_started() {
     third.start();
     third.assert_complete(3).await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     while obstacle(&mut third).await.awaited_group() != Some(GroupId(2)) {}
 }
 
-/// The background scrub is off, so only the stream can find the damage.
+/// The background scrub is off, so only the stream can find the corruption.
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_in_a_snapshot_for_a_follower_starts_the_remedies() {
+async fn corruption_in_a_snapshot_for_a_follower_starts_the_remedies() {
     let [first, second, third, mut fourth] = start_hosts(&[(1, &[1, 2, 3, 4])]).await;
     fourth.stop().await;
     let node = first.voter(1).await;
@@ -227,7 +227,7 @@ async fn damage_in_a_snapshot_for_a_follower_starts_the_remedies() {
     for _ in 0..5 {
         until("a write", async || node.propose([COMMANDS - 1]).await.ok()).await;
     }
-    damage_snapshot(&first, 1).await;
+    corrupt_snapshot(&first, 1).await;
     fourth.start();
     fourth.assert_complete(4).await;
     until("a remedy", async || (first.calls() > 1).then_some(())).await;
@@ -247,7 +247,7 @@ async fn removed_node_gets_no_entries() {
         })
         .await;
     }
-    damage_entry(third.dir.path(), 1, 3);
+    corrupt_entry(third.dir.path(), 1, 3);
     assert_eq!(
         obstacle(&mut third).await,
         Obstacle::NotMember { group: GroupId(1) }
@@ -293,7 +293,7 @@ async fn assert_only_replica_lost(host: &mut TestHost) {
     }
 }
 
-/// The founder created its cluster again, without the data.
+/// The initial member created its cluster again, without the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_member_does_not_start_without_its_store() {
     let [mut host] = start_hosts(&[(1, &[1])]).await;

@@ -251,7 +251,7 @@ async fn serve(
     Err(RecoveryError::Closed)
 }
 
-/// Starts hosts with the ids from 1, and groups on these hosts. The first host of a group founds it.
+/// Starts hosts with the ids from 1, and groups on these hosts. The first host of a group creates it.
 pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost; N] {
     let _ = env_logger::builder()
         .filter_level(log::LevelFilter::Warn)
@@ -273,10 +273,16 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
         for (group, members) in groups.iter().filter(|(_, members)| members.contains(&id)) {
             let mut options = JoinOptions::default();
             options.id = Some(NodeId(id));
-            let founder = hosts.iter().find(|founder| founder.id == members[0]);
-            let join = |founder: &TestHost| Origin::Join(vec![founder.address.clone()], options);
-            host.groups
-                .insert(*group, founder.map_or(Origin::Bootstrap(NodeId(id)), join));
+            let initial_member = hosts
+                .iter()
+                .find(|initial_member| initial_member.id == members[0]);
+            let join = |initial_member: &TestHost| {
+                Origin::Join(vec![initial_member.address.clone()], options)
+            };
+            host.groups.insert(
+                *group,
+                initial_member.map_or(Origin::Bootstrap(NodeId(id)), join),
+            );
         }
         host.start();
         for group in host.groups.keys() {
@@ -305,22 +311,22 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
     hosts.try_into().ok().unwrap()
 }
 
-/// Damages the entry that lies `distance` before the last applied one, in the closed store of this directory.
-pub fn damage_entry(dir: &Path, group: u64, distance: u64) {
+/// Corrupts the entry that lies `distance` before the last applied one, in the closed store of this directory.
+pub fn corrupt_entry(dir: &Path, group: u64, distance: u64) {
     let dir = dir.join("store");
     let store =
         raft_rocks::RaftStore::open(&dir, raft_rocks_driver::store_options(Default::default()));
     let index = store.unwrap().group(group).unwrap().hard_state().commit - distance;
-    let damage = Change::Put(keys::entry(group, index), b"damaged".to_vec());
+    let corruption = Change::Put(keys::entry(group, index), b"corrupt".to_vec());
     Locked::take(&dir)
         .unwrap()
         .edit(None)
         .unwrap()
-        .write(&[damage])
+        .write(&[corruption])
         .unwrap();
 }
 
 /// Makes the closed store of this directory unreadable.
-pub fn damage_database(dir: &Path) {
+pub fn corrupt_database(dir: &Path) {
     fs::write(dir.join("store/db/CURRENT"), "MANIFEST-000000\n").unwrap();
 }

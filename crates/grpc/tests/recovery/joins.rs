@@ -36,8 +36,8 @@ async fn with_two_hosts(run: impl AsyncFn(&str, &Store, &Store)) {
     let ((first, _first_port), (second, _second_port)) =
         (host(NodeNumber(1)).await, host(NodeNumber(7)).await);
     let dirs = [scratch().unwrap(), scratch().unwrap()];
-    with_store(&first, dirs[0].path(), async |founder| {
-        let run = async |store: &Store| run(&first.options().address, founder, store).await;
+    with_store(&first, dirs[0].path(), async |initial_member| {
+        let run = async |store: &Store| run(&first.options().address, initial_member, store).await;
         with_store(&second, dirs[1].path(), run).await;
     })
     .await;
@@ -62,10 +62,10 @@ async fn commands(node: &Node<Journal>) -> Vec<u8> {
     until("a read", async || read().await.ok()).await
 }
 
-async fn leave(founder: &Node<Journal>, store: &Store, node: Node<Journal>) {
+async fn leave(initial_member: &Node<Journal>, store: &Store, node: Node<Journal>) {
     until("the leave", async || node.leave().await.ok()).await;
     until("its commit", async || {
-        founder.membership().has_left(7).then_some(())
+        initial_member.membership().has_left(7).then_some(())
     })
     .await;
     store.destroy(node.group_id(), |_| Ok(())).await.unwrap();
@@ -75,8 +75,8 @@ async fn leave(founder: &Node<Journal>, store: &Store, node: Node<Journal>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_with_a_certificate_joins_again_under_a_new_id() {
     with_two_hosts(async |seed, first, store| {
-        let founder = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
-        until("a write", async || founder.propose([5]).await.ok()).await;
+        let initial_member = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
+        until("a write", async || initial_member.propose([5]).await.ok()).await;
         let forms = [
             (Some(7), None),
             (Some(7), None),
@@ -90,7 +90,7 @@ async fn host_with_a_certificate_joins_again_under_a_new_id() {
                 (node.id(), commands(&node).await),
                 (NodeId(generation * REPLACED + 7), vec![5])
             );
-            leave(&founder, store, node).await;
+            leave(&initial_member, store, node).await;
             // A recovery must not undo the removal.
             let refused = refusal(store, 1, join_as(seed, None, Some(7))).await;
             let retired = MembershipError::RetiredId(NodeId(7)).into();
@@ -106,12 +106,12 @@ async fn host_with_a_certificate_joins_again_under_a_new_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_has_joined_again_replaces_its_lost_replica() {
     with_two_hosts(async |seed, first, store| {
-        let founder = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
+        let initial_member = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         let mut options = JoinOptions::default();
         options.promote = false;
         let learner = Origin::Join(vec![seed.to_owned()], options);
         leave(
-            &founder,
+            &initial_member,
             store,
             start(store, 1, learner.clone()).await.unwrap(),
         )
@@ -128,7 +128,7 @@ async fn host_that_has_joined_again_replaces_its_lost_replica() {
     .await;
 }
 
-/// The founder could never send a packet, and the join blamed its seeds after the timeout.
+/// The initial member could never send a packet, and the join blamed its seeds after the timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn id_without_the_number_of_the_certificate_is_refused() {
     with_two_hosts(async |seed, _, store| {
@@ -159,7 +159,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
                 .then_some(())
                 .ok_or_else(|| "retired host".to_owned())
         }));
-        let found = |group| {
+        let create = |group| {
             first.start(
                 group,
                 Journal(Vec::new()),
@@ -167,23 +167,23 @@ async fn application_refuses_the_join_of_a_removed_host() {
                 Origin::Bootstrap(NodeId(1)),
             )
         };
-        let founders = [found(1).await.unwrap(), found(2).await.unwrap()];
+        let initial_members = [create(1).await.unwrap(), create(2).await.unwrap()];
         let origin = || join_as(seed, Some(7), None);
         leave(
-            &founders[0],
+            &initial_members[0],
             store,
             start(store, 1, origin()).await.unwrap(),
         )
         .await;
         allowed.lock().clear();
-        for founder in founders.iter().rev() {
-            let refused = refusal(store, founder.group_id().0, origin()).await;
+        for initial_member in initial_members.iter().rev() {
+            let refused = refusal(store, initial_member.group_id().0, origin()).await;
             let expected = RequestError::Rejected("retired host".to_owned());
             assert!(
                 matches!(&refused, StartError::Join(e) if *e == expected),
                 "{refused}"
             );
-            assert_eq!(founder.membership().nodes.len(), 1);
+            assert_eq!(initial_member.membership().nodes.len(), 1);
         }
         allowed.lock().push(7);
         assert_eq!(start(store, 2, join(seed)).await.unwrap().id(), 7);

@@ -1,4 +1,4 @@
-//! Supervised hosts with damaged stores.
+//! Supervised hosts with corrupt stores.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -9,7 +9,7 @@ use raft_rocks_driver::{
 };
 use raft_rocks_testkit::until;
 
-use crate::hosts::{COMMANDS, Journal, damage_database, start_hosts};
+use crate::hosts::{COMMANDS, Journal, corrupt_database, start_hosts};
 
 /// A journal, and the applied index in its storage at the start.
 struct Stored(Journal, u64);
@@ -40,7 +40,7 @@ impl StateMachine for Stored {
 async fn machine_with_its_own_storage_returns_once_it_is_empty() {
     let [_first, _second, mut third] = start_hosts(&[(1, &[1, 2, 3])]).await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     let application = async |store: Store| {
         assert_eq!(
             (store.identity(1).await?, store.member_id(1).await?),

@@ -7,7 +7,7 @@ use raft_rocks_testkit::{Process, command, free_address, until_blocking};
 use tempfile::TempDir;
 
 use crate::application;
-use crate::hosts::{damage_database, damage_entry};
+use crate::hosts::{corrupt_database, corrupt_entry};
 
 /// The directory, the address and the seed, one per line.
 const ARGUMENTS: &str = "COUNTER_ARGUMENTS";
@@ -100,15 +100,15 @@ fn application_of_50_lines_heals_replaces_and_moves() {
     let (_, count) = second.counts_beyond(first.counts_beyond(0).1 + 20);
 
     second.process = None;
-    damage_entry(&second.data(), 0, 5);
+    corrupt_entry(&second.data(), 0, 5);
     second.start();
     let (id, count) = second.counts_beyond(count);
     assert_eq!(id, 2);
     assert!(second.log().contains("copied entry"), "{}", second.log());
 
-    // The founder must not bootstrap again.
+    // The initial member must not bootstrap again.
     first.process = None;
-    damage_database(&first.data());
+    corrupt_database(&first.data());
     first.start();
     let (id, count) = first.counts_beyond(count);
     assert_eq!(id, 1_000_000_001);

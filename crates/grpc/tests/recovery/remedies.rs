@@ -7,7 +7,7 @@ use raft_rocks_driver::{Error, GroupId, NodeId, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
-use crate::hosts::{LOGGED, damage_database, start_hosts};
+use crate::hosts::{LOGGED, corrupt_database, start_hosts};
 use crate::starts::{join, start, with_store};
 
 async fn logged(text: &str) {
@@ -26,7 +26,7 @@ async fn store_is_replaced_once_each_obstacle_is_removed() {
     let [_first, mut second, mut third] = start_hosts(&[(1, THREE)]).await;
     third.stop().await;
     second.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     (third.options.is_enabled, third.options.replacements_max) = (false, 0);
     assert_eq!(obstacle(&mut third).await, Obstacle::Disabled);
     third.options.is_enabled = true;
@@ -42,11 +42,11 @@ async fn store_is_replaced_once_each_obstacle_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn host_with_a_damaged_record_and_no_store_joins_after_its_deletion() {
+async fn host_with_a_corrupt_record_and_no_store_joins_after_its_deletion() {
     let [first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
     third.stop().await;
     fs::remove_dir_all(third.dir.path().join("store")).unwrap();
-    fs::write(third.dir.path().join("member.toml"), "damaged").unwrap();
+    fs::write(third.dir.path().join("member.toml"), "corrupt").unwrap();
     third.groups.insert(1, join(&first.address));
     third.start();
     match third.failure().await {

@@ -7,7 +7,7 @@ use raft_rocks_driver::{GroupId, NodeId, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
-use crate::hosts::{damage_database, start_hosts};
+use crate::hosts::{corrupt_database, start_hosts};
 use crate::starts::{join, start, with_store};
 
 async fn assert_removed(store: &Store, group: u64, origin: Origin) {
@@ -20,11 +20,11 @@ async fn assert_removed(store: &Store, group: u64, origin: Origin) {
 
 /// The replacement was refused at each start.
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_host_recovers_without_the_replica_that_was_removed_meanwhile() {
+async fn corrupt_host_recovers_without_the_replica_that_was_removed_meanwhile() {
     let [first, _second, mut third] =
         start_hosts(&[1, 2, 3, 4, 5].map(|group| (group, THREE))).await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     first.remove(2, 3).await;
     let origin = third.groups.remove(&2).unwrap();
     third.start();
@@ -85,12 +85,12 @@ async fn replica_that_has_left_is_not_the_only_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_host_without_any_membership_joins_with_an_empty_directory() {
+async fn corrupt_host_without_any_membership_joins_with_an_empty_directory() {
     let [first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
     first.remove(1, 3).await;
     third.records("peers = []").await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     assert_eq!(
         obstacle(&mut third).await,
         Obstacle::NotMember { group: GroupId(1) }
@@ -102,10 +102,10 @@ async fn damaged_host_without_any_membership_joins_with_an_empty_directory() {
 
 /// No member is left to report on these groups, and their destruction needed a store that opens.
 #[tokio::test(flavor = "multi_thread")]
-async fn groups_without_members_are_destroyed_in_a_damaged_store() {
+async fn groups_without_members_are_destroyed_in_a_corrupt_store() {
     let [_first, second, mut third] = start_hosts(&[(1, &[3]), (2, &[2, 3]), (3, THREE)]).await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     second.store().destroy(2, |_| Ok(())).await.unwrap();
     assert_eq!(
         obstacle(&mut third).await,

@@ -9,7 +9,7 @@ use raft_rocks_driver::{GroupId, NodeOptions, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
-use crate::hosts::{Journal, TestHost, damage_database, start_hosts};
+use crate::hosts::{Journal, TestHost, corrupt_database, start_hosts};
 use crate::starts::{join, start, with_store};
 
 /// Restarts a host with a further group, and waits until it is a voter there.
@@ -20,7 +20,7 @@ async fn add(host: &mut TestHost, group: u64, seed: &TestHost) {
     host.voter(group).await;
 }
 
-/// The founder led alone, beside the two other voters.
+/// The initial member led alone, beside the two other voters.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_from_before_the_first_join_does_not_lead() {
     let [mut first, mut second, mut third] = start_hosts(&[(1, &[1]), (2, &[2, 3])]).await;
@@ -82,7 +82,7 @@ async fn group_that_was_never_joined_does_not_prevent_a_replacement() {
     third.start();
     third.assert_complete(3).await;
     third.stop().await;
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     third.start();
     third.assert_complete(REPLACED + 3).await;
 }
@@ -99,7 +99,7 @@ async fn host_whose_peers_have_all_moved_returns_through_a_seed() {
         fifth.remove(1, host.id).await;
         host.stop().await;
     }
-    damage_database(third.dir.path());
+    corrupt_database(third.dir.path());
     assert_eq!(
         obstacle(&mut third).await,
         Obstacle::NoLeader { group: GroupId(1) }

@@ -131,9 +131,9 @@ async fn dropped_start_ends_its_join() {
 }
 
 /// Reports its first snapshot, which is part of a bootstrap, and blocks there until it is resumed.
-struct SlowFounder(Cell<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>);
+struct SlowInitialMember(Cell<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>);
 
-impl MemoryMachine for SlowFounder {
+impl MemoryMachine for SlowInitialMember {
     fn apply(&mut self, _: u64, _: &[u8]) -> Vec<u8> {
         Vec::new()
     }
@@ -159,7 +159,7 @@ async fn stop_waits_for_a_dropped_start() {
     let run = |store: Store| {
         let (begun, resumed) = channels.take().unwrap();
         async move {
-            let machine = SlowFounder(Cell::new(Some((begun, resumed))));
+            let machine = SlowInitialMember(Cell::new(Some((begun, resumed))));
             let started = store.start(
                 1,
                 machine,

@@ -1,4 +1,4 @@
-//! Reads all tables, a part at a time, to find damage before the data is needed.
+//! Reads all tables, a part at a time, to find corruption before the data is needed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -52,9 +52,12 @@ impl Health {
             .live_files()
             .map_err(self.families.failed(RocksOp::Read))?;
         let families = files.into_iter().map(|file| file.column_family_name);
-        // A damaged family may have lost all of its tables since.
-        let damaged = self.damage().into_iter().map(|damage| damage.family);
-        let families: BTreeSet<String> = families.chain(damaged).collect();
+        // A corrupt family may have lost all of its tables since.
+        let corrupt = self
+            .corruption()
+            .into_iter()
+            .map(|corruption| corruption.family);
+        let families: BTreeSet<String> = families.chain(corrupt).collect();
         let mut bytes = 0;
         for family in families.range(from.family.clone()..) {
             // Each iterator sorts their memtable, so they are read at once.
@@ -117,7 +120,7 @@ impl Health {
     }
 
     /// Returns an iterator for about `count` records, unless the family was dropped. It also reads the records in
-    /// deleted ranges: a compaction reads them, and fails if they are damaged.
+    /// deleted ranges: a compaction reads them, and fails if they are corrupt.
     #[allow(
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"

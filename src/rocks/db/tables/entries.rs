@@ -188,8 +188,8 @@ impl Entries<'_> {
             Ok(ControlFlow::Break(()))
         });
         match scanned {
-            Err(e) if !e.is_damage() => Err(e),
-            // A damaged block after the log belongs to another group.
+            Err(e) if !e.is_corruption() => Err(e),
+            // A corrupt block after the log belongs to another group.
             _ => visited,
         }
     }
@@ -279,7 +279,7 @@ impl<'a> Rows<'a> {
             };
             let flow = visit(index, value)?;
             self.indexes.start = index + 1;
-            // The next block may be damaged, and belong to another group.
+            // The next block may be corrupt, and belong to another group.
             if flow.is_break() || self.indexes.is_empty() {
                 return Ok(flow);
             }
@@ -335,7 +335,7 @@ pub(in crate::rocks::db) fn read_extent(
     Ok(records)
 }
 
-/// Adds the entries that cannot be read to the error of a damaged table.
+/// Adds the entries that cannot be read to the error of a corrupt table.
 fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
     if let Error(Reason::Corruption { expected, .. }) = &mut error {
         *expected = format!("{expected} with the entries {indexes:?} of group {group}");
@@ -395,7 +395,7 @@ fn load(tables: &Tables) -> Result<Segments> {
 /// Entries after a wrong last index are thus live: they are not dropped, and the open of their group reports them.
 ///
 /// # Errors
-/// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is damaged or unreadable. The map is never guessed.
+/// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map is never guessed.
 fn load_map(tables: &Tables) -> Result<SegmentMap> {
     let (mut map, states, all) = (SegmentMap::default(), tables.read_states()?, keys::EXTENTS);
     tables.scan_in(
@@ -415,7 +415,7 @@ fn load_map(tables: &Tables) -> Result<SegmentMap> {
             };
             let (group, first) = keys::parse_extent(key).ok_or_else(invalid)?;
             let record = record::decode_extent(group, first, value);
-            let record = record.map_err(|damage| damage.at(kind, keys::display(key)))?;
+            let record = record.map_err(|corruption| corruption.at(kind, keys::display(key)))?;
             let mut extent = Extent::of_record(first, &record).ok_or_else(invalid)?;
             if extent.is_open {
                 let last = decode::<LastIndex>(group, states.get(group, Meta::LastIndex));
@@ -447,7 +447,7 @@ fn decode<R: MetaRecord>(group: u64, bytes: Option<&Vec<u8>>) -> Option<R> {
 }
 
 /// Returns the first segment map of a store, which has all entries outside the segments. Returns `None` if the bounds
-/// of a log are damaged.
+/// of a log are corrupt.
 pub(in crate::rocks::db) fn first_map(tables: &Tables) -> Result<Option<WriteBatch>> {
     let mut batch = WriteBatch::default();
     for group in tables.groups_with_any_record()? {

@@ -80,7 +80,7 @@ impl Tables {
     }
 
     /// Adds the move of all states into their family to `changes`, which the caller has to write next. Returns false
-    /// and changes nothing if a damaged table hides some.
+    /// and changes nothing if a corrupt table hides some.
     pub(in crate::rocks::db) fn move_states(&mut self, changes: &mut BatchEncoder) -> Result<bool> {
         let read_all = || -> Result<Vec<_>> {
             let mut found = Vec::new();
@@ -92,7 +92,7 @@ impl Tables {
             Ok(found)
         };
         let found = match read_all() {
-            Err(e) if e.is_damage() => return Ok(false),
+            Err(e) if e.is_corruption() => return Ok(false),
             found => found?,
         };
         for (key, _) in &found {
@@ -147,7 +147,7 @@ impl Tables {
         }
     }
 
-    /// Returns the stored groups in ascending order, including damaged ones. If the states have their own family, a
+    /// Returns the stored groups in ascending order, including corrupt ones. If the states have their own family, a
     /// group must have at least one.
     pub(crate) fn groups(&self) -> Result<Vec<u64>> {
         match self.states.as_ref().map(|states| &states.loaded) {
@@ -161,11 +161,11 @@ impl Tables {
         }
     }
 
-    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a damaged table hides these.
+    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a corrupt table hides these.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = self.groups()?.into_iter().collect();
         match self.find_groups(&mut groups) {
-            Err(e) if !e.is_damage() => Err(e),
+            Err(e) if !e.is_corruption() => Err(e),
             _ => Ok(groups.into_iter().collect()),
         }
     }

@@ -14,7 +14,7 @@ pub struct Part {
 const CONTROL_ROUNDS_MIN: u64 = 20;
 /// Number of power cuts from which every I/O point is tested.
 const ALL_POINTS_FROM: u64 = 1_000;
-/// Cases of damage per power cut: a case takes a fiftieth of the time. A quarter of the cases
+/// Cases of corruption per power cut: a case takes a fiftieth of the time. A quarter of the cases
 /// changes nothing and does not count.
 const CASES_PER_CUT: u64 = 8;
 /// Power cuts per full disk: a full disk takes longer and varies less.
@@ -76,10 +76,10 @@ pub fn all(rounds: u64) -> Vec<Part> {
             false,
         ),
         Part {
-            name: "damaged files and torn writes",
-            test: "damage::damage_is_refused_or_harmless",
+            name: "corrupt files and torn writes",
+            test: "corruption::corruption_is_refused_or_harmless",
             environment: vec![(
-                "RAFT_ROCKS_DAMAGE_CASES",
+                "RAFT_ROCKS_CORRUPTION_CASES",
                 (rounds * CASES_PER_CUT).to_string(),
             )],
         },

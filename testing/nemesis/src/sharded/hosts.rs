@@ -22,7 +22,7 @@ use crate::until;
 /// The remedies by their messages, the most drastic one first.
 const REMEDIES: [(&str, &str); 2] = [
     ("as a replacement of", "replacement"),
-    ("the store was damaged", "repair"),
+    ("the store was corrupt", "repair"),
 ];
 
 /// A host, which may be down.
@@ -45,7 +45,7 @@ impl Host {
         ["ca", "pem", "key"].map(|extension| self.dir.with_extension(extension))
     }
 
-    /// Returns what the running process has done about damage.
+    /// Returns what the running process has done about corruption.
     pub fn remedy(&self) -> Option<&'static str> {
         let log = self.log();
         let found = REMEDIES.iter().find(|(message, _)| log.contains(message));
@@ -53,8 +53,8 @@ impl Host {
     }
 
     /// Overwrites a committed entry in up to three groups of this stopped host, and returns their number. Random
-    /// damage to files hardly ever leaves a store that can be repaired.
-    pub fn damage_entries(&self, rng: &mut Rng) -> Result<usize> {
+    /// corruption to files hardly ever leaves a store that can be repaired.
+    pub fn corrupt_entries(&self, rng: &mut Rng) -> Result<usize> {
         let (dir, mut keys) = (self.dir.join("store"), Vec::new());
         let store = RaftStore::open(&dir, store_options(small_files()))?;
         for group in store.groups()? {
@@ -63,12 +63,12 @@ impl Host {
             keys.extend(rng.choice(committed).map(|index| keys::entry(group, index)));
         }
         drop(store);
-        let damage = keys
+        let corruption = keys
             .into_iter()
-            .map(|key| Change::Put(key, b"damaged".to_vec()));
-        let damage = rng.choose_multiple(damage, 3);
-        Locked::take(&dir)?.edit(None)?.write(&damage)?;
-        Ok(damage.len())
+            .map(|key| Change::Put(key, b"corrupt".to_vec()));
+        let corruption = rng.choose_multiple(corruption, 3);
+        Locked::take(&dir)?.edit(None)?.write(&corruption)?;
+        Ok(corruption.len())
     }
 
     /// Returns the output of the running process.

@@ -12,14 +12,14 @@ use tokio::task::JoinSet;
 use super::history::History;
 use super::hosts::Hosts;
 use super::placement::{REPLICAS, Shard, Tasks};
-use crate::damage::strike_data;
+use crate::corruption::strike_data;
 use crate::proxy::{Rule, between};
 use crate::until;
 
 /// The first hosts, and the one that is added.
 pub const HOSTS: usize = REPLICAS + 1;
 const CLIENTS_PER_HOST: usize = 4;
-/// Damages until one must have had an effect.
+/// Corruptions until one must have had an effect.
 const STRIKES_MAX: usize = 20;
 
 /// The numbers of faults and moves, by name.
@@ -69,16 +69,16 @@ impl Scenario {
         let [first, during_moves, last] = faults;
         self.inject(first).await?;
         self.settle().await?;
-        let damages_before_moves = self.rng.bool();
-        if damages_before_moves {
-            self.damage().await?;
+        let corruptions_before_moves = self.rng.bool();
+        if corruptions_before_moves {
+            self.corrupt().await?;
         }
         let moves = self.start_moves()?;
         self.inject(during_moves).await?;
         moves.finish().await?;
         self.settle().await?;
-        if !damages_before_moves {
-            self.damage().await?;
+        if !corruptions_before_moves {
+            self.corrupt().await?;
         }
         self.inject(last).await?;
         self.settle().await?;
@@ -220,20 +220,20 @@ impl Scenario {
         Ok(())
     }
 
-    /// Damages entries or files of one host until it repairs or replaces its store: some parts of files
-    /// contain nothing that it needs. No other host is damaged, because damage can appear late.
-    async fn damage(&mut self) -> Result<()> {
+    /// Corrupts entries or files of one host until it repairs or replaces its store: some parts of files
+    /// contain nothing that it needs. No other host is corrupt, because corruption can appear late.
+    async fn corrupt(&mut self) -> Result<()> {
         let at = self.rng.usize(..self.started);
         for attempt in 0..STRIKES_MAX {
             self.hosts.kill(at)?;
             let host = self.hosts.get(at)?;
             // After an earlier attempt the store may not open.
             let strike = if attempt == 0 && self.rng.bool() {
-                format!("{} entries", host.damage_entries(&mut self.rng)?)
+                format!("{} entries", host.corrupt_entries(&mut self.rng)?)
             } else {
                 strike_data(&host.dir, &mut self.rng)?.to_string()
             };
-            self.note("damage", format!("host {at}, {strike}"));
+            self.note("corruption", format!("host {at}, {strike}"));
             self.hosts.start(at)?;
             self.settle().await?;
             self.wait_for_progress().await?;
@@ -242,7 +242,7 @@ impl Scenario {
                 return self.settle().await;
             }
         }
-        bail!("host {at} has noticed none of {STRIKES_MAX} damages")
+        bail!("host {at} has noticed none of {STRIKES_MAX} corruptions")
     }
 
     /// Waits until each shard has acknowledged a new addition.

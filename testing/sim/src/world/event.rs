@@ -76,7 +76,7 @@ pub(super) enum Event {
     Replace {
         lost: u64,
     },
-    /// A damaged host has waited for its reports.
+    /// A corrupt host has waited for its reports.
     Decide {
         host: u64,
     },
@@ -91,8 +91,8 @@ pub(super) enum Then {
     Heal,
     /// A node that has left destroys its replica and joins again.
     Rejoin,
-    /// The host of this node is damaged during a change of the members.
-    Damage(u64),
+    /// The host of this node is corrupt during a change of the members.
+    Corruption(u64),
     CrashAll,
     /// This node, which transfers leadership, receives no more messages.
     Deafen(u64),

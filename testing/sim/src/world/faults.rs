@@ -103,7 +103,7 @@ impl<S: SimStore> World<S> {
             | Fault::Pause
             | Fault::ClockRate => self.hamper_host(id, fault, until)?,
             Fault::Move => self.move_host(id)?,
-            Fault::Damage => return self.damage(id),
+            Fault::Corruption => return self.corrupt(id),
             Fault::TransferLeader => return self.transfer(),
             Fault::Campaign => return self.campaign(id),
             Fault::AddNode
@@ -333,7 +333,7 @@ impl<S: SimStore> World<S> {
         self.request_change(leader, changes)?;
         if let Some(any) = self.any_running().filter(|_| self.rng.bool()) {
             let id = if adds && self.rng.bool() { new } else { any };
-            self.then(0..150, Then::Damage(id));
+            self.then(0..150, Then::Corruption(id));
         }
         if let [one, other] = *conf_state.get_voters()
             && !adds

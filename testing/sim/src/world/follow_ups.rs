@@ -35,9 +35,9 @@ impl<S: SimStore> World<S> {
             }
             Then::Heal => self.network.reconnect(),
             Then::Rejoin => self.cause(Fault::Rejoin)?,
-            Then::Damage(id) => {
-                if self.faults.contains(&Fault::Damage) && self.damage(id)? {
-                    self.count("damage during a change");
+            Then::Corruption(id) => {
+                if self.faults.contains(&Fault::Corruption) && self.corrupt(id)? {
+                    self.count("corruption during a change");
                 }
             }
             Then::CrashAll => self.cause(Fault::CrashAll)?,

@@ -25,7 +25,7 @@ impl<S: SimStore> World<S> {
                 .group
                 .nodes
                 .get(&id)
-                .filter(|node| id != lost && !node.is_lost && !self.is_damaged(id));
+                .filter(|node| id != lost && !node.is_lost && !self.is_corrupt(id));
             let state = node.and_then(Node::log).map(S::durable_hard_state);
             state.is_some_and(|state| state.commit >= changed_at)
         };
@@ -124,7 +124,7 @@ impl<S: SimStore> World<S> {
     pub(super) fn misses_a_member(&self, conf_state: &ConfState) -> bool {
         let halves = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
         let is_lost = |id: &u64| self.group.nodes.get(id).is_some_and(|node| node.is_lost);
-        (halves.concat().iter()).any(|id| is_lost(id) || self.is_damaged(*id))
+        (halves.concat().iter()).any(|id| is_lost(id) || self.is_corrupt(*id))
     }
 
     /// Asks the leader to replace a node, until it is done.

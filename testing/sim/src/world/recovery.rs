@@ -1,13 +1,13 @@
-//! Damaged hosts, which gather reports from the other members and follow the driver's [`remedy`].
+//! Corrupt hosts, which gather reports from the other members and follow the driver's [`remedy`].
 //!
-//! The simulation keeps the data of a damaged store, so a repair only reopens it. The checks before a
+//! The simulation keeps the data of a corrupt store, so a repair only reopens it. The checks before a
 //! replacement read the stores, and use neither the reports nor the remedy.
 
 use std::collections::BTreeMap;
 
 use raft_rocks_driver::core::Input;
 use raft_rocks_driver::recovery::{
-    Damage, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy,
+    Corruption, GroupReports, Limits, Remedy, Report, Situation, Tried, remedy,
 };
 use raft_rocks_driver::{Consistency, GroupId};
 
@@ -29,32 +29,32 @@ impl<S: SimStore> World<S> {
         self.hosts.get_mut(&host)?.recovery.as_mut()
     }
 
-    /// Returns since when the host of a node knows of damage.
-    fn damaged_since(&self, id: u64) -> Option<Time> {
+    /// Returns since when the host of a node knows of corruption.
+    fn corrupt_since(&self, id: u64) -> Option<Time> {
         Some(self.hosts.get(&host_of(id))?.recovery.as_ref()?.since)
     }
 
-    pub(super) fn is_damaged(&self, id: u64) -> bool {
-        self.damaged_since(id).is_some()
+    pub(super) fn is_corrupt(&self, id: u64) -> bool {
+        self.corrupt_since(id).is_some()
     }
 
-    /// Damages the host of a node, and sometimes damages or crashes another one.
-    pub(super) fn damage(&mut self, id: u64) -> Result<bool, Broken> {
-        if self.is_damaged(id) {
+    /// Corrupts the host of a node, and sometimes corrupts or crashes another one.
+    pub(super) fn corrupt(&mut self, id: u64) -> Result<bool, Broken> {
+        if self.is_corrupt(id) {
             return Ok(false);
         }
         let other = self
             .any_running()
-            .filter(|other| *other != id && !self.is_damaged(*other));
-        self.damage_host(id)?;
+            .filter(|other| *other != id && !self.is_corrupt(*other));
+        self.corrupt_host(id)?;
         match (other, self.rng.u32(0..4)) {
             (Some(other), 0) => {
-                self.count("two hosts damaged");
-                self.damage_host(other)?;
+                self.count("two hosts corrupt");
+                self.corrupt_host(other)?;
                 self.request_reports(host_of(other))?;
             }
             (Some(other), 1) => {
-                self.count("damage with a host down");
+                self.count("corruption with a host down");
                 self.crash_host(other, false)?;
             }
             _ => {}
@@ -63,18 +63,18 @@ impl<S: SimStore> World<S> {
         Ok(true)
     }
 
-    fn damage_host(&mut self, id: u64) -> Step {
+    fn corrupt_host(&mut self, id: u64) -> Step {
         let kinds = [
-            Damage::Latent,
-            Damage::AtStart,
-            Damage::WhileRunning,
-            Damage::Unusable,
+            Corruption::Latent,
+            Corruption::AtStart,
+            Corruption::WhileRunning,
+            Corruption::Unusable,
         ];
-        let damage = self.rng.choice(kinds).unwrap_or(Damage::Latent);
+        let corruption = self.rng.choice(kinds).unwrap_or(Corruption::Latent);
         let recovery = Recovery {
-            damage,
+            corruption,
             since: self.now,
-            stopped: (damage != Damage::Latent).then_some(self.group.id),
+            stopped: (corruption != Corruption::Latent).then_some(self.group.id),
             is_closed: false,
             tried: Tried::default(),
             limits: Limits {
@@ -88,19 +88,19 @@ impl<S: SimStore> World<S> {
         };
         self.host(id).recovery = Some(recovery);
         let host = host_of(id);
-        self.note(|| format!("host {host} is damaged: {damage:?}"));
+        self.note(|| format!("host {host} is corrupt: {corruption:?}"));
         self.mark_stores(host, true)?;
-        match damage {
-            Damage::Latent => Ok(()),
-            Damage::AtStart => self.close(host),
-            Damage::WhileRunning | Damage::Unusable => self.crash(id, true),
+        match corruption {
+            Corruption::Latent => Ok(()),
+            Corruption::AtStart => self.close(host),
+            Corruption::WhileRunning | Corruption::Unusable => self.crash(id, true),
         }
     }
 
-    fn mark_stores(&mut self, host: u64, is_damaged: bool) -> Step {
+    fn mark_stores(&mut self, host: u64, is_corrupt: bool) -> Step {
         self.on_host(host, |world, id| {
             if let Some(store) = world.group.nodes.get(&id).and_then(Node::log) {
-                store.set_damaged(is_damaged);
+                store.set_corrupt(is_corrupt);
             }
             Ok(())
         })
@@ -122,7 +122,7 @@ impl<S: SimStore> World<S> {
         let (asked_at, is_serving) = (self.now, self.groups().any(runs));
         if let Some(recovery) = self.recovery(host) {
             (recovery.asked_at, recovery.reports) = (asked_at, BTreeMap::new());
-            recovery.is_closed |= !is_serving && recovery.damage != Damage::Latent;
+            recovery.is_closed |= !is_serving && recovery.corruption != Corruption::Latent;
         }
         let at = self.now + self.rng.u64(10 * MILLISECOND..150 * MILLISECOND);
         self.schedule(at, Event::Decide { host });
@@ -149,14 +149,14 @@ impl<S: SimStore> World<S> {
         else {
             return;
         };
-        let (group, is_intact) = (self.group.id, !self.is_damaged(id));
+        let (group, is_intact) = (self.group.id, !self.is_corrupt(id));
         if let Some(recovery) = self.recovery(host).filter(|of| of.asked_at == asked_at) {
             let report = Report::new(&status.raft, is_intact);
             recovery.reports.entry(group).or_default().push(report);
         }
     }
 
-    /// Asks for the next step of a damaged host, and takes it.
+    /// Asks for the next step of a corrupt host, and takes it.
     pub(super) fn decide(&mut self, host: u64) -> Step {
         let Some(remedy) = self.remedy_for(host) else {
             return Ok(());
@@ -169,14 +169,14 @@ impl<S: SimStore> World<S> {
         match remedy {
             Remedy::Replace => return self.replace_host(host),
             Remedy::Reread | Remedy::Repair | Remedy::Verify if helps => {
-                self.count("damaged store repaired");
+                self.count("corrupt store repaired");
                 return self.reopen(host);
             }
             Remedy::Reread => recovery.tried.reread = true,
             Remedy::Repair => recovery.tried.repair = true,
             Remedy::Verify => recovery.tried.verify = true,
             Remedy::Close => {
-                self.count("damaged host closed");
+                self.count("corrupt host closed");
                 self.close(host)?;
             }
             Remedy::KeepRunning(_) | Remedy::Refuse(_) => {
@@ -186,7 +186,7 @@ impl<S: SimStore> World<S> {
                 }
                 self.count(match remedy {
                     Remedy::Refuse(_) => "replacement refused",
-                    _ => "damaged host keeps running",
+                    _ => "corrupt host keeps running",
                 });
             }
         }
@@ -209,7 +209,7 @@ impl<S: SimStore> World<S> {
         let mut groups: Vec<_> = self.groups().filter_map(describe).collect();
         groups.sort_by_key(|known| known.group);
         Some(remedy(&Situation {
-            damage: recovery.damage,
+            corruption: recovery.corruption,
             is_serving: !recovery.is_closed,
             tried: recovery.tried,
             limits: recovery.limits,
@@ -233,7 +233,7 @@ impl<S: SimStore> World<S> {
             world.replace_store(id)
         })?;
         self.host(host).recovery = None;
-        self.count("damaged store replaced");
+        self.count("corrupt store replaced");
         // The others may forget their last commits.
         self.then(0..100, Then::CrashAll);
         if groups > 1 {
@@ -242,7 +242,7 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    /// Checks that a group can do without the store of a node. Damage after the request for reports is a
+    /// Checks that a group can do without the store of a node. Corruption after the request for reports is a
     /// second fault, of which the host cannot know.
     fn check_replaceable(&self, lost: u64, asked_at: Time) -> Step {
         let (nodes, checks) = (&self.group.nodes, &self.group.checks);
@@ -251,7 +251,7 @@ impl<S: SimStore> World<S> {
         }
         let remains = |id: u64| id != lost && nodes.get(&id).is_some_and(|node| !node.is_lost);
         let is_intact =
-            |id: u64| remains(id) && self.damaged_since(id).is_none_or(|since| since > asked_at);
+            |id: u64| remains(id) && self.corrupt_since(id).is_none_or(|since| since > asked_at);
         // A log that has the last committed entry has all earlier ones.
         if let Some((index, term)) = checks.last_committed_entry() {
             let has = |node: &Node<S>| {
@@ -272,7 +272,7 @@ impl<S: SimStore> World<S> {
         }
     }
 
-    /// Runs until no host is damaged.
+    /// Runs until no host is corrupt.
     pub(super) fn finish_recoveries(&mut self) -> Step {
         let deadline = self.now + REST;
         while self.hosts.values().any(|host| host.recovery.is_some()) {

@@ -28,7 +28,7 @@ impl Play {
         self.compare_application()?;
         for (id, group) in &self.groups {
             let storage = self.storage(*id)?;
-            self.same("damage()", &None, &storage.damage())?;
+            self.same("corruption()", &None, &storage.corruption())?;
             self.compare_keys(*id, group)?;
             self.compare_bounds(&storage, group)?;
             self.compare_states(&storage, group)?;

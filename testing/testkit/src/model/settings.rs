@@ -7,7 +7,8 @@ use std::time::Duration;
 use raft_rocks::FsyncPolicy::{Always, Interval, Never};
 use raft_rocks::SnapshotPayload::{Inline, Reference};
 use raft_rocks::{
-    DamageCallback, DamagePolicy, MemoryBudget, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
+    CorruptionCallback, CorruptionPolicy, MemoryBudget, StoreOptions, SyncMarkerPolicy,
+    VerifyOnOpen,
 };
 
 use super::database::{ACCEPTED, DOUBTFUL, FAMILY, UNSAFE};
@@ -57,14 +58,14 @@ options! { |dir|
     recycle_wal: [true, false],
     reserve_bytes: [0, 64 << 10],
     statistics: [false, true],
-    damage_policy: [DamagePolicy::Stop, DamagePolicy::Continue],
+    corruption_policy: [CorruptionPolicy::Stop, CorruptionPolicy::Continue],
     scrub_bytes_per_second: [None, None, Some(32 << 20)],
-    // The recovery options matter only after damage, and the last name must have no effect.
+    // The recovery options matter only after corruption, and the last name must have no effect.
     accepted_db_options: [
         names(&[]),
         names(&["wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
     ],
-    on_damage: [None, Some(DamageCallback::new(|_| {}))],
+    on_corruption: [None, Some(CorruptionCallback::new(|_| {}))],
     // Private fields.
     ; excused: compacts_tables
 }

@@ -12,7 +12,7 @@
 //!         items   | CRC-32: 4                                       little-endian
 //! ```
 //! In version 2 the checksum of the items is XORed with the file's number, so the remains in a
-//! recycled file are invalid. No valid batch follows a torn write, so one that does proves damage.
+//! recycled file are invalid. No valid batch follows a torn write, so one that does proves corruption.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -150,7 +150,7 @@ fn read_valid(path: &Path, number: u64, is_newest: bool, torn_tail: &TornTail) -
     };
     ensure!(
         is_newest && (end..bytes.len()).find_map(is_batch_at).is_none(),
-        "{} is damaged at byte {end}, and later writes exist; {REPLACE}",
+        "{} is corrupt at byte {end}, and later writes exist; {REPLACE}",
         path.display()
     );
     torn_tail.accept(path, end as u64, bytes.len() as u64)?;

@@ -1,4 +1,4 @@
-//! The handover of leadership to nodes with a higher priority, and away from damaged stores.
+//! The handover of leadership to nodes with a higher priority, and away from corrupt stores.
 //!
 //! In raft-rs 0.7.0 a voter refuses candidates with a lower priority than its own (`Raft::step`),
 //! also in a transfer. So raft-rs gets no priorities; followers report them in heartbeat responses.
@@ -10,7 +10,7 @@
 //! 3. This time doubles with each attempt until a handover lasts, because a leader accepts no
 //!    proposals during one.
 //! 4. A leader completes its snapshots first. The preferred node may be unable to make one.
-//! 5. A node with a damaged store has the lowest priority, so two of them never hand over to each other. Its first
+//! 5. A node with a corrupt store has the lowest priority, so two of them never hand over to each other. Its first
 //!    attempt waits for one election timeout only, and for no snapshot or change of the members.
 
 use raft::eraftpb::{Message, MessageType};
@@ -44,15 +44,15 @@ impl Priorities {
 impl<S: LogStore> Peer<S> {
     /// Ends a round, and hands leadership over if a preferred node is ready for it. Returns whether it has
     /// made an attempt.
-    pub(super) fn prefer_priority(&mut self, is_damaged: bool) -> bool {
-        let (own, elections) = if is_damaged {
+    pub(super) fn prefer_priority(&mut self, is_corrupt: bool) -> bool {
+        let (own, elections) = if is_corrupt {
             (i64::MIN, 1)
         } else {
             (self.options.priority, HEALTHY_ELECTIONS)
         };
         let (commit, leader) = (self.commit(), self.leader());
         let id = self.id();
-        let can_change = if is_damaged {
+        let can_change = if is_corrupt {
             // A change of the members may wait for data that this node cannot send.
             self.is_leader() && self.raw.raft.lead_transferee.is_none()
         } else {
@@ -61,7 +61,7 @@ impl<S: LogStore> Peer<S> {
         let has_stalled = self.has_left_stalled_disk() || self.is_host_stalled();
         let state = &mut self.priorities;
         let earlier_commit = std::mem::replace(&mut state.commit, commit);
-        state.is_healthy = self.applied >= earlier_commit && !has_stalled && !is_damaged;
+        state.is_healthy = self.applied >= earlier_commit && !has_stalled && !is_corrupt;
         state.led_rounds += u64::from(leader.is_some() && leader == state.target);
         if state.led_rounds >= HEALTHY_ELECTIONS {
             state.attempts = 0;
@@ -73,7 +73,7 @@ impl<S: LogStore> Peer<S> {
             let progress = self.raw.raft.prs().get(*id);
             *priority > own
                 && (self.conf_state.get_voters().contains(id)
-                    || (is_damaged && outgoing.contains(id)))
+                    || (is_corrupt && outgoing.contains(id)))
                 && progress.is_some_and(|progress| progress.matched >= earlier_commit)
         });
         state
@@ -92,8 +92,8 @@ impl<S: LogStore> Peer<S> {
         state.healthy_rounds.clear();
         state.attempts = state.attempts.saturating_add(1);
         (state.target, state.led_rounds) = (Some(to), 0);
-        if is_damaged {
-            log::warn!("node {id} hands over to node {to}, because its store is damaged");
+        if is_corrupt {
+            log::warn!("node {id} hands over to node {to}, because its store is corrupt");
         } else {
             log::info!("node {id} hands over to node {to}, which has a higher priority");
         }

@@ -13,7 +13,7 @@ pub(super) struct Compaction {
     pub is_requested: bool,
     /// Whether a follower was found in this turn that needs a newer snapshot.
     pub is_needed: bool,
-    /// Whether a leader with a damaged store has asked for a snapshot in place of the stored one.
+    /// Whether a leader with a corrupt store has asked for a snapshot in place of the stored one.
     pub has_renewed: bool,
     pub is_making: bool,
     pub making: Backoff,

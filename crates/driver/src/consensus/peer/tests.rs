@@ -284,7 +284,7 @@ fn pauses_grow_between_streams_that_do_not_help() {
 }
 
 /// Returns whether a leader hands over to the preferred node 2 while node 3 has the log up to `matched`.
-fn hands_over(matched: u64, is_joint: bool, is_damaged: bool) -> bool {
+fn hands_over(matched: u64, is_joint: bool, is_corrupt: bool) -> bool {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
     if is_joint {
@@ -299,7 +299,7 @@ fn hands_over(matched: u64, is_joint: bool, is_damaged: bool) -> bool {
     raft.mut_prs().get_mut(2).unwrap().matched = 2;
     for _ in 0..10 {
         peer.priorities.reported.insert(2, 1);
-        peer.prefer_priority(is_damaged);
+        peer.prefer_priority(is_corrupt);
     }
     peer.priorities.target == Some(2)
 }
@@ -312,7 +312,7 @@ fn leader_does_not_hand_over_while_a_member_waits_for_its_snapshot() {
 }
 
 #[test]
-fn damaged_leader_waits_for_no_snapshot_and_no_change() {
+fn corrupt_leader_waits_for_no_snapshot_and_no_change() {
     assert!(hands_over(0, false, true));
     assert!(hands_over(1, true, true));
     assert!(!hands_over(1, true, false));
@@ -341,11 +341,11 @@ fn removed_node_still_votes() {
 }
 
 #[test]
-fn damaged_follower_reports_the_lowest_priority() {
+fn corrupt_follower_reports_the_lowest_priority() {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
-    let reported = [false, true].map(|is_damaged| {
-        peer.prefer_priority(is_damaged);
+    let reported = [false, true].map(|is_corrupt| {
+        peer.prefer_priority(is_corrupt);
         let mut response = Message::default();
         response.set_msg_type(MessageType::MsgHeartbeatResponse);
         peer.priorities.send(&mut response, 5);

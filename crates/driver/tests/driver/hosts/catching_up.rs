@@ -9,9 +9,9 @@ async fn restores_leave_threads_for_the_entries_and_snapshots_of_other_groups() 
     let mut hosts = Hosts::new(2, |_, _| {});
     let threads = hosts.hosts[&2].0.options().apply_threads;
     let restored = 1..=2 * threads as u64;
-    hosts.found(0, &[2]).await;
+    hosts.create_group(0, &[2]).await;
     for group in restored.clone() {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
     }
     hosts.machine.gate.close();
     for group in restored.clone() {
@@ -99,7 +99,7 @@ async fn groups_that_catch_up_over_a_slow_link_get_their_entries_once() {
     // A repeated proposal would be one more entry.
     hosts.options.peer.request_ticks = 100_000;
     for group in 0..=GROUPS {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
     }
     for group in 0..=GROUPS {
         hosts.add_learner(2, group).await;

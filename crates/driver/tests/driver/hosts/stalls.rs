@@ -12,7 +12,7 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
     });
     hosts.options.peer.request_ticks = 100_000;
     for group in 0..GROUPS {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
         hosts.propose(1, group, "first").await;
         hosts.add_learner(2, group).await;
         hosts.commands(2, group).await;
@@ -53,7 +53,7 @@ async fn several_writes_share_one_sync() {
     const WRITES: u64 = 20;
     let mut hosts = Hosts::new(1, |_, store| store.fsync = raft_rocks::FsyncPolicy::Always);
     hosts.options.peer.request_ticks = 100_000;
-    hosts.found(0, &[1]).await;
+    hosts.create_group(0, &[1]).await;
     hosts.propose(1, 0, "first").await;
     hosts.stall_disk(1).await;
     let store = hosts.hosts[&1].1.clone();
@@ -88,7 +88,7 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     let mut hosts = Hosts::new(2, |_, _| {});
     hosts.options.peer.request_ticks = 100_000;
     for group in 0..2 {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
         hosts.add_learner(2, group).await;
         hosts.commands(2, group).await;
     }
@@ -118,7 +118,7 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
 #[tokio::test]
 async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
-    hosts.found(0, &[1]).await;
+    hosts.create_group(0, &[1]).await;
     hosts.add_learner(2, 0).await;
     let node = hosts
         .builder_with_gated_reads(1, 1)
@@ -141,7 +141,7 @@ async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
 #[tokio::test]
 async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
-    hosts.found(0, &[1]).await;
+    hosts.create_group(0, &[1]).await;
     // The learner stays live without responses.
     hosts.options.peer.election_ticks = 100_000;
     let node = hosts
@@ -172,8 +172,8 @@ async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
 #[tokio::test]
 async fn stalled_read_of_a_received_snapshot_does_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, _| {});
-    hosts.found(0, &[2]).await;
-    hosts.found(1, &[1]).await;
+    hosts.create_group(0, &[2]).await;
+    hosts.create_group(1, &[1]).await;
     hosts.propose(1, 1, "first").await;
     hosts
         .network
@@ -197,7 +197,7 @@ async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
     let mut hosts = Hosts::new(1, |options, _| options.apply_threads = 1);
     hosts.options.peer.request_ticks = 100_000;
     for group in 0..GROUPS {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
         hosts.propose(1, group, "first").await;
     }
     // Each group has a committed entry that waits for the thread.
@@ -239,7 +239,7 @@ async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
 async fn start_waits_for_submitted_writes_while_other_groups_run() {
     let mut hosts = Hosts::new(2, |_, store| store.fsync = raft_rocks::FsyncPolicy::Always);
     for group in 0..2 {
-        hosts.found(group, &[1]).await;
+        hosts.create_group(group, &[1]).await;
     }
     hosts.propose(1, 0, "first").await;
     hosts.propose(1, 1, "first").await;

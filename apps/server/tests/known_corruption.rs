@@ -1,4 +1,4 @@
-//! Nodes that know of a damaged table or entry: they serve as long as their cluster needs them.
+//! Nodes that know of a corrupt table or entry: they serve as long as their cluster needs them.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use common::{Cluster, Connect, until};
 use raft_rocks::tools::{Change, Locked};
-use raft_rocks::{DamageCallback, keys};
+use raft_rocks::{CorruptionCallback, keys};
 use raft_rocks_grpc::ClusterClient;
 use raft_rocks_grpc::proto::StatusResponse;
 use raft_rocks_server::cli::{Stop, run_until};
@@ -79,7 +79,7 @@ impl Program {
     }
 
     /// Changes 8 bytes of the value of the key `k10`, whose block no start reads into the cache.
-    fn damage(&self, is_of_log: bool) {
+    fn corrupt(&self, is_of_log: bool) {
         let table = &self.tables(is_of_log, "cccccccc")[0];
         let bytes = fs::read(table).unwrap();
         let at = bytes.windows(8).position(|part| part == b"cccccccc");
@@ -138,15 +138,15 @@ async fn write(cluster: &Cluster, count: usize) {
     }
 }
 
-/// Damages a table of node 3 while node 2 is down, and writes through 30 flushes and a log compaction. A damaged log
+/// Corrupts a table of node 3 while node 2 is down, and writes through 30 flushes and a log compaction. A corrupt log
 /// is not compacted, because that would drop its table.
-async fn serve_with_damage(is_of_log: bool) -> (Cluster, Program) {
+async fn serve_with_corruption(is_of_log: bool) -> (Cluster, Program) {
     let (mut cluster, node) = start_keeping(if is_of_log { 1000 } else { 10 }).await;
     cluster.kill(2).await;
-    node.damage(is_of_log);
+    node.corrupt(is_of_log);
     node.client().await.unwrap().scrub().await.unwrap();
     let before = node
-        .until("the handover", |own| own.damaged && own.leader == 1)
+        .until("the handover", |own| own.corrupt && own.leader == 1)
         .await;
     write(&cluster, 150).await;
     node.until("a log compaction", |own| {
@@ -162,36 +162,36 @@ async fn serve_with_damage(is_of_log: bool) -> (Cluster, Program) {
 
 /// The node counted itself for the majority that it left, and exited.
 #[tokio::test(flavor = "multi_thread")]
-async fn node_with_damaged_data_serves_until_a_majority_is_intact() {
-    let (mut cluster, node) = serve_with_damage(false).await;
+async fn node_with_corrupt_data_serves_until_a_majority_is_intact() {
+    let (mut cluster, node) = serve_with_corruption(false).await;
     let node = Program::start(node.halt().await);
-    assert!(node.until("its restart", |_| true).await.damaged);
+    assert!(node.until("its restart", |_| true).await.corrupt);
     node.until("the handover", |own| own.leader == 1).await;
     write(&cluster, 20).await;
     cluster.start(2).await;
     let replaced = node.until("its replacement", |own| own.voters.contains(&1_000_000_003));
-    assert!(!replaced.await.damaged);
+    assert!(!replaced.await.corrupt);
     node.halt().await;
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_with_damaged_log_serves_until_a_majority_is_intact() {
-    let (mut cluster, node) = serve_with_damage(true).await;
+async fn node_with_corrupt_log_serves_until_a_majority_is_intact() {
+    let (mut cluster, node) = serve_with_corruption(true).await;
     cluster.start(2).await;
-    assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    assert_eq!(node.until("its repair", |own| !own.corrupt).await.id, 3);
     node.halt().await;
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn compaction_repairs_damaged_log_while_a_node_is_down() {
+async fn compaction_repairs_corrupt_log_while_a_node_is_down() {
     let (mut cluster, node) = start().await;
     cluster.kill(2).await;
-    node.damage(true);
+    node.corrupt(true);
     node.client().await.unwrap().scrub().await.unwrap();
     let before = node
-        .until("the handover", |own| own.damaged && own.leader == 1)
+        .until("the handover", |own| own.corrupt && own.leader == 1)
         .await;
     write(&cluster, 150).await;
     node.until("a log compaction", |own| {
@@ -202,10 +202,10 @@ async fn compaction_repairs_damaged_log_while_a_node_is_down() {
         node.tables(true, "cccccccc").is_empty().then_some(())
     })
     .await;
-    until("the end of the damage", || async {
+    until("the end of the corruption", || async {
         let mut client = node.client().await?;
         client.scrub().await.ok()?;
-        client.status().await.ok().filter(|own| !own.damaged)
+        client.status().await.ok().filter(|own| !own.corrupt)
     })
     .await;
     node.halt().await;
@@ -213,28 +213,28 @@ async fn compaction_repairs_damaged_log_while_a_node_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn restart_repairs_damaged_log_while_a_node_is_down() {
-    let (cluster, node) = serve_with_damage(true).await;
+async fn restart_repairs_corrupt_log_while_a_node_is_down() {
+    let (cluster, node) = serve_with_corruption(true).await;
     let node = Program::start(node.halt().await);
-    assert!(!node.until("its restart", |_| true).await.damaged);
+    assert!(!node.until("its restart", |_| true).await.corrupt);
     write(&cluster, 20).await;
     node.halt().await;
     cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_that_a_client_finds_is_repaired() {
+async fn corruption_that_a_client_finds_is_repaired() {
     let (mut cluster, node) = start().await;
     cluster.kill(2).await;
-    node.damage(false);
+    node.corrupt(false);
     let url = format!("redis://{}/", node.settings.config.listen);
     common::Client::connect(&url)
         .await
         .unwrap()
         .fails("GET k10")
         .await;
-    // Until its scrub had confirmed the damage, another damaged node counted on this one.
-    assert!(node.until("its status", |_| true).await.damaged);
+    // Until its scrub had confirmed the corruption, another corrupt node counted on this one.
+    assert!(node.until("its status", |_| true).await.corrupt);
     cluster.start(2).await;
     node.until("its replacement", |own| own.voters.contains(&1_000_000_003))
         .await;
@@ -255,14 +255,14 @@ async fn applied_entry_that_the_start_skips_is_repaired_after_the_scrub() {
     drop(editor);
     cluster.kill(2).await;
     let node = Program::start(settings);
-    assert!(!node.until("its restart", |_| true).await.damaged);
+    assert!(!node.until("its restart", |_| true).await.corrupt);
     node.client().await.unwrap().scrub().await.unwrap();
-    node.until("the damage", |own| own.damaged).await;
+    node.until("the corruption", |own| own.corrupt).await;
     cluster.start(2).await;
-    assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    assert_eq!(node.until("its repair", |own| !own.corrupt).await.id, 3);
     node.halt().await;
     let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
-    assert!(editor.damaged_entries(0).unwrap().is_empty());
+    assert!(editor.corrupt_entries(0).unwrap().is_empty());
     cluster.shutdown().await;
 }
 
@@ -271,11 +271,11 @@ async fn applied_entry_that_the_start_skips_is_repaired_after_the_scrub() {
 async fn stop_during_a_remedy_releases_the_store() {
     let (cluster, node) = start().await;
     let mut settings = node.halt().await;
-    // The scrub reports the damage first, and the verification of the closed store second.
+    // The scrub reports the corruption first, and the verification of the closed store second.
     let reports = Arc::new(AtomicUsize::new(0));
     let is_stopped = Arc::new(AtomicBool::new(false));
     let (count, may_continue) = (Arc::clone(&reports), Arc::clone(&is_stopped));
-    settings.store.on_damage = Some(DamageCallback::new(move |_| {
+    settings.store.on_corruption = Some(CorruptionCallback::new(move |_| {
         if count.fetch_add(1, Ordering::SeqCst) == 1 {
             until_blocking("the stop", || {
                 may_continue.load(Ordering::SeqCst).then_some(())
@@ -284,7 +284,7 @@ async fn stop_during_a_remedy_releases_the_store() {
     }));
     let node = Program::start(settings);
     node.until("its restart", |_| true).await;
-    node.damage(false);
+    node.corrupt(false);
     node.client().await.unwrap().scrub().await.unwrap();
     until("the verification", || async {
         (reports.load(Ordering::SeqCst) > 1).then_some(())
@@ -299,7 +299,7 @@ async fn stop_during_a_remedy_releases_the_store() {
     cluster.shutdown().await;
 }
 
-/// The log names the restart for every damaged entry, also one in an intact table.
+/// The log names the restart for every corrupt entry, also one in an intact table.
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_repairs_missing_entry_while_a_node_is_down() {
     let (mut cluster, node) = start().await;
@@ -317,11 +317,11 @@ async fn restart_repairs_missing_entry_while_a_node_is_down() {
     let node = Program::start(settings);
     node.until("its restart", |_| true).await;
     node.client().await.unwrap().scrub().await.unwrap();
-    node.until("the damage", |own| own.damaged).await;
+    node.until("the corruption", |own| own.corrupt).await;
     let node = Program::start(node.halt().await);
-    assert_eq!(node.until("its repair", |own| !own.damaged).await.id, 3);
+    assert_eq!(node.until("its repair", |own| !own.corrupt).await.id, 3);
     let dir = node.halt().await.config.dir.join("store");
     let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
-    assert!(editor.damaged_entries(0).unwrap().is_empty());
+    assert!(editor.corrupt_entries(0).unwrap().is_empty());
     cluster.shutdown().await;
 }

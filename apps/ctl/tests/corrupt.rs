@@ -1,4 +1,4 @@
-//! `verify`, `doctor` and `repair` on each store of the damaged set (`common/damage.rs`).
+//! `verify`, `doctor` and `repair` on each store of the corrupt set (`common/corruption.rs`).
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -9,42 +9,42 @@ mod common;
 
 use std::path::{Path, PathBuf};
 
-use common::damage::{self, After, Repair};
+use common::corruption::{self, After, Repair};
 use common::{contents, entries, fingerprint, make_store, on, open};
 use expect_test::expect_file;
 use raft_rocks::RaftStore;
 use regex::Regex;
 use serde_json::Value;
 
-test_each_damage!(check);
+test_each_corruption!(check);
 
 fn check(name: &str) {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
-    let damage = damage::make(name, &store);
+    let corruption = corruption::make(name, &store);
     assert!(!opens(&store), "the store opens");
     let before = fingerprint(&store);
 
     let verified = on(&store, &["verify", "--json"]);
-    assert_eq!(verified.code, damage.exit, "{verified}");
+    assert_eq!(verified.code, corruption.exit, "{verified}");
     assert!(
-        verified.codes().contains(&damage.code.to_owned()),
+        verified.codes().contains(&corruption.code.to_owned()),
         "{verified}"
     );
     let findings = verified.json()["findings"].as_array().unwrap().clone();
-    let is_place = |at: &Value| at.as_str().unwrap().ends_with(damage.at);
+    let is_place = |at: &Value| at.as_str().unwrap().ends_with(corruption.at);
     assert!(
         findings.iter().any(|finding| is_place(&finding["at"])),
         "{verified}"
     );
-    assert_eq!(on(&store, &["doctor"]).code, damage.exit);
+    assert_eq!(on(&store, &["doctor"]).code, corruption.exit);
     for command in ["inspect", "dump"] {
         let output = on(&store, &[command]);
         assert_ne!(output.code, 1, "{command}: {output}");
         assert!(!output.stderr.contains("panicked"), "{output}");
     }
     let dry = on(&store, &["repair", "--json"]);
-    assert_eq!(dry.code, damage.exit, "{dry}");
+    assert_eq!(dry.code, corruption.exit, "{dry}");
     assert_unchanged(&store, &before, "without --yes");
 
     let undo = dir.path().join("undo");
@@ -59,8 +59,8 @@ fn check(name: &str) {
         args.extend(accept);
         on(&store, &args)
     };
-    let damaged = contents(&store);
-    let (done, after) = match damage.repair {
+    let corrupt = contents(&store);
+    let (done, after) = match corruption.repair {
         Repair::Lossless(after) => (repair(&[]), after),
         Repair::Lossy(after) => {
             let refused = repair(&[]);
@@ -71,7 +71,7 @@ fn check(name: &str) {
         }
         Repair::Impossible => {
             let refused = repair(&["--accept-loss"]);
-            assert_eq!(refused.code, damage.exit, "{refused}");
+            assert_eq!(refused.code, corruption.exit, "{refused}");
             assert_eq!(refused.json()["outcome"], "impossible", "{refused}");
             assert_unchanged(&store, &before, "by an impossible repair");
             return;
@@ -79,7 +79,7 @@ fn check(name: &str) {
     };
     assert_eq!(done.code, 0, "{done}");
     assert_eq!(done.json()["outcome"], "done");
-    assert_eq!(contents(&undo), damaged, "the undo copy");
+    assert_eq!(contents(&undo), corrupt, "the undo copy");
     assert_repaired(&store, after);
     let again = on(&store, &["repair", "--yes", "--json"]);
     assert_eq!(again.json()["outcome"], "sound", "{again}");
@@ -120,21 +120,21 @@ fn assert_unchanged(
 
 /// Every text of `doctor`. `UPDATE_EXPECT=1` rewrites the file.
 #[test]
-fn doctor_explains_each_damage() {
+fn doctor_explains_each_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let mut texts = String::new();
     // Checksums depend on random ids, and names of snapshot files, whose length changes
     // the size of a table, on the number of snapshots that the process has written.
     let varying = Regex::new(r"(?<before> = | size )\d+|[0-9a-f]+(?<after>\.snap)").unwrap();
     let checksum = Regex::new("0x[0-9a-f]{8}").unwrap();
-    for damage in damage::ALL {
-        let store = dir.path().join(damage.name);
-        damage::make(damage.name, &store);
+    for corruption in corruption::ALL {
+        let store = dir.path().join(corruption.name);
+        corruption::make(corruption.name, &store);
         let output = on(&store, &["doctor"]).stdout;
         let output = output.replace(store.to_str().unwrap(), "STORE");
         let output = varying.replace_all(&output, "${before}N${after}");
         let output = checksum.replace_all(&output, "CRC");
-        texts += &format!("## {}\n\n{output}\n", damage.name);
+        texts += &format!("## {}\n\n{output}\n", corruption.name);
     }
     expect_file!["golden/doctor.txt"].assert_eq(&texts);
 }
@@ -163,11 +163,11 @@ fn assert_repaired(store: &Path, after: After) {
 
 /// Writes the set for inspection by hand.
 #[test]
-#[ignore = "writes to the directory that RAFT_ROCKS_DAMAGED_DIR names"]
-fn write_damaged_set() {
-    let dir = std::env::var("RAFT_ROCKS_DAMAGED_DIR").unwrap();
-    for damage in damage::ALL {
-        damage::make(damage.name, &Path::new(&dir).join(damage.name));
+#[ignore = "writes to the directory that RAFT_ROCKS_CORRUPT_DIR names"]
+fn write_corrupt_set() {
+    let dir = std::env::var("RAFT_ROCKS_CORRUPT_DIR").unwrap();
+    for corruption in corruption::ALL {
+        corruption::make(corruption.name, &Path::new(&dir).join(corruption.name));
     }
 }
 
@@ -202,7 +202,7 @@ fn accepted_loss_renews_store_id() {
     for (name, changes) in [("newest_log_deleted", true), ("last_index_too_low", false)] {
         let dir = tempfile::tempdir().unwrap();
         let store = dir.path().join("store");
-        damage::make(name, &store);
+        corruption::make(name, &store);
         let before = id(&store);
         assert_eq!(on(&store, &["repair", "--yes", "--accept-loss"]).code, 0);
         assert_eq!(id(&store) != before, changes, "{name}");
@@ -272,7 +272,7 @@ fn closed_pipe_is_not_reported() {
 fn undo_copy_restores_original_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
-    damage::make("uncommitted_entry_damaged", &store);
+    corruption::make("uncommitted_entry_corrupt", &store);
     let before = on(&store, &["dump", "--json"]);
     let repaired = on(&store, &["repair", "--yes", "--accept-loss", "--json"]);
     let undo = repaired.json()["undo"].as_str().unwrap().to_owned();
@@ -285,19 +285,19 @@ fn undo_copy_restores_original_store() {
 
 #[test]
 fn doctor_names_the_entries_of_a_lost_segment() {
-    let damages: [fn(&Path); 2] = [
+    let corruptions: [fn(&Path); 2] = [
         |table| std::fs::remove_file(table).unwrap(),
         |table| std::fs::write(table, "short").unwrap(),
     ];
-    for (group, damage) in [0, 7]
+    for (group, corruption) in [0, 7]
         .into_iter()
-        .flat_map(|group| damages.map(|damage| (group, damage)))
+        .flat_map(|group| corruptions.map(|corruption| (group, corruption)))
     {
         let dir = tempfile::tempdir().unwrap();
         let storage = open(dir.path()).group(group).unwrap();
         storage.append(&common::entries_of(1..21, 1, 1000)).unwrap();
         storage.close().unwrap();
-        damage(&common::largest_table(dir.path()));
+        corruption(&common::largest_table(dir.path()));
         let output = on(dir.path(), &["doctor"]);
         assert_eq!(output.code, 3, "{output}");
         assert!(
@@ -310,7 +310,7 @@ fn doctor_names_the_entries_of_a_lost_segment() {
 }
 
 #[test]
-fn verify_finds_damage_in_every_table_block() {
+fn verify_finds_corruption_in_every_table_block() {
     let dir = tempfile::tempdir().unwrap();
     let sound = dir.path().join("sound");
     make_store(&sound);
@@ -339,7 +339,7 @@ fn verify_finds_damage_in_every_table_block() {
 
 /// `RAFT_ROCKS_SEED` and `RAFT_ROCKS_CTL_CASES` replay or extend the test.
 #[test]
-fn verify_agrees_with_open_on_random_damage() {
+fn verify_agrees_with_open_on_random_corruption() {
     let (seed, cases) = (
         common::from_env("RAFT_ROCKS_SEED", 11),
         common::from_env("RAFT_ROCKS_CTL_CASES", 20),
@@ -371,18 +371,18 @@ fn verify_agrees_with_open_on_random_damage() {
         let store = dir.path().join(format!("case-{case}"));
         common::copy_store(&sound, &store);
         let (name, bytes) = &files[random.usize(..files.len())];
-        let (place, mut damaged) = (random.usize(..bytes.len()), bytes.clone());
+        let (place, mut corrupt) = (random.usize(..bytes.len()), bytes.clone());
         let what = random.u8(..4);
         match what {
-            0 => damaged[place] ^= 1 << random.u8(..8),
-            1 => damaged.truncate(place),
-            2 => damaged[place..].fill(0),
+            0 => corrupt[place] ^= 1 << random.u8(..8),
+            1 => corrupt.truncate(place),
+            2 => corrupt[place..].fill(0),
             _ => {}
         }
         if what == 3 {
             std::fs::remove_file(store.join(name)).unwrap();
         } else {
-            std::fs::write(store.join(name), damaged).unwrap();
+            std::fs::write(store.join(name), corrupt).unwrap();
         }
         let output = on(&store, &["verify"]);
         let opens = opens(&store);
@@ -404,8 +404,8 @@ fn verify_agrees_with_open_on_random_damage() {
     );
 }
 
-/// Returns a store whose only table of 100 KB has a damaged block in the middle.
-fn with_damaged_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
+/// Returns a store whose only table of 100 KB has a corrupt block in the middle.
+fn with_corrupt_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
     let store = dir.join("store");
     let options = raft_rocks_testkit::small_files().with_column_families(["rows"]);
     write(&RaftStore::open(&store, options).unwrap());
@@ -418,9 +418,9 @@ fn with_damaged_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
 
 /// The store was called sound, although the engine never compacted its logs again.
 #[test]
-fn repair_replaces_a_table_whose_deleted_entries_are_damaged() {
+fn repair_replaces_a_table_whose_deleted_entries_are_corrupt() {
     let dir = tempfile::tempdir().unwrap();
-    let store = with_damaged_table(dir.path(), |store| {
+    let store = with_corrupt_table(dir.path(), |store| {
         let storage = store.group(0).unwrap();
         storage
             .append(&common::entries_of(1..101, 1, 1000))
@@ -441,7 +441,7 @@ fn repair_replaces_a_table_whose_deleted_entries_are_damaged() {
     let found = on(&store, &["verify", "--json"]);
     assert_eq!(
         (found.code, found.codes()),
-        (2, vec!["table-damaged".into()])
+        (2, vec!["table-corrupt".into()])
     );
     assert!(
         on(&store, &["doctor"])
@@ -455,9 +455,9 @@ fn repair_replaces_a_table_whose_deleted_entries_are_damaged() {
 }
 
 #[test]
-fn verify_finds_a_damaged_table_of_the_application() {
+fn verify_finds_a_corrupt_table_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
-    let store = with_damaged_table(dir.path(), |store| {
+    let store = with_corrupt_table(dir.path(), |store| {
         let storage = store.group(0).unwrap();
         let row = storage.batch().put("rows", "key", vec![7; 100_000]);
         row.write().unwrap();
@@ -465,6 +465,6 @@ fn verify_finds_a_damaged_table_of_the_application() {
     let found = on(&store, &["verify", "--json"]);
     assert_eq!(
         (found.code, found.codes()),
-        (3, vec!["table-damaged".into()])
+        (3, vec!["table-corrupt".into()])
     );
 }

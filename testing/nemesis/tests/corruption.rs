@@ -1,11 +1,11 @@
-//! Some cases of damage, and a loss that the harness must find.
+//! Some cases of corruption, and a loss that the harness must find.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-use raft_rocks_nemesis::damage::{Arguments, cases, finds_rollback};
+use raft_rocks_nemesis::corruption::{Arguments, cases, finds_rollback};
 use raft_rocks_testkit::environment::seed;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_nodes_return_with_all_data() {
+async fn corrupt_nodes_return_with_all_data() {
     let arguments = Arguments {
         cases: 10,
         seed: Some(seed()),

@@ -1,6 +1,6 @@
-//! Leaders with a damaged store that no intact voter can relieve; `priority.rs` has the handover.
+//! Leaders with a corrupt store that no intact voter can relieve; `priority.rs` has the handover.
 //!
-//! A follower that needs a damaged entry cannot catch up, and so cannot take over. If another node is down, the group
+//! A follower that needs a corrupt entry cannot catch up, and so cannot take over. If another node is down, the group
 //! commits nothing meanwhile. The leader therefore sends its state in place of the entry.
 //!
 //! Invariants:
@@ -14,15 +14,15 @@ use super::Peer;
 use crate::model::LogStore;
 
 impl<S: LogStore> Peer<S> {
-    /// Takes the next step for followers that wait for damaged data. Runs once in an election timeout.
-    pub(super) fn lead_despite_damage(&mut self, is_damaged: bool) {
-        if !is_damaged || !self.is_leader() {
+    /// Takes the next step for followers that wait for corrupt data. Runs once in an election timeout.
+    pub(super) fn lead_despite_corruption(&mut self, is_corrupt: bool) {
+        if !is_corrupt || !self.is_leader() {
             self.compaction.has_renewed = false;
             return;
         }
         let mut streams = self.compaction.streams.values();
         if streams.any(|stream| stream.failures > 0) && !self.compaction.has_renewed {
-            // The stored snapshot may be the damaged part.
+            // The stored snapshot may be the corrupt part.
             (self.compaction.is_needed, self.compaction.has_renewed) = (true, true);
         }
         let followers = self.raw.raft.prs().iter();

@@ -1,4 +1,4 @@
-//! Damage to the files of one node of three, in many cases.
+//! Corruption of the files of one node of three, in many cases.
 //!
 //! The other two nodes are always healthy, so in each case the node must return as a voter with all
 //! data, without an operator. Each cluster serves `CASES_PER_CLUSTER` cases. The seed determines
@@ -35,7 +35,7 @@ const TICK_MS: u64 = 40;
 const COMPACTION: (u64, u64) = (200, 50);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Arguments of `damage`.
+/// Arguments of `corruption`.
 #[derive(Args, Clone, Debug)]
 pub struct Arguments {
     /// Number of cases
@@ -236,8 +236,8 @@ impl Run {
                 false => "",
             };
             println!(
-                "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make damage \
-                 DAMAGE=\"--seed {}{processes} --only {number}\"",
+                "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make corruption \
+                 CORRUPTION=\"--seed {}{processes} --only {number}\"",
                 case.moment, self.seed
             );
             let reason: String = text.chars().filter(|c| !c.is_ascii_digit()).collect();

@@ -1,9 +1,9 @@
-//! Damage to every kind of file. The store must open with all its data, or fail with an error that
-//! names the damage. A torn write that was never synced is no damage, and must not prevent the
+//! Corruption of every kind of file. The store must open with all its data, or fail with an error that
+//! names the corruption. A torn write that was never synced is no corruption, and must not prevent the
 //! open.
 //!
-//! `RAFT_ROCKS_DAMAGE_CASES` sets the number of cases (200, and a tenth as many torn writes),
-//! `RAFT_ROCKS_SEED` repeats a run, and `RAFT_ROCKS_DAMAGE_CASE` a single case of it.
+//! `RAFT_ROCKS_CORRUPTION_CASES` sets the number of cases (200, and a tenth as many torn writes),
+//! `RAFT_ROCKS_SEED` repeats a run, and `RAFT_ROCKS_CORRUPTION_CASE` a single case of it.
 
 mod base;
 mod torn;
@@ -20,7 +20,7 @@ use crate::common::report;
 use base::{Base, State, read};
 use raft_rocks::Error;
 use raft_rocks::internal::{Reason, RocksOp};
-use raft_rocks_testkit::Damage;
+use raft_rocks_testkit::Corruption;
 use raft_rocks_testkit::environment::{seed, var};
 
 /// Cases per store.
@@ -32,7 +32,7 @@ const TEARS_PER_BASE: u64 = 25;
 enum End {
     /// Opened with an allowed state.
     Same,
-    /// Refused with an error that names the damage.
+    /// Refused with an error that names the corruption.
     Refused(&'static str),
     /// Opened with lost or altered data, or refused with a misleading error. A failure.
     Silent,
@@ -40,7 +40,7 @@ enum End {
     Nothing,
 }
 
-/// Opens a damaged store, and describes any difference.
+/// Opens a corrupt store, and describes any difference.
 fn open(dir: &Path, base: &Base) -> (End, String) {
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let store = base.open(dir)?;
@@ -56,7 +56,7 @@ fn open(dir: &Path, base: &Base) -> (End, String) {
     }
 }
 
-/// Returns the variant of an error that names the damage.
+/// Returns the variant of an error that names the corruption.
 fn named(error: &Error) -> End {
     End::Refused(match error {
         Error(Reason::Corruption { .. }) => "Corruption",
@@ -139,7 +139,7 @@ fn kind(file: &Path) -> String {
 /// Counts over all cases.
 #[derive(Default)]
 struct Seen {
-    ends: BTreeMap<(String, Damage), BTreeMap<End, u64>>,
+    ends: BTreeMap<(String, Corruption), BTreeMap<End, u64>>,
     torn: u64,
     torn_refused: u64,
     failures: Vec<String>,
@@ -156,10 +156,10 @@ impl Seen {
         let silent = self.count(|end| *end == End::Silent);
         let same = self.count(|end| *end == End::Same);
         [
-            ("damage_cases", cases),
-            ("damage_silent", silent),
-            ("damage_refused", cases - silent - same),
-            ("damage_harmless", same),
+            ("corruption_cases", cases),
+            ("corruption_silent", silent),
+            ("corruption_refused", cases - silent - same),
+            ("corruption_harmless", same),
             ("torn_cases", self.torn),
             ("torn_refused", self.torn_refused),
         ]
@@ -181,32 +181,32 @@ impl Seen {
 }
 
 /// Runs a case, which depends on the store and its number only.
-fn damage_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
+fn corruption_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     let mut random = fastrand::Rng::with_seed(number);
     let dir = base.copy();
     let (file_kind, file, others) = victim(dir.path(), &mut random);
-    let damage = *random.choice(&Damage::ALL).unwrap();
+    let corruption = *random.choice(&Corruption::ALL).unwrap();
     let name = file.strip_prefix(dir.path()).unwrap().display().to_string();
-    let struck = damage.strike(&file, &others, &mut random).unwrap();
+    let struck = corruption.strike(&file, &others, &mut random).unwrap();
     let (end, why) = match &struck {
         Some(_) => open(dir.path(), base),
         None => (End::Nothing, String::new()),
     };
     let place = struck.unwrap_or_default();
-    if var::<u64>("RAFT_ROCKS_DAMAGE_CASE").is_some() {
+    if var::<u64>("RAFT_ROCKS_CORRUPTION_CASE").is_some() {
         eprintln!(
-            "{}; {damage:?} at {place} of {name}: {end:?} {why}",
+            "{}; {corruption:?} at {place} of {name}: {end:?} {why}",
             base.story
         );
     }
     let mut seen = seen.lock().unwrap();
     if end == End::Silent {
         seen.failures.push(format!(
-            "RAFT_ROCKS_DAMAGE_CASE={number}: {}; {damage:?} at {place} of {name}: {why}",
+            "RAFT_ROCKS_CORRUPTION_CASE={number}: {}; {corruption:?} at {place} of {name}: {why}",
             base.story
         ));
     }
-    let ends = seen.ends.entry((file_kind, damage)).or_default();
+    let ends = seen.ends.entry((file_kind, corruption)).or_default();
     *ends.entry(end).or_default() += 1;
 }
 
@@ -226,7 +226,7 @@ fn torn_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     if end != End::Same {
         seen.torn_refused += 1;
         seen.failures.push(format!(
-            "RAFT_ROCKS_DAMAGE_CASE={number} (torn): {}; {how}: {end:?} {why}",
+            "RAFT_ROCKS_CORRUPTION_CASE={number} (torn): {}; {how}: {end:?} {why}",
             base.story
         ));
     }
@@ -249,7 +249,7 @@ fn watch(under_way: &UnderWay, done: &Receiver<()>) {
         if let Some((since, number)) = oldest
             && since.elapsed() > HANGS_AFTER
         {
-            eprintln!("RAFT_ROCKS_DAMAGE_CASE={number} hangs");
+            eprintln!("RAFT_ROCKS_CORRUPTION_CASE={number} hangs");
             std::process::exit(1);
         }
     }
@@ -300,18 +300,18 @@ fn run(
 }
 
 #[test]
-fn damage_is_refused_or_harmless() {
+fn corruption_is_refused_or_harmless() {
     let seed = seed();
-    let cases = var("RAFT_ROCKS_DAMAGE_CASES").unwrap_or(200);
-    let only = var::<u64>("RAFT_ROCKS_DAMAGE_CASE");
+    let cases = var("RAFT_ROCKS_CORRUPTION_CASES").unwrap_or(200);
+    let only = var::<u64>("RAFT_ROCKS_CORRUPTION_CASE");
     let wanted = |number: u64| only.is_none_or(|only| only == number);
     let any = |number: u64| match number {
         1 => Base::with_snapshot_file(seed),
         _ => Base::new(seed.wrapping_add(number), number.is_multiple_of(2)),
     };
-    let damaged = run(seed, (cases, CASES_PER_BASE), any, |base, number, seen| {
+    let corrupt = run(seed, (cases, CASES_PER_BASE), any, |base, number, seen| {
         if wanted(number) {
-            damage_case(base, number, seen);
+            corruption_case(base, number, seen);
         }
     });
     let torn = |number: u64| Base::torn(seed.wrapping_add(number * 1_000));
@@ -325,14 +325,14 @@ fn damage_is_refused_or_harmless() {
             }
         },
     );
-    let failures: Vec<String> = damaged
+    let failures: Vec<String> = corrupt
         .failures
         .iter()
         .chain(&torn.failures)
         .cloned()
         .collect();
     let all = Seen {
-        ends: damaged.ends,
+        ends: corrupt.ends,
         torn: torn.torn,
         torn_refused: torn.torn_refused,
         failures: Vec::new(),
@@ -345,9 +345,10 @@ fn damage_is_refused_or_harmless() {
     }
 }
 
-/// Checks that the cases covered enough kinds of files and damage.
+/// Checks that the cases covered enough kinds of files and corruption.
 fn check_variety(seen: &Seen) {
-    let kinds: std::collections::BTreeSet<_> = seen.ends.keys().map(|(_, damage)| damage).collect();
+    let kinds: std::collections::BTreeSet<_> =
+        seen.ends.keys().map(|(_, corruption)| corruption).collect();
     assert!(kinds.len() >= 10, "{kinds:?}");
     for file in [
         "log", "sst", "MANIFEST", "CURRENT", "witness", "snap", "wal",
@@ -355,7 +356,7 @@ fn check_variety(seen: &Seen) {
         let refused = seen.ends.iter().filter(|((kind, _), _)| kind == file);
         let refused = refused.flat_map(|(_, ends)| ends.keys());
         let refused = refused.filter(|end| matches!(end, End::Refused(_))).count();
-        assert!(refused > 0, "no refused damage to a {file}");
+        assert!(refused > 0, "no refused corruption of a {file}");
     }
     let refused = seen.count(|end| matches!(end, End::Refused(_)));
     assert!(

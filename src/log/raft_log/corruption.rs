@@ -1,4 +1,4 @@
-//! The damage that reads find in an open group, and the check that looks for it.
+//! The corruption that reads find in an open group, and the check that looks for it.
 
 use std::sync::Arc;
 
@@ -11,37 +11,37 @@ use crate::format::record::{self, SnapshotRecord};
 const ENTRIES_MAX: u64 = 4096;
 
 impl RaftLog {
-    /// Returns the description of the first damage that a read has found.
-    pub(crate) fn damage(&self) -> Option<String> {
-        self.damage.read().cause.clone()
+    /// Returns the description of the first corruption that a read has found.
+    pub(crate) fn corruption(&self) -> Option<String> {
+        self.corruption.read().cause.clone()
     }
 
-    /// Records the error of a read if it is damage. The caller holds no lock of the group.
+    /// Records the error of a read if it is corruption. The caller holds no lock of the group.
     pub(super) fn note(&self, error: &Error) {
         if matches!(error, Error(Reason::Rocks { .. } | Reason::Io { .. })) {
-            // No proof of damage, but a quick open would let the node start and fail at this read again.
-            self.shared.snapshots.mark_damaged(self.group);
+            // No proof of corruption, but a quick open would let the node start and fail at this read again.
+            self.shared.snapshots.mark_corrupt(self.group);
         }
-        if !error.is_damage() {
+        if !error.is_corruption() {
             return;
         }
-        let mut damage = self.damage.upgradable_read();
-        damage.with_upgraded(|damage| damage.findings += 1);
-        let is_new = damage.cause.is_none();
+        let mut corruption = self.corruption.upgradable_read();
+        corruption.with_upgraded(|corruption| corruption.findings += 1);
+        let is_new = corruption.cause.is_none();
         if is_new {
-            damage.with_upgraded(|damage| damage.cause = Some(error.to_string()));
+            corruption.with_upgraded(|corruption| corruption.cause = Some(error.to_string()));
             log::error!("group {}: {error}", self.group);
-            self.shared.snapshots.mark_damaged(self.group);
+            self.shared.snapshots.mark_corrupt(self.group);
         }
-        drop(damage);
+        drop(corruption);
         self.db
             .health
-            .found_damage(Some(self.group), None, is_new.then_some(error));
+            .found_corruption(Some(self.group), None, is_new.then_some(error));
     }
 }
 
 /// Reads the uncached entries and then the snapshot file of a group, a part at a time. A check that has read all of
-/// them while no read found damage clears the damage of the group.
+/// them while no read found corruption clears the corruption of the group.
 pub(crate) struct LogCheck {
     log: Arc<RaftLog>,
     next: u64,
@@ -56,7 +56,7 @@ impl LogCheck {
     /// Starts at index `from`, or at the first entry.
     pub(crate) fn new(log: Arc<RaftLog>, from: u64) -> Self {
         let (first, last) = log.state(|state| (state.first_index(), state.last_index()));
-        let findings = (from <= first).then(|| log.damage.read().findings);
+        let findings = (from <= first).then(|| log.corruption.read().findings);
         LogCheck {
             log,
             next: from,
@@ -89,7 +89,7 @@ impl LogCheck {
     fn read_entries(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let (first, last) = self.log.state(|s| (s.first_index(), s.last_index()));
         self.next = self.next.max(first);
-        // A read of cached entries neither reaches the disk nor verifies a checksum, so it cannot find damage.
+        // A read of cached entries neither reaches the disk nor verifies a checksum, so it cannot find corruption.
         let cached = self.log.shared.memory.read().cache.first_index();
         let end = self.end.min(last + 1).min(cached.unwrap_or(u64::MAX));
         if self.next >= end {
@@ -131,13 +131,13 @@ impl LogCheck {
     }
 
     fn clear(&self) {
-        let mut damage = self.log.damage.upgradable_read();
+        let mut corruption = self.log.corruption.upgradable_read();
         // The mark of a destroyed group may be that of its successor by now.
-        let is_whole = self.findings == Some(damage.findings) && self.log.check_alive().is_ok();
-        if is_whole && damage.cause.is_some() {
-            log::warn!("group {} has no damage any more", self.log.group);
-            self.log.shared.snapshots.unmark_damaged(self.log.group);
-            damage.with_upgraded(|damage| damage.cause = None);
+        let is_whole = self.findings == Some(corruption.findings) && self.log.check_alive().is_ok();
+        if is_whole && corruption.cause.is_some() {
+            log::warn!("group {} has no corruption any more", self.log.group);
+            self.log.shared.snapshots.unmark_corrupt(self.log.group);
+            corruption.with_upgraded(|corruption| corruption.cause = None);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! One case: a node of three is damaged, and must return with all data.
+//! One case: a node of three is corrupt, and must return with all data.
 //!
 //! Invariants:
-//! 1. Only one node has damaged files at a time. If it keeps its store, damage may remain in it, so the
+//! 1. Only one node has corrupt files at a time. If it keeps its store, corruption may remain in it, so the
 //!    next case has the same node.
 //! 2. All nodes are voters and up to date before a case.
 //! 3. A node that exits is started again, as a service manager does.
@@ -29,7 +29,7 @@ const OLDER_COPIES: u8 = 6;
 /// Time between two looks at the nodes.
 const PAUSE: Duration = Duration::from_millis(25);
 
-/// When a node is damaged.
+/// When a node is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Moment {
     /// After a shutdown.
@@ -56,9 +56,9 @@ pub enum End {
 /// A completed case.
 #[derive(Clone, Debug)]
 pub struct Case {
-    /// When the node was damaged.
+    /// When the node was corrupted.
     pub moment: Moment,
-    /// The damage; `None` if the case ended before.
+    /// The corruption; `None` if the case ended before.
     pub strike: Option<Strike>,
     /// The result.
     pub end: End,
@@ -70,7 +70,7 @@ pub struct Subject {
     keys: Keys,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// The node whose store may still be damaged.
+    /// The node whose store may still be corrupt.
     suspect: Option<usize>,
     /// The last errors of nodes that have exited.
     exits: Vec<String>,
@@ -103,7 +103,7 @@ impl Subject {
             end: End::Harmless,
         };
         self.exits.clear();
-        case.end = match self.damage(rng, &mut case).await {
+        case.end = match self.corrupt(rng, &mut case).await {
             Ok(end) => end,
             Err(e) => match e.downcast::<Violation>() {
                 Ok(Violation(text)) => End::Silent(text),
@@ -113,7 +113,7 @@ impl Subject {
         case
     }
 
-    async fn damage(&mut self, rng: &mut Rng, case: &mut Case) -> Result<End> {
+    async fn corrupt(&mut self, rng: &mut Rng, case: &mut Case) -> Result<End> {
         let at = self.suspect.unwrap_or(rng.usize(..NODES));
         self.wait_for_record(at).await?;
         self.write(at + 1, rng).await?;
@@ -128,13 +128,13 @@ impl Subject {
             }
         }
         let dir = self.cluster.node(at)?.dir().to_owned();
-        let struck = strike(&dir, older.as_deref(), rng).context("damaging a file")?;
+        let struck = strike(&dir, older.as_deref(), rng).context("corrupting a file")?;
         case.strike = Some(struck);
         let before = store_of(&dir);
         if case.moment == Moment::Running {
             self.write(rng.usize(..NODES), rng).await?;
             self.compare(at).await?;
-            // Some damage is found at the next start only.
+            // Some corruption is found at the next start only.
             let how = *rng
                 .choice(&[Moment::Stopped, Moment::Killed])
                 .unwrap_or(&Moment::Killed);
@@ -147,7 +147,7 @@ impl Subject {
         self.compare(at + 1).await?;
         let is_replaced = store_of(&dir) != before;
         if is_replaced {
-            // The node may have found the damage only now.
+            // The node may have found the corruption only now.
             self.wait_until_healthy().await?;
         }
         self.suspect = (!is_replaced).then_some(at);
@@ -194,7 +194,7 @@ impl Subject {
         keep.then(|| self.cluster.keep())
     }
 
-    /// Waits until the node has recorded its id and its members: two damages at
+    /// Waits until the node has recorded its id and its members: two corruptions at
     /// once, of the store and of the record, can need an operator.
     async fn wait_for_record(&mut self, at: usize) -> Result<()> {
         let path = self.cluster.node(at)?.dir().join("member.toml");
@@ -246,7 +246,7 @@ impl Subject {
         }
         match how {
             Moment::Killed => self.cluster.kill(at).await,
-            // A damaged node may fail to shut down.
+            // A corrupt node may fail to shut down.
             _ => self.cluster.terminate(at).await.or_else(|e| {
                 self.exits.push(e.to_string());
                 Ok(())

@@ -1,4 +1,4 @@
-//! Damage to a random file in the data directory of a node, or to a whole directory of its store.
+//! Corruption of a random file in the data directory of a node, or to a whole directory of its store.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
-use raft_rocks_testkit::Damage;
+use raft_rocks_testkit::Corruption;
 
-/// Attempts to damage a file. A file can be empty, or disappear while the node runs.
+/// Attempts to corrupt a file. A file can be empty, or disappear while the node runs.
 const ATTEMPTS_MAX: usize = 1_000;
 
 /// The directories that can be lost as a whole.
@@ -21,29 +21,29 @@ const DATA_KINDS: [&str; 5] = ["*.sst", "*.log", "*.snap", "MANIFEST", "CURRENT"
 /// A copy that the node itself has set aside.
 const SET_ASIDE: &str = "store.damaged";
 
-/// What was damaged, and how.
+/// What was corrupted, and how.
 #[derive(Clone, Debug)]
 pub struct Strike {
     /// The kind of file, such as `MANIFEST`.
     pub file: String,
-    /// The kind of damage.
-    pub damage: String,
+    /// The kind of corruption.
+    pub corruption: String,
     /// The file and the place in it.
     pub place: String,
 }
 
 impl fmt::Display for Strike {
     fn fmt(&self, to: &mut fmt::Formatter) -> fmt::Result {
-        write!(to, "{}: {} ({})", self.file, self.damage, self.place)
+        write!(to, "{}: {} ({})", self.file, self.corruption, self.place)
     }
 }
 
-/// Damages a random file in the data directory `node`, or deletes a directory. All kinds of files are
+/// Corrupts a random file in the data directory `node`, or deletes a directory. All kinds of files are
 /// equally likely. With `older`, a copy of the data directory, the file or directory is replaced by
 /// that in the copy.
 ///
 /// # Errors
-/// The directory cannot be read or changed, or has nothing to damage.
+/// The directory cannot be read or changed, or has nothing to corrupt.
 pub fn strike(node: &Path, older: Option<&Path>, rng: &mut Rng) -> io::Result<Strike> {
     strike_among(node, older, |_| true, rng)
 }
@@ -72,7 +72,7 @@ fn strike_among(
         }
     }
     Err(io::Error::other(format!(
-        "{}: nothing to damage",
+        "{}: nothing to corrupt",
         node.display()
     )))
 }
@@ -99,7 +99,7 @@ fn try_strike(
         return Ok(None);
     };
     let (to, is_directory) = (node.join(path), file.ends_with('/'));
-    let (damage, place) = match older {
+    let (corruption, place) = match older {
         None if is_directory => {
             remove_dir(&to)?;
             ("Deleted".to_owned(), Some("whole".to_owned()))
@@ -107,8 +107,11 @@ fn try_strike(
         None => {
             let others: Vec<_> = paths.iter().filter(|other| *other != path).collect();
             let others: Vec<_> = others.into_iter().map(|other| node.join(other)).collect();
-            let damage = *rng.choice(&Damage::ALL).unwrap_or(&Damage::BitFlip);
-            (format!("{damage:?}"), damage.strike(&to, &others, rng)?)
+            let corruption = *rng.choice(&Corruption::ALL).unwrap_or(&Corruption::BitFlip);
+            (
+                format!("{corruption:?}"),
+                corruption.strike(&to, &others, rng)?,
+            )
         }
         Some(older) if is_directory => {
             remove_dir(&to)?;
@@ -116,13 +119,13 @@ fn try_strike(
             ("OlderCopy".to_owned(), Some("whole".to_owned()))
         }
         Some(older) => {
-            let place = Damage::AnotherFile.strike(&to, &[older.join(path)], rng)?;
+            let place = Corruption::AnotherFile.strike(&to, &[older.join(path)], rng)?;
             ("OlderCopy".to_owned(), place)
         }
     };
     Ok(place.map(|place| Strike {
         file: file.clone(),
-        damage,
+        corruption,
         place: format!("{}, {place}", path.display()),
     }))
 }

@@ -1,4 +1,4 @@
-//! Stores to damage, with their allowed states.
+//! Stores to corrupt, with their allowed states.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ impl Options {
     }
 }
 
-/// A store to copy and damage.
+/// A store to copy and corrupt.
 pub struct Base {
     /// The directory of the store, and of its logs if they are separate.
     pub dir: tempfile::TempDir,

@@ -1,4 +1,4 @@
-//! Nodes whose log entries are damaged while they are down, and the entries that others supply.
+//! Nodes whose log entries are corrupt while they are down, and the entries that others supply.
 //!
 //! The simulation keeps the originals. It only checks that a node accepts no other entries, so that a repair
 //! changes nothing.
@@ -7,7 +7,7 @@ use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
 use raft_rocks::internal::{EntryId, SuppliedEntries};
 use raft_rocks::record;
-use raft_rocks::tools::DamagedEntries;
+use raft_rocks::tools::CorruptEntries;
 
 use super::{Step, World, io};
 use crate::node::Node;
@@ -16,7 +16,7 @@ use crate::store::SimStore;
 const GROUP: u64 = 0;
 
 impl<S: SimStore> World<S> {
-    /// Damages entries of a node that is about to start, in half of the cases, and offers it those of all
+    /// Corrupts entries of a node that is about to start, in half of the cases, and offers it those of all
     /// running nodes.
     pub(super) fn check_supplied_entries(&mut self, id: u64) -> Step {
         // Its own choices leave the rest of the run as it is.
@@ -34,7 +34,7 @@ impl<S: SimStore> World<S> {
         let originals = encoded(&entries(store, indexes.clone())).map_err(io(id))?;
         let term = |index| store.term(index).unwrap_or(0);
         let commit = store.durable_hard_state().commit;
-        let damaged = DamagedEntries::new(GROUP, indexes.clone(), last, commit, term);
+        let corrupt = CorruptEntries::new(GROUP, indexes.clone(), last, commit, term);
         let mut supplied = 0;
         for node in self
             .group
@@ -42,9 +42,9 @@ impl<S: SimStore> World<S> {
             .values()
             .filter(|node| node.running.is_some())
         {
-            let mut damaged = damaged.clone();
-            let entries = supply(node, &damaged, &mut rng).map_err(io(id))?;
-            if damaged.accept(&entries).is_err() {
+            let mut corrupt = corrupt.clone();
+            let entries = supply(node, &corrupt, &mut rng).map_err(io(id))?;
+            if corrupt.accept(&entries).is_err() {
                 continue;
             }
             supplied += 1;
@@ -52,11 +52,11 @@ impl<S: SimStore> World<S> {
                 let from = node.id;
                 return Err((
                     "a node accepts only the entries that it has lost",
-                    format!("{id} accepts others from {from} for {damaged:?}: {entries:?}"),
+                    format!("{id} accepts others from {from} for {corrupt:?}: {entries:?}"),
                 ));
             }
         }
-        self.count("entries damaged");
+        self.count("entries corrupt");
         if supplied > 0 {
             self.count("entries supplied by another node");
         }
@@ -87,7 +87,7 @@ fn encoded(entries: &[Entry]) -> std::io::Result<Vec<Vec<u8>>> {
 /// Returns entries of a running node, as [`EntrySupplier`](raft_rocks::tools::EntrySupplier) reads them.
 fn supply<S: SimStore>(
     node: &Node<S>,
-    damaged: &DamagedEntries,
+    corrupt: &CorruptEntries,
     rng: &mut fastrand::Rng,
 ) -> std::io::Result<SuppliedEntries> {
     let mut supplied = SuppliedEntries::default();
@@ -95,13 +95,13 @@ fn supply<S: SimStore>(
         return Ok(supplied);
     };
     let (first, last) = bounds(store);
-    let indexes = damaged.indexes.clone();
+    let indexes = corrupt.indexes.clone();
     let end = indexes.end.min(last + 1);
     if indexes.start < first || indexes.start >= end {
         return Ok(supplied);
     }
     let end = rng.u64(indexes.start..end) + 1;
-    let index = damaged.anchor.index;
+    let index = corrupt.anchor.index;
     supplied.first = indexes.start;
     supplied.records = encoded(&entries(store, indexes.start..end))?;
     supplied.anchor = EntryId {

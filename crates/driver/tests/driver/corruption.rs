@@ -1,4 +1,4 @@
-//! Leaders whose open has missed damage. Node 1 is damaged, and node 3 lags.
+//! Leaders whose open has missed corruption. Node 1 is corrupt, and node 3 lags.
 
 use std::io;
 
@@ -15,7 +15,7 @@ const COMMANDS: usize = 20;
 /// Returns a cluster in which only nodes 1 and 2 run and have the commands.
 async fn with_lagging_node(keep_entries: u64) -> Cluster {
     let mut cluster = Cluster::empty();
-    // Only the reads of raft find the damage.
+    // Only the reads of raft find the corruption.
     cluster.store_options.scrub_bytes_per_second = Some(0);
     cluster.adapt = Box::new(move |options| options.log.keep_entries = keep_entries);
     let mut cluster = cluster.start(&[1, 2, 3]).await;
@@ -50,7 +50,7 @@ fn lose_entry(store: &RaftMachineStorage, index: u64) {
         .unwrap();
 }
 
-fn damage_snapshots(cluster: &Cluster, id: u64) {
+fn corrupt_snapshots(cluster: &Cluster, id: u64) {
     for file in std::fs::read_dir(cluster.dir(id).join("snapshots")).unwrap() {
         let path = file.unwrap().path();
         if path.extension().is_some_and(|found| found == "snap") {
@@ -70,7 +70,7 @@ async fn restart_without_old_entry(cluster: &mut Cluster) {
 }
 
 #[tokio::test]
-async fn damaged_leader_hands_over() {
+async fn corrupt_leader_hands_over() {
     let mut cluster = with_lagging_node(1000).await;
     restart_without_old_entry(&mut cluster).await;
     retried("a transfer", || async {
@@ -86,7 +86,7 @@ async fn damaged_leader_hands_over() {
 }
 
 #[tokio::test]
-async fn damaged_leader_without_successor_sends_a_snapshot() {
+async fn corrupt_leader_without_successor_sends_a_snapshot() {
     let mut cluster = with_lagging_node(1000).await;
     restart_without_old_entry(&mut cluster).await;
     cluster.halt(2).await;
@@ -96,7 +96,7 @@ async fn damaged_leader_without_successor_sends_a_snapshot() {
 }
 
 #[tokio::test]
-async fn leader_without_successor_replaces_its_damaged_snapshot() {
+async fn leader_without_successor_replaces_its_corrupt_snapshot() {
     let mut cluster = with_lagging_node(0).await;
     until("a compaction", || async {
         cluster.propose("before the snapshot").await;
@@ -110,13 +110,13 @@ async fn leader_without_successor_replaces_its_damaged_snapshot() {
     cluster.propose("after the snapshot").await;
     let commands = cluster.agreed(COMMANDS + 2).await.len();
     cluster.halt(2).await;
-    damage_snapshots(&cluster, 1);
+    corrupt_snapshots(&cluster, 1);
     cluster.reopen(3).await;
     cluster.agreed(commands).await;
 }
 
 #[tokio::test]
-async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
+async fn leader_stops_at_a_corrupt_entry_that_is_not_committed() {
     let mut cluster = with_lagging_node(1000).await;
     cluster.store_options.entry_cache_bytes = 0;
     cluster.reopen(3).await;
@@ -137,7 +137,7 @@ async fn leader_stops_at_a_damaged_entry_that_is_not_committed() {
     cluster.reopen(3).await;
     let node = cluster.node(1);
     until("the stop", || async { node.stop_cause() }).await;
-    assert!(node.stopped().await.is_damage());
+    assert!(node.stopped().await.is_corruption());
 }
 
 const KEY: &[u8] = b"key";
@@ -169,7 +169,7 @@ impl StateMachine for StoredValue {
 }
 
 /// Writes the value to a table, and flips a bit in its block.
-fn store_damaged_value(storage: &RaftMachineStorage) {
+fn store_corrupt_value(storage: &RaftMachineStorage) {
     storage.batch().put(FAMILY, KEY, [7; 100]).write().unwrap();
     let database = storage.store().raw_database();
     database
@@ -200,7 +200,7 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
         .await
         .unwrap();
     retried("a proposal", || node.propose("before the snapshot")).await;
-    store_damaged_value(&storage);
+    store_corrupt_value(&storage);
     assert!(store.health().is_ok() && store.health().scrub_passes == 0);
 
     node.snapshot_now();
@@ -208,22 +208,22 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
         status.raft.snapshot_failures > 0
     })
     .await;
-    until("confirmed damage", || async {
-        store.health().confirmed_damage
+    until("confirmed corruption", || async {
+        store.health().confirmed_corruption
     })
     .await;
-    assert_eq!(store.table_damage()[0].family.as_deref(), Some(FAMILY));
+    assert_eq!(store.table_corruption()[0].family.as_deref(), Some(FAMILY));
     retried("a proposal", || node.propose("after the snapshot")).await;
 }
 
 #[tokio::test]
-async fn snapshot_of_a_damaged_table_starts_the_scrub() {
+async fn snapshot_of_a_corrupt_table_starts_the_scrub() {
     assert_snapshot_starts_the_scrub(|store| store.database().get(FAMILY, KEY)).await;
 }
 
 /// The store does not see this read fail, so it depends on the report of the driver.
 #[tokio::test]
-async fn snapshot_of_a_damaged_table_starts_the_scrub_after_a_raw_read() {
+async fn snapshot_of_a_corrupt_table_starts_the_scrub_after_a_raw_read() {
     assert_snapshot_starts_the_scrub(|store| {
         let database = store.raw_database();
         let value = database.get_cf(&database.cf_handle(FAMILY).unwrap(), KEY);
@@ -239,16 +239,16 @@ async fn snapshot_of_a_damaged_table_starts_the_scrub_after_a_raw_read() {
     .await;
 }
 
-/// The error said that another program had written the store, and did not count as damage.
+/// The error said that another program had written the store, and did not count as corruption.
 #[tokio::test]
-async fn snapshot_that_is_damaged_after_the_open_is_reported_as_damage() {
+async fn snapshot_that_is_corrupt_after_the_open_is_reported_as_corruption() {
     let mut cluster = Cluster::empty();
     cluster.store_options.scrub_bytes_per_second = Some(0);
     cluster.store_options.snapshot_inline_bytes_max = 0;
     let mut cluster = cluster.start(&[1]).await;
     cluster.halt(1).await;
     let builder = cluster.builder(1);
-    damage_snapshots(&cluster, 1);
+    corrupt_snapshots(&cluster, 1);
     let error = builder.start(Origin::Existing).await.err().unwrap();
-    assert!(error.is_damage(), "{error}");
+    assert!(error.is_corruption(), "{error}");
 }

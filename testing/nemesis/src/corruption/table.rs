@@ -12,7 +12,7 @@ const ENDS: [&str; 4] = ["harmless", "healed", "refused", "silent"];
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     by_file: BTreeMap<String, [u64; 4]>,
-    by_damage: BTreeMap<String, [u64; 4]>,
+    by_corruption: BTreeMap<String, [u64; 4]>,
     by_moment: BTreeMap<String, [u64; 4]>,
     total: [u64; 4],
 }
@@ -26,14 +26,14 @@ impl Table {
             End::Refused(_) => 2,
             End::Silent(_) => 3,
         };
-        let (file, damage) = match &case.strike {
-            Some(strike) => (strike.file.clone(), strike.damage.clone()),
+        let (file, corruption) = match &case.strike {
+            Some(strike) => (strike.file.clone(), strike.corruption.clone()),
             None => ("none".to_owned(), "none".to_owned()),
         };
         let moment = format!("{:?}", case.moment);
         let counts = [
             self.by_file.entry(file).or_default(),
-            self.by_damage.entry(damage).or_default(),
+            self.by_corruption.entry(corruption).or_default(),
             self.by_moment.entry(moment).or_default(),
             &mut self.total,
         ];
@@ -66,7 +66,7 @@ impl fmt::Display for Table {
     fn fmt(&self, to: &mut fmt::Formatter) -> fmt::Result {
         for (title, rows) in [
             ("file", &self.by_file),
-            ("damage", &self.by_damage),
+            ("corruption", &self.by_corruption),
             ("node", &self.by_moment),
         ] {
             write!(to, "{title:16} {:>8}", "cases")?;

@@ -1,16 +1,16 @@
-//! Damaged and lost files. The node copies the data from the others, without an operator.
+//! Corrupt and lost files. The node copies the data from the others, without an operator.
 
 use anyhow::{Context as _, Result};
 
 use super::Injector;
 use crate::admin;
-use crate::damage::strike_data;
+use crate::corruption::strike_data;
 use crate::until;
 
 impl Injector<'_> {
-    /// Damages the files of a node after `kill -9`. Returns whether the node repaired or replaced its
+    /// Corrupts the files of a node after `kill -9`. Returns whether the node repaired or replaced its
     /// store: some parts of files contain nothing that it needs.
-    pub(super) async fn damage_store(&mut self) -> Result<bool> {
+    pub(super) async fn corrupt_store(&mut self) -> Result<bool> {
         let at = self.leader_or_any().await?;
         let before = self.id_of(at).await?;
         let node = self.cluster.node(at)?;
@@ -29,7 +29,7 @@ impl Injector<'_> {
         Ok(is_repaired || self.id_of(at).await? != before)
     }
 
-    /// Waits until a restarted node has read its whole store and knows of no damage, which would otherwise
+    /// Waits until a restarted node has read its whole store and knows of no corruption, which would otherwise
     /// appear during a later fault. Returns whether it has repaired the store.
     async fn wait_for_scrub(&self, at: usize) -> Result<bool> {
         let address = self.cluster.node(at)?.addresses.http;
@@ -37,7 +37,7 @@ impl Injector<'_> {
             let metrics = admin::metrics(address).await?;
             let value = |name: &str| metrics.get(&format!("raft_rocks_server_{name}")).copied();
             // The first pass may begin in the middle.
-            let is_intact = value("scrubs_total")? >= 2 && value("store_damaged")? == 0;
+            let is_intact = value("scrubs_total")? >= 2 && value("store_corrupt")? == 0;
             is_intact.then(|| value("store_repairs_total").unwrap_or(0) > 0)
         });
         Ok(scrubbed.await?)

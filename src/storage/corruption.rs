@@ -1,14 +1,14 @@
-//! The search for damage in an open store.
+//! The search for corruption in an open store.
 
 use std::sync::Arc;
 
 use super::{RaftMachineStorage, RaftStore};
-use crate::config::DamageReport;
+use crate::config::CorruptionReport;
 use crate::error::{Error, Result};
 use crate::log::scrub::Scrubber;
 use crate::rocks::db::health::scrub::ScrubPosition;
 
-/// The failures and the damage that an open store knows of; see [`RaftStore::health`].
+/// The failures and the corruption that an open store knows of; see [`RaftStore::health`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Health {
@@ -16,22 +16,22 @@ pub struct Health {
     /// deletion, move or replacement of its directory, which a thread notices within a second.
     pub failure: Option<Error>,
 
-    /// The first damage that a read or the scrub has found in each column family, and then in each open group.
+    /// The first corruption that a read or the scrub has found in each column family, and then in each open group.
     ///
-    /// A damaged family accepts writes, but is not compacted, because RocksDB would then refuse all writes. A damaged
-    /// group accepts writes, but as a leader it cannot send the damaged data. The next open verifies such a group in
+    /// A corrupt family accepts writes, but is not compacted, because RocksDB would then refuse all writes. A corrupt
+    /// group accepts writes, but as a leader it cannot send the corrupt data. The next open verifies such a group in
     /// full, and refuses it.
     ///
-    /// A report lasts until the scrub or an open has read the whole family or group without damage, for example after
-    /// the damaged entry was compacted. After [`RaftStore::with_db`], that of a family lasts until the application opens
+    /// A report lasts until the scrub or an open has read the whole family or group without corruption, for example after
+    /// the corrupt entry was compacted. After [`RaftStore::with_db`], that of a family lasts until the application opens
     /// the database again.
-    pub damage: Vec<DamageReport>,
+    pub corruption: Vec<CorruptionReport>,
 
-    /// The description of damage that the scrub has confirmed with a second read from the disk. Wait for it before
+    /// The description of corruption that the scrub has confirmed with a second read from the disk. Wait for it before
     /// you replace a node, because a single read can fail for a passing reason.
-    pub confirmed_damage: Option<String>,
+    pub confirmed_corruption: Option<String>,
 
-    /// The description of a read of the scrub that has failed twice without proving damage, as that of a bad sector
+    /// The description of a read of the scrub that has failed twice without proving corruption, as that of a bad sector
     /// does. The scrub then skips the rest of that group or of the SST files. It lasts until a pass has no such failure.
     pub scrub_failure: Option<String>,
 
@@ -40,17 +40,17 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the store knows of no failure and no damage.
+    /// Returns whether the store knows of no failure and no corruption.
     pub fn is_ok(&self) -> bool {
         self.failure.is_none()
-            && self.damage.is_empty()
-            && self.confirmed_damage.is_none()
+            && self.corruption.is_empty()
+            && self.confirmed_corruption.is_none()
             && self.scrub_failure.is_none()
     }
 }
 
 impl RaftStore {
-    /// Returns the known failures and damage. It reads no file, and visits each open group.
+    /// Returns the known failures and corruption. It reads no file, and visits each open group.
     pub fn health(&self) -> Health {
         let scrub = self
             .inner
@@ -64,18 +64,18 @@ impl RaftStore {
                 .read_next(id, |group| Arc::clone(&group.log))
         };
         let logs = std::iter::successors(next(0), |log| next(log.group().checked_add(1)?));
-        let mut damage = self.table_damage();
-        damage.extend(logs.filter_map(|log| {
-            Some(DamageReport {
+        let mut corruption = self.table_corruption();
+        corruption.extend(logs.filter_map(|log| {
+            Some(CorruptionReport {
                 group: Some(log.group()),
                 family: None,
-                cause: log.damage()?,
+                cause: log.corruption()?,
             })
         }));
         Health {
             failure: self.inner.db.wal.check_poison().err(),
-            damage,
-            confirmed_damage: scrub.damage,
+            corruption,
+            confirmed_corruption: scrub.corruption,
             scrub_failure: scrub.failure,
             scrub_passes: scrub.passes,
         }
@@ -88,19 +88,19 @@ impl RaftStore {
     /// Blocks in the page cache are not read from the disk.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a table is damaged.
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a table is corrupt.
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): a table could not be read.
     #[doc(hidden)]
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
         self.inner.db.health.scrub(from, bytes_max)
     }
 
-    /// Returns the column families of [`Health::damage`], without a visit to each group.
+    /// Returns the column families of [`Health::corruption`], without a visit to each group.
     #[doc(hidden)]
-    pub fn table_damage(&self) -> Vec<DamageReport> {
-        let tables = self.inner.db.health.damage().into_iter();
+    pub fn table_corruption(&self) -> Vec<CorruptionReport> {
+        let tables = self.inner.db.health.corruption().into_iter();
         tables
-            .map(|table| DamageReport {
+            .map(|table| CorruptionReport {
                 group: None,
                 family: Some(table.family),
                 cause: table.cause,
@@ -108,11 +108,11 @@ impl RaftStore {
             .collect()
     }
 
-    /// Reports damage that the store may not have seen, such as that of a read through RocksDB's own handle.
+    /// Reports corruption that the store may not have seen, such as that of a read through RocksDB's own handle.
     /// Starts a scrub at full speed unless one is running, which `request_scrub` would restart.
     #[doc(hidden)]
-    pub fn suspect_damage(&self) {
-        self.inner.db.health.found_damage(None, None, None);
+    pub fn suspect_corruption(&self) {
+        self.inner.db.health.found_corruption(None, None, None);
     }
 
     /// Makes the background scrub read the whole store now, without pauses. Returns false if the store has none.
@@ -123,9 +123,9 @@ impl RaftStore {
 }
 
 impl RaftMachineStorage {
-    /// Returns the cause of this group's report in [`Health::damage`].
+    /// Returns the cause of this group's report in [`Health::corruption`].
     #[doc(hidden)]
-    pub fn damage(&self) -> Option<String> {
-        self.group.log.damage()
+    pub fn corruption(&self) -> Option<String> {
+        self.group.log.corruption()
     }
 }

@@ -1,4 +1,4 @@
-//! The set of damaged stores: how each is made, and the findings and repair it must get.
+//! The set of corrupt stores: how each is made, and the findings and repair it must get.
 
 use std::fs;
 use std::path::Path;
@@ -36,7 +36,7 @@ const fn after(first: u64, last: u64) -> After {
     }
 }
 
-pub struct Damage {
+pub struct Corruption {
     pub name: &'static str,
     pub make: fn(&Path),
     /// The exit code of `verify`, `doctor` and `repair` without `--yes`.
@@ -48,9 +48,9 @@ pub struct Damage {
     pub repair: Repair,
 }
 
-macro_rules! damages {
+macro_rules! corruptions {
     ($($name:ident: $exit:literal $code:literal $at:literal $repair:expr, $make:expr;)+) => {
-        pub const ALL: &[Damage] = &[$(Damage {
+        pub const ALL: &[Corruption] = &[$(Corruption {
             name: stringify!($name),
             make: $make,
             exit: $exit,
@@ -59,9 +59,9 @@ macro_rules! damages {
             repair: $repair,
         }),+];
 
-        /// Defines a test for each damage.
+        /// Defines a test for each corruption.
         #[macro_export]
-        macro_rules! test_each_damage {
+        macro_rules! test_each_corruption {
             ($check:path) => {
                 $(#[test]
                 fn $name() {
@@ -74,22 +74,22 @@ macro_rules! damages {
 
 use Repair::{Impossible, Lossless, Lossy};
 
-damages! {
+corruptions! {
     newest_log_deleted: 3 "acknowledged-writes-lost" "write-ahead log" Lossy(after(11, 30)),
         |store| fs::remove_file(newest_log(store)).unwrap();
     newest_log_cut: 3 "acknowledged-writes-lost" "write-ahead log" Lossy(after(11, 59)),
         |store| shorten(&newest_log(store));
-    bit_flip_in_log: 3 "log-damaged" ".log" Lossy(after(11, 41)),
+    bit_flip_in_log: 3 "log-corrupt" ".log" Lossy(after(11, 41)),
         |store| flip_bit(&newest_log(store), 1500);
-    bit_flip_in_table: 3 "database-damaged" "/db" Impossible,
+    bit_flip_in_table: 3 "database-corrupt" "/db" Impossible,
         |store| flip_bit(&files(store, ".sst")[0], 20);
-    table_missing: 3 "database-damaged" "/db" Impossible,
+    table_missing: 3 "database-corrupt" "/db" Impossible,
         |store| fs::remove_file(&files(store, ".sst")[0]).unwrap();
-    manifest_damaged: 3 "database-damaged" "/db" Impossible,
+    manifest_corrupt: 3 "database-corrupt" "/db" Impossible,
         |store| flip_manifest(store);
     sync_marker_missing: 3 "sync-marker-missing" "witness" Lossy(after(11, 60)),
         |store| fs::remove_file(store.join("witness")).unwrap();
-    sync_marker_damaged: 3 "sync-marker-damaged" "witness" Lossy(after(11, 60)),
+    sync_marker_corrupt: 3 "sync-marker-corrupt" "witness" Lossy(after(11, 60)),
         |store| fs::write(store.join("witness"), vec![0; 8192]).unwrap();
     sync_marker_of_another_store: 3 "sync-marker-foreign" "witness" Lossy(after(11, 60)),
         |store| copy_foreign_sync_marker(store);
@@ -99,7 +99,7 @@ damages! {
         |store| fs::write(store.join("db/CURRENT"), "").unwrap();
     rocksdb_newer: 5 "format-newer" "the store" Impossible,
         |store| newer_table_format(store);
-    format_missing: 3 "format-damaged" "/format" Impossible,
+    format_missing: 3 "format-corrupt" "/format" Impossible,
         |store| tamper(store, |db| db.delete(keys::FORMAT).unwrap());
     format_newer: 5 "format-newer" "the store" Impossible,
         |store| tamper(store, newer_format);
@@ -129,28 +129,31 @@ damages! {
         |store| put(store, &UncommitIndex { uncommit_index: 7 });
     hard_state_missing: 3 "record-missing" "/raft/hard_state" Impossible,
         |store| delete(store, Meta::HardState);
-    conf_state_damaged: 3 "record-damaged" "/raft/conf_state" Impossible,
+    conf_state_corrupt: 3 "record-corrupt" "/raft/conf_state" Impossible,
         |store| flip_record(store, &keys::meta(0, Meta::ConfState));
-    uncommitted_entry_damaged: 3 "entry-damaged" "/raft/entry/57" Lossy(after(11, 56)),
+    uncommitted_entry_corrupt: 3 "entry-corrupt" "/raft/entry/57" Lossy(after(11, 56)),
         |store| flip_record(store, &keys::entry(0, 57));
-    committed_entry_damaged: 3 "entry-damaged" "/raft/entry/45" Impossible,
+    committed_entry_corrupt: 3 "entry-corrupt" "/raft/entry/45" Impossible,
         |store| flip_record(store, &keys::entry(0, 45));
     terms_fall_after_commit: 3 "terms-fall" "/raft/entry/58" Lossy(after(11, 57)),
         |store| put_entry(store, 58, 2);
     snapshot_file_missing: 3 "snapshot-file" ".snap"
         Lossy(After { first: 11, last: 60, has_snapshot: false }),
         |store| fs::remove_file(snapshot_file(store)).unwrap();
-    snapshot_file_damaged: 3 "snapshot-file" ".snap"
+    snapshot_file_corrupt: 3 "snapshot-file" ".snap"
         Lossy(After { first: 11, last: 60, has_snapshot: false }),
         |store| flip_bit(&snapshot_file(store), 50_000);
 }
 
-/// Creates a store and damages it.
-pub fn make(name: &str, store: &Path) -> &'static Damage {
-    let damage = ALL.iter().find(|damage| damage.name == name).unwrap();
+/// Creates a store and corrupts it.
+pub fn make(name: &str, store: &Path) -> &'static Corruption {
+    let corruption = ALL
+        .iter()
+        .find(|corruption| corruption.name == name)
+        .unwrap();
     make_store(store);
-    (damage.make)(store);
-    damage
+    (corruption.make)(store);
+    corruption
 }
 
 fn newest_log(store: &Path) -> std::path::PathBuf {

@@ -1,4 +1,4 @@
-//! Kinds of damage to a file of a store.
+//! Kinds of corruption of a file of a store.
 #![expect(clippy::indexing_slicing, reason = "for tests, which may panic")]
 
 use std::io;
@@ -8,9 +8,9 @@ use fastrand::Rng;
 
 const PAGE: usize = 4096;
 
-/// A kind of damage to a file.
+/// A kind of corruption of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Damage {
+pub enum Corruption {
     /// A bit is flipped.
     BitFlip,
     /// A byte is random.
@@ -43,35 +43,35 @@ pub enum Damage {
     ZeroedRecords,
 }
 
-impl Damage {
+impl Corruption {
     /// All kinds.
-    pub const ALL: [Damage; 15] = [
-        Damage::BitFlip,
-        Damage::Byte,
-        Damage::ZeroedRange,
-        Damage::ZeroedPage,
-        Damage::ZeroedToTheEnd,
-        Damage::Cut,
-        Damage::Emptied,
-        Damage::Deleted,
-        Damage::RandomPage,
-        Damage::SwappedPages,
-        Damage::BytesLost,
-        Damage::BytesInserted,
-        Damage::BytesAppended,
-        Damage::AnotherFile,
-        Damage::ZeroedRecords,
+    pub const ALL: [Corruption; 15] = [
+        Corruption::BitFlip,
+        Corruption::Byte,
+        Corruption::ZeroedRange,
+        Corruption::ZeroedPage,
+        Corruption::ZeroedToTheEnd,
+        Corruption::Cut,
+        Corruption::Emptied,
+        Corruption::Deleted,
+        Corruption::RandomPage,
+        Corruption::SwappedPages,
+        Corruption::BytesLost,
+        Corruption::BytesInserted,
+        Corruption::BytesAppended,
+        Corruption::AnotherFile,
+        Corruption::ZeroedRecords,
     ];
 
-    /// Returns whether the damage needs a non-empty file.
+    /// Returns whether the corruption needs a non-empty file.
     fn needs_bytes(self) -> bool {
         !matches!(
             self,
-            Damage::Deleted | Damage::BytesAppended | Damage::AnotherFile
+            Corruption::Deleted | Corruption::BytesAppended | Corruption::AnotherFile
         )
     }
 
-    /// Damages a file. Returns the place, or `None` if the file is unchanged.
+    /// Corrupts a file. Returns the place, or `None` if the file is unchanged.
     ///
     /// # Errors
     /// The file or one of `others` cannot be read, or the file cannot be written.
@@ -81,14 +81,14 @@ impl Damage {
         others: &[PathBuf],
         random: &mut Rng,
     ) -> io::Result<Option<String>> {
-        if self == Damage::ZeroedRecords && file.extension().is_none_or(|ext| ext != "log") {
+        if self == Corruption::ZeroedRecords && file.extension().is_none_or(|ext| ext != "log") {
             return Ok(None);
         }
         let old = std::fs::read(file)?;
         if old.is_empty() && self.needs_bytes() {
             return Ok(None);
         }
-        if self == Damage::Deleted {
+        if self == Corruption::Deleted {
             std::fs::remove_file(file)?;
             return Ok(Some("whole".to_owned()));
         }
@@ -112,31 +112,33 @@ impl Damage {
         let page = at / PAGE * PAGE;
         let page_end = (page + PAGE).min(len);
         match self {
-            Damage::BitFlip => bytes[at] ^= 1 << random.u8(..8),
-            Damage::Byte => bytes[at] = random.u8(..),
-            Damage::ZeroedRange => {
+            Corruption::BitFlip => bytes[at] ^= 1 << random.u8(..8),
+            Corruption::Byte => bytes[at] = random.u8(..),
+            Corruption::ZeroedRange => {
                 let end = (at + random.usize(1..600)).min(len);
                 bytes[at..end].fill(0);
             }
-            Damage::ZeroedPage => bytes[page..page_end].fill(0),
-            Damage::ZeroedToTheEnd => bytes[at..].fill(0),
-            Damage::Cut => bytes.truncate(at),
-            Damage::Emptied => bytes.clear(),
-            Damage::RandomPage => random.fill(&mut bytes[page..page_end]),
-            Damage::SwappedPages => swap_pages(bytes, page, random),
-            Damage::BytesLost => drop(bytes.drain(at..(at + random.usize(1..64)).min(len))),
-            Damage::BytesInserted => {
+            Corruption::ZeroedPage => bytes[page..page_end].fill(0),
+            Corruption::ZeroedToTheEnd => bytes[at..].fill(0),
+            Corruption::Cut => bytes.truncate(at),
+            Corruption::Emptied => bytes.clear(),
+            Corruption::RandomPage => random.fill(&mut bytes[page..page_end]),
+            Corruption::SwappedPages => swap_pages(bytes, page, random),
+            Corruption::BytesLost => drop(bytes.drain(at..(at + random.usize(1..64)).min(len))),
+            Corruption::BytesInserted => {
                 let more: Vec<u8> = (0..random.usize(1..64)).map(|_| random.u8(..)).collect();
                 drop(bytes.splice(at..at, more));
             }
-            Damage::BytesAppended => bytes.extend((0..random.usize(1..64)).map(|_| random.u8(..))),
-            Damage::AnotherFile => {
+            Corruption::BytesAppended => {
+                bytes.extend((0..random.usize(1..64)).map(|_| random.u8(..)))
+            }
+            Corruption::AnotherFile => {
                 if let Some(other) = random.choice(others) {
                     *bytes = std::fs::read(other)?;
                 }
             }
-            Damage::ZeroedRecords => return Ok(zero_records(bytes, random)),
-            Damage::Deleted => {}
+            Corruption::ZeroedRecords => return Ok(zero_records(bytes, random)),
+            Corruption::Deleted => {}
         }
         Ok(at)
     }

@@ -1,4 +1,4 @@
-//! Damage to plain write-ahead logs; `wal_recycling` covers recycled ones. A hole can swallow hard
+//! Corruption of plain write-ahead logs; `wal_recycling` covers recycled ones. A hole can swallow hard
 //! states, which neither the entries nor the last sequence number would show.
 
 use std::path::{Path, PathBuf};
@@ -79,7 +79,7 @@ fn record_boundary(log: &[u8], block: usize, skip: usize) -> usize {
 }
 
 fn open_error(dir: &Path) -> Error {
-    RaftMachineStorage::open(dir, unsynced()).expect_err("the open ignored the damage")
+    RaftMachineStorage::open(dir, unsynced()).expect_err("the open ignored the corruption")
 }
 
 fn assert_log_refused(dir: &Path) {
@@ -155,7 +155,7 @@ fn torn_last_record_is_truncated_unless_it_was_synced() {
 }
 
 /// Regression: RocksDB deletes obsolete logs from the newest on, and a power cut can restore any of
-/// them. The gap between a restored and a current log was taken for damage.
+/// them. The gap between a restored and a current log was taken for corruption.
 #[test]
 fn open_ignores_obsolete_logs() {
     let dir = tempfile::tempdir().unwrap();
@@ -172,10 +172,10 @@ fn open_ignores_obsolete_logs() {
     }
     let (path, bytes) = &old[0];
     assert!(!path.exists());
-    // Restored files may also be damaged.
-    let mut damaged = bytes.clone();
-    damaged[20] ^= 1;
-    for bytes in [bytes, &damaged] {
+    // Restored files may also be corrupt.
+    let mut corrupt = bytes.clone();
+    corrupt[20] ^= 1;
+    for bytes in [bytes, &corrupt] {
         std::fs::write(path, bytes).unwrap();
         let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 40);
@@ -230,9 +230,9 @@ fn open_refuses_every_flipped_bit_of_a_record_header() {
     let mut header = 0;
     while header < whole.len() {
         for bit in header * 8..(header + 7) * 8 {
-            let mut damaged = whole.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            std::fs::write(&log, damaged).unwrap();
+            let mut corrupt = whole.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            std::fs::write(&log, corrupt).unwrap();
             let error = open_error(dir.path());
             assert!(error.is_fatal(), "header at {header}, bit {bit}: {error}");
         }
@@ -287,11 +287,11 @@ fn open_refuses_a_short_log_before_another() {
 
     let mut zeroed = whole.clone();
     zeroed[cut..].fill(0);
-    for (damaged, expected) in [
+    for (corrupt, expected) in [
         (&whole[..cut], CorruptionKind::Database),
         (&zeroed[..], CorruptionKind::WriteAheadLog),
     ] {
-        std::fs::write(log, damaged).unwrap();
+        std::fs::write(log, corrupt).unwrap();
         let error = RaftMachineStorage::open(dir.path(), options.clone()).unwrap_err();
         assert!(
             matches!(error, Error(Reason::Corruption { kind, .. }) if kind == expected),
