@@ -67,7 +67,7 @@ fn main() {
         RaftMachineStorage::open(dirs[0].path().join(name), options).unwrap()
     };
     let stores = [open("one", None), open("two", Some(dirs[1].path()))];
-    println!("| load | logs | median, us | 99th percentile, us |\n|---|---|---|---|");
+    println!("| load | WALs | median, us | 99th percentile, us |\n|---|---|---|---|");
     for is_loaded in [false, true] {
         let mut times = [Vec::new(), Vec::new()];
         let stop = AtomicBool::new(!is_loaded);

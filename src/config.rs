@@ -26,7 +26,7 @@ use crate::memory::MemoryBudget;
 /// | `Interval(d)` | no acknowledged write is lost | the writes of the last `d`, and those made during the last sync, may be lost |
 /// | `Never` | no acknowledged write is lost | all writes since the last [`sync`](crate::RaftStore::sync) may be lost |
 ///
-/// Only the latest writes can be lost, and each as a whole. Under every policy a write-ahead log is
+/// Only the latest writes can be lost, and each as a whole. Under every policy a write-ahead log (WAL) is
 /// synced before the next one starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -40,16 +40,16 @@ pub enum FsyncPolicy {
     Never,
 }
 
-/// When the sync marker is synced. This file records how far the write-ahead log was synced. It
-/// distinguishes a log that lost synced records from one whose last write was interrupted.
+/// When the sync marker is synced. This file records how far the WAL was synced. It
+/// distinguishes a WAL that lost synced records from one whose last write was interrupted.
 ///
-/// The file is written after each sync of the log and survives a killed process. The policies
+/// The file is written after each sync of the WAL and survives a killed process. The policies
 /// differ in what disk corruption is detected after a power cut. A power cut alone loses no
 /// acknowledged write under either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncMarkerPolicy {
-    /// In the background within about a second, and at close. After a power cut, corruption to records
+    /// In the background within about a second, and at close. After a power cut, corruption of records
     /// of the last second is mistaken for an interrupted write, and they are dropped.
     #[default]
     Background,
@@ -69,7 +69,7 @@ pub enum VerifyOnOpen {
     Full,
     /// What a node needs to start: the states, the metadata, the entries that are not applied, and the snapshot file
     /// unless later entries are applied. Of the other entries it reads the first, the last, and about twenty for each
-    /// change of the term. If corruption was found in the group or in a table before, the open reads everything.
+    /// change of the term. If corruption was found in the group or in an SST file before, the open reads everything.
     Quick,
 }
 
@@ -93,10 +93,10 @@ pub enum CorruptionPolicy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorruptionReport {
-    /// The group whose entries or snapshot cannot be read. `None` for a table, which can hold the data of any group
+    /// The group whose entries or snapshot cannot be read. `None` for an SST file, which can hold the data of any group
     /// or of the application.
     pub group: Option<u64>,
-    /// The column family of a corrupt table, or `None` for the corruption of a group.
+    /// The column family of a corrupt SST file, or `None` for the corruption of a group.
     pub family: Option<String>,
     /// The text of the error.
     pub cause: String,
@@ -167,7 +167,7 @@ pub struct StoreOptions {
     /// [`corruption_policy`](Self::corruption_policy).
     pub verify: VerifyOnOpen,
 
-    /// A callback for corruption. It gets the first corruption that a read finds in each open group and in each column family,
+    /// A callback that gets the first corruption that a read finds in each open group and in each column family,
     /// before the read returns. It changes nothing else about the store. Default: `None`.
     ///
     /// The callback runs on the reading thread, which may be raft's. It must not block, call the store, or own a handle
@@ -195,9 +195,9 @@ pub struct StoreOptions {
     /// [`submit_unbounded`](crate::Batch::submit_unbounded) count towards the limit, but never wait.
     pub write_queue_bytes: usize,
 
-    /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new write-ahead log
+    /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new WAL
     /// starts. They may grow by another half. Entries that are compacted before a flush are never
-    /// written to a table, so a larger size writes less. Default: 64 MiB. Minimum: 64 KiB.
+    /// written to an SST file, so a larger size writes less. Default: 64 MiB. Minimum: 64 KiB.
     pub memtable_bytes: usize,
 
     /// Memory for memtables and the block cache that this store shares with others of the process, for
@@ -235,14 +235,14 @@ pub struct StoreOptions {
     /// the WAL back, name the directory `db` of the store. `raft-rocks-ctl` finds the WAL without this option.
     pub wal_dir: Option<PathBuf>,
 
-    /// Whether old write-ahead logs are overwritten, which spares each sync the file system's
-    /// journal. A recycled log ends in old records, so only the sync marker distinguishes a corrupt
+    /// Whether old WALs are overwritten, which spares each sync the file system's
+    /// journal. A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt
     /// last write from an interrupted one. It has no effect if the disk lacks the space for the
     /// [reserve](Self::reserve_bytes) when the store is opened. Default: on.
     pub recycle_wal: bool,
 
     /// Size of a reserve file, in bytes, which an open deletes when the disk is full, so that the
-    /// node can still vote and compact. An open needs as much space as the write-ahead logs, up to twice
+    /// node can still vote and compact. An open needs as much space as the WALs, up to twice
     /// [`memtable_bytes`](Self::memtable_bytes). If a single write can be larger than a memtable, add its size.
     /// The store restores the file when
     /// twice its size is free. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same

@@ -239,7 +239,7 @@ impl Error {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reason {
-    /// A file operation outside RocksDB failed, such as reading a log or writing a snapshot.
+    /// A file operation outside RocksDB failed, such as reading a WAL or writing a snapshot.
     #[error("cannot {op} {}: {source}; {}, then try again", path.display(), io_remedy(source))]
     Io {
         /// The operation, as a verb: `"create"`, `"sync"`.
@@ -250,7 +250,7 @@ pub enum Reason {
         source: std::io::Error,
     },
 
-    /// The sync marker could not be written or synced after a sync of the log. Whether the write is
+    /// The sync marker could not be written or synced after a sync of the WAL. Whether the write is
     /// on disk is unknown; the store is poisoned.
     #[error("cannot {op} the sync marker {}: {source}; stop the node, drop all handles of the store, then open it again with open_existing", path.display())]
     SyncMarker {
@@ -326,17 +326,17 @@ pub enum Reason {
         found: String,
     },
 
-    /// The write-ahead log ends before the point up to which it had been synced: acknowledged
+    /// The WAL ends before the point up to which it had been synced: acknowledged
     /// writes are lost, perhaps also votes. The open changed no file.
     #[error(
-        "acknowledged writes are lost: the log was synced up to sequence number {synced}, but ends \
+        "acknowledged writes are lost: the WAL was synced up to sequence number {synced}, but ends \
          at {recovered}; do not start this node, which might vote twice; replace it with a new \
          node that has a new id"
     )]
     AcknowledgedWritesLost {
         /// The last sequence number of RocksDB that a recorded sync covered.
         synced: u64,
-        /// The last sequence number in the log.
+        /// The last sequence number in the WAL.
         recovered: u64,
     },
 
@@ -348,7 +348,7 @@ pub enum Reason {
     NoSpace {
         /// The directory on this disk.
         path: PathBuf,
-        /// The space that an open may need, in bytes: slightly more than the write-ahead logs.
+        /// The space that an open may need, in bytes: slightly more than the WALs.
         needed: u64,
         /// The bytes that the store could allocate. A quota or a lack of inodes can make them fewer
         /// than the disk has free.
@@ -401,10 +401,10 @@ pub enum Reason {
         path: PathBuf,
     },
 
-    /// The directory of the store's write-ahead logs does not exist: its device is not mounted, empty, or that
+    /// The directory of the store's WALs does not exist: its device is not mounted, empty, or that
     /// of another store. The open changed no file.
     #[error(
-        "the store's write-ahead logs are missing: no directory {}; mount their device, or set wal_dir to where it is mounted", path.display()
+        "the store's WALs are missing: no directory {}; mount their device, or set wal_dir to where it is mounted", path.display()
     )]
     WalDirMissing {
         /// The missing directory, in the former [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir).
@@ -632,7 +632,7 @@ pub enum Reason {
         current: u64,
     },
 
-    /// A snapshot has index or term 0, an index that leaves no room for a log after it, or
+    /// A snapshot has index or term 0, an index that is too large for entries to follow it, or
     /// a term that contradicts the log.
     #[error(
         "invalid snapshot at index {index}, term {term}; found a new group with bootstrap, or store the applied state of this log with create_snapshot"
@@ -808,10 +808,10 @@ pub enum RocksOp {
     Read,
     /// Writing a batch.
     Write,
-    /// Syncing the write-ahead log.
+    /// Syncing the WAL.
     Sync,
-    /// Starting a new write-ahead log.
-    SwitchLog,
+    /// Starting a new WAL.
+    SwitchWal,
     /// Copying the database for a backup. The store itself is not affected.
     Checkpoint,
 }
@@ -822,8 +822,8 @@ impl fmt::Display for RocksOp {
             RocksOp::Open => "open the database",
             RocksOp::Read => "read",
             RocksOp::Write => "write",
-            RocksOp::Sync => "sync the write-ahead log",
-            RocksOp::SwitchLog => "start a new write-ahead log",
+            RocksOp::Sync => "sync the WAL",
+            RocksOp::SwitchWal => "start a new WAL",
             RocksOp::Checkpoint => "make a checkpoint",
         })
     }
@@ -845,15 +845,15 @@ pub enum CorruptionKind {
     SnapshotFile,
     /// The record that holds the store's format and id.
     FormatRecord,
-    /// The write-ahead log, before the point up to which it had been synced.
-    WriteAheadLog,
+    /// The WAL, before the point up to which it had been synced.
+    Wal,
     /// The sync marker has no whole slot.
     SyncMarker,
     /// The sync marker is missing.
     SyncMarkerMissing,
     /// The sync marker belongs to another store.
     SyncMarkerForeign,
-    /// A file of RocksDB's other than the write-ahead log.
+    /// A file of RocksDB's other than the WAL.
     Database,
     /// RocksDB's file `CURRENT` is missing or empty.
     CurrentMissing,
@@ -868,7 +868,7 @@ impl fmt::Display for CorruptionKind {
             CorruptionKind::Group => "group",
             CorruptionKind::SnapshotFile => "snapshot file",
             CorruptionKind::FormatRecord => "format record",
-            CorruptionKind::WriteAheadLog => "write-ahead log",
+            CorruptionKind::Wal => "WAL",
             CorruptionKind::SyncMarker
             | CorruptionKind::SyncMarkerMissing
             | CorruptionKind::SyncMarkerForeign => "sync marker",

@@ -92,7 +92,7 @@ const SYNC_SECONDS: Metric = Metric {
     name: "raft_rocks_sync_seconds",
     kind: Kind::Histogram,
     unit: Unit::Seconds,
-    description: "Time that one sync of the write-ahead log took.",
+    description: "Time that one sync of the WAL took.",
 };
 
 const QUEUE_WRITES: Metric = Metric {
@@ -113,7 +113,7 @@ const QUEUE_STALLS: Metric = Metric {
     name: "raft_rocks_queue_stalls_total",
     kind: Kind::Counter,
     unit: Unit::Count,
-    description: "Writes that had to wait for room in the queue.",
+    description: "Writes that had to wait for queue capacity.",
 };
 
 const CACHE_HITS: Metric = Metric {

@@ -155,10 +155,10 @@ impl RaftStore {
     }
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
-    /// opened again. The memtables are written to tables first, so that the next open has nothing to replay. The store
-    /// skips that step on a nearly full disk, during a rewrite of tables, or after [`with_db`](Self::with_db).
+    /// opened again. The memtables are written to SST files first, so that the next open has nothing to replay. The store
+    /// skips that step on a nearly full disk, during a rewrite of SST files, or after [`with_db`](Self::with_db).
     ///
-    /// Dropping the last handle syncs and closes the store too, but writes no tables and cannot return an error.
+    /// Dropping the last handle syncs and closes the store too, but writes no SST files and cannot return an error.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist. All writes are synced, and the store is
@@ -181,7 +181,7 @@ impl RaftStore {
                 }
                 last.reclaimer.stop(true);
                 if let Err(e) = last.db.flush_for_close() {
-                    log::warn!("the next open will replay the write-ahead log: {e}");
+                    log::warn!("the next open will replay the WAL: {e}");
                 }
                 drop(last);
                 (0, 0, lock.strong_count())
@@ -214,7 +214,7 @@ impl RaftStore {
         self.inner.db.families.rocks()
     }
 
-    /// Syncs, seals the newest segment, and waits until all memtables are in tables. Does nothing after
+    /// Syncs, seals the newest segment, and waits until all memtables are in SST files. Does nothing after
     /// [`with_db`](Self::with_db). For tests; feature `tools`.
     ///
     /// # Errors
@@ -225,7 +225,7 @@ impl RaftStore {
         self.inner.db.wal.seal()
     }
 
-    /// Waits for the store's own work on its tables, and prevents more, also backups, until the result is dropped. For
+    /// Waits for the store's own work on its SST files, and prevents more, also backups, until the result is dropped. For
     /// tests; feature `tools`.
     #[cfg(feature = "tools")]
     #[must_use]

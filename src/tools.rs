@@ -61,10 +61,10 @@ pub struct SyncMarker {
     pub sequence: u64,
 }
 
-/// A write-ahead log whose end is not read.
+/// A WAL whose end is not read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct LogCut {
+pub struct WalCut {
     /// The name of the file.
     pub name: String,
     /// The number of bytes that are read, from the start.
@@ -75,7 +75,7 @@ pub struct LogCut {
 
 impl View {
     /// Reads the store in `dir`. `snapshots` is the directory of its snapshot files if it is not the
-    /// default one; `scratch` is an empty directory for copies of logs.
+    /// default one; `scratch` is an empty directory for copies of WALs.
     ///
     /// # Errors
     /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store.
@@ -138,10 +138,10 @@ impl View {
         &self.view.families
     }
 
-    /// Returns the parts of a refused store's logs that are not read: everything after the first
+    /// Returns the parts of a refused store's WALs that are not read: everything after the first
     /// corruption.
-    pub fn log_cuts(&self) -> Vec<LogCut> {
-        let cuts = self.view.cuts.iter().map(|cut| LogCut {
+    pub fn wal_cuts(&self) -> Vec<WalCut> {
+        let cuts = self.view.cuts.iter().map(|cut| WalCut {
             name: cut.name.to_string_lossy().into_owned(),
             kept: cut.kept,
             len: cut.len,
@@ -149,7 +149,7 @@ impl View {
         cuts.collect()
     }
 
-    /// Returns whether some column families were flushed past the end of the readable logs, so that
+    /// Returns whether some column families were flushed past the end of the readable WALs, so that
     /// the families are of different times.
     pub fn is_inconsistent(&self) -> bool {
         self.view.is_inconsistent
@@ -239,11 +239,11 @@ impl View {
         metadata::scan(self.db()?, group, b"", |_, _| {})
     }
 
-    /// Reads all tables of a column family, including the deleted records that a compaction would read.
+    /// Reads all SST files of a column family, including the deleted records that a compaction would read.
     ///
     /// # Errors
     /// As [`View::groups`].
-    pub fn check_tables(&self, family: &str) -> Result<()> {
+    pub fn check_sst_files(&self, family: &str) -> Result<()> {
         self.db()?.health.scrub_family(family)
     }
 
@@ -318,7 +318,7 @@ impl Locked {
     }
 
     /// Copies all files except lock files, reserves and RocksDB's info log to `dir`, which must not exist.
-    /// Write-ahead logs outside of the store get next to the copied tables. Uses hard links for immutable files if possible: tables and snapshots.
+    /// WALs outside of the store are placed next to the copied SST files. Uses hard links for immutable files if possible: SST files and snapshots.
     ///
     /// # Errors
     /// [`ErrorKind::Io`]: `dir` may hold a partial copy.
@@ -335,7 +335,7 @@ impl Locked {
         write_current(&self.dir.join(DATABASE_DIR), manifest)
     }
 
-    /// Reduces the store to the data that `view` reads: cuts the logs at the first corruption, and writes
+    /// Reduces the store to the data that `view` reads: cuts the WALs at the first corruption, and writes
     /// a new sync marker and a new store id. Later checks cannot detect the lost writes any more.
     ///
     /// # Errors
@@ -462,15 +462,15 @@ impl Editor {
         healing::heal(&self.db, &self.snapshots, group, supplied)
     }
 
-    /// Closes the store. If a table of the log is corrupt, writes all records of the log to new tables
+    /// Closes the store. If an SST file of the log is corrupt, writes all records of the log to new SST files
     /// before and deletes the old ones. Returns whether this was necessary. First
     /// [replace](Self::heal) the entries that cannot be read.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No record is
     /// lost.
-    pub fn replace_corrupt_tables(self) -> Result<bool> {
-        healing::replace_corrupt_tables(&self.dir, self.db)
+    pub fn replace_corrupt_sst_files(self) -> Result<bool> {
+        healing::replace_corrupt_sst_files(&self.dir, self.db)
     }
 
     /// Deletes the corrupt entries of a group if its state machine has applied them durably, and a
@@ -514,7 +514,7 @@ fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
     SnapshotDir::unlocked(path)
 }
 
-/// Returns the directory of a store's write-ahead logs.
+/// Returns the directory of a store's WALs.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy of the one that they belong to.
@@ -523,7 +523,7 @@ pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
 
-/// Returns whether a closed store had a [corrupt table](crate::RaftStore::health) when it was last open.
+/// Returns whether a closed store had a [corrupt SST file](crate::RaftStore::health) when it was last open.
 pub fn had_corruption(dir: &Path) -> bool {
     dir.join(CORRUPTION_FILE).exists()
 }
@@ -541,7 +541,7 @@ pub fn forget_cached_pages(dir: &Path) {
     }
 }
 
-/// Deletes the directory of a closed store, with all files in it. Its write-ahead logs may be outside of `dir`
+/// Deletes the directory of a closed store, with all files in it. Its WALs may be outside of `dir`
 /// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
 ///
 /// # Errors

@@ -69,7 +69,7 @@ pub(crate) fn lock(dir: &Path) -> Result<Option<Lock>> {
 /// [`Reason::Corruption`]: the file does not name such a directory. [`Reason::Io`].
 pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     let file = dir.join(FILE);
-    let expected = "the directory of the write-ahead logs";
+    let expected = "the directory of the WALs";
     let Some(text) = read_checked(&file, expected)? else {
         return Ok(None);
     };
@@ -176,10 +176,7 @@ pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
 pub(crate) fn delete(dir: &Path) -> Result<()> {
     let logs = match outside(dir) {
         Err(e) if e.is_corruption() => {
-            log::warn!(
-                "the write-ahead logs of {} are not deleted: {e}",
-                dir.display()
-            );
+            log::warn!("the WALs of {} are not deleted: {e}", dir.display());
             None
         }
         found => found?,
@@ -206,7 +203,7 @@ impl Owner {
     fn of(dir: &Path) -> Result<Owner> {
         let database = dir.join(DATABASE_DIR);
         let found = fs::metadata(&database).map_err(|e| match e.kind() {
-            ErrorKind::NotFound => corrupt(&database, "the database of the write-ahead logs", b""),
+            ErrorKind::NotFound => corrupt(&database, "the database of the WALs", b""),
             _ => Error::io("find", &database, e),
         })?;
         let created = found.created().ok();
@@ -237,7 +234,7 @@ impl Owner {
     /// file to give them to another store.
     fn check(&self, logs: &Path) -> Result<Option<PathBuf>> {
         let file = logs.join(OWNER_FILE);
-        let expected = "the store of these logs; delete the file if no other store uses them";
+        let expected = "the store of these WALs; delete the file if no other store uses them";
         let Some(text) = read_checked(&file, expected)? else {
             return Ok(None);
         };
@@ -253,7 +250,7 @@ impl Owner {
         Err(Error(Reason::InvalidArgument {
             field: "wal_dir",
             reason: format!(
-                "the write-ahead logs in {} belong to the store in {}, and this is a copy; copy stores \
+                "the WALs in {} belong to the store in {}, and this is a copy; copy stores \
                  with raft-rocks-ctl, or delete {} if the original no longer exists",
                 logs.display(),
                 path.display(),
@@ -273,7 +270,7 @@ fn not_named(dir: &Path, path: &Path) -> Error {
     Error(Reason::InvalidArgument {
         field: "wal_dir",
         reason: format!(
-            "the write-ahead logs of this store are in {}; name {}, or {} to move them back",
+            "the WALs of this store are in {}; name {}, or {} to move them back",
             path.display(),
             path.parent().unwrap_or(path).display(),
             dir.join(DATABASE_DIR).display()

@@ -79,7 +79,7 @@ impl Corruption {
         }
     }
 
-    /// Returns the error for corruption to the record at `key`.
+    /// Returns the error for corruption of the record at `key`.
     pub fn at(self, kind: CorruptionKind, key: impl Into<String>) -> Error {
         Error::corruption(kind, key, self.expected, self.found)
     }
@@ -158,7 +158,7 @@ pub struct AppliedConfState {
     #[prost(uint64, tag = "2")]
     pub applied: u64,
     /// Absent or zero in a group from before format 4. A record of its own would stay in the oldest
-    /// table, and each lookup of it would read a block of entries in all newer ones.
+    /// SST file, and each lookup of it would read a block of entries in all newer ones.
     #[prost(message, optional, tag = "3")]
     pub creation_id: Option<CreationId>,
 }
@@ -240,7 +240,7 @@ pub struct StoreFormat {
     /// Whether the store has a sync marker, so that a missing file is detected. False in stores
     /// that are older than sync markers, and in databases of the application.
     #[prost(bool, tag = "3")]
-    pub witness: bool,
+    pub has_sync_marker: bool,
     /// Whether the [states](Meta::STATES) are in `STATE_COLUMN_FAMILY`. False in
     /// databases of the application, and in older stores until an open has moved them.
     #[prost(bool, tag = "4")]
@@ -260,7 +260,7 @@ pub struct ExtentRecord {
     /// The segment of the entries; 0 if they are in the family of the format record.
     #[prost(uint64, tag = "2")]
     pub segment: u64,
-    /// Their size in a table, in bytes.
+    /// Their size in an SST file, in bytes.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
     /// Whether all later entries up to the last index are in the same segment.
@@ -675,7 +675,7 @@ pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>,
     let Some((term, context, data)) = parts else {
         let found = format!("{} bytes", bytes.len());
         return Err(Corruption::new(
-            "room for the header and the context it declares",
+            "enough bytes for the header and the context it declares",
             found,
         ));
     };

@@ -191,7 +191,7 @@ impl Worker {
                 self.refills.shorten();
             }
             if let Err(e) = db.replace_corrupt_states() {
-                log::error!("cannot replace a corrupt table of the states: {e}");
+                log::error!("cannot replace a corrupt SST file of the states: {e}");
             }
             if events.closed {
                 return self.finish(events.flushed);

@@ -58,7 +58,7 @@ pub(crate) struct ScrubStatus {
     /// The description of corruption that a second read from the disk has confirmed, while any corruption lasts.
     pub corruption: Option<String>,
     /// The description of a read that has failed twice without proving corruption, as one of a bad sector does. The
-    /// scrub leaves out the rest of that group, or of the tables. It lasts until a pass has no such failure.
+    /// scrub leaves out the rest of that group, or of the SST files. It lasts until a pass has no such failure.
     pub failure: Option<String>,
 }
 

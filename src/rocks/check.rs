@@ -110,9 +110,9 @@ impl<'a> Check<'a> {
         check_synced(rocks.latest_sequence_number(), synced)?;
         if !has_batches && flushed < manifest.last_sequence {
             return Err(Error::corruption(
-                CorruptionKind::WriteAheadLog,
+                CorruptionKind::Wal,
                 self.logs.display().to_string(),
-                format!("a log from sequence number {}", flushed + 1),
+                format!("a WAL from sequence number {}", flushed + 1),
                 "none, although only some column families are flushed",
             ));
         }
@@ -199,9 +199,13 @@ impl<'a> Check<'a> {
             (Some(format), Some(marker)) if format.store_id != marker.store_id => {
                 (CorruptionKind::SyncMarkerForeign, "that of another store")
             }
-            (Some(StoreFormat { witness: true, .. }), None) => {
-                (CorruptionKind::SyncMarkerMissing, "no file")
-            }
+            (
+                Some(StoreFormat {
+                    has_sync_marker: true,
+                    ..
+                }),
+                None,
+            ) => (CorruptionKind::SyncMarkerMissing, "no file"),
             (_, marker) => return Ok(marker.map(|marker| marker.sequence)),
         };
         let path = sync_marker::path(self.dir).display().to_string();
@@ -267,7 +271,7 @@ impl<'a> Check<'a> {
             Ok(rocks) => return Ok((rocks, true)),
             Err(e) => e,
         };
-        // In that mode RocksDB 11.8 may report valid batches after corruption as corrupt, because it
+        // In that mode RocksDB 11.8 may report valid batches after an invalid one as corrupt, because it
         // keeps the checksum of earlier fragments (`hash_state_` in `Reader::ReadRecord`). The next
         // mode stops before them.
         rocks_options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
@@ -311,9 +315,9 @@ pub(super) fn check_recovered(rocks: &DB, logs: &Path, last: Option<u64>) -> Res
     let recovered = rocks.latest_sequence_number();
     match last {
         Some(last) if last != recovered => Err(Error::corruption(
-            CorruptionKind::WriteAheadLog,
+            CorruptionKind::Wal,
             logs.display().to_string(),
-            format!("a log that ends at sequence number {recovered}"),
+            format!("a WAL that ends at sequence number {recovered}"),
             format!("an end at {last}"),
         )),
         _ => Ok(()),

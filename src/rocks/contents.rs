@@ -250,7 +250,7 @@ impl Database {
         };
         Ok(match format.map(|bytes| record::decode_format(&bytes)) {
             // Only format 1 had neither in a store's own database.
-            Some(Ok(of)) if of.witness || of.has_state_family || of.version == 1 => {
+            Some(Ok(of)) if of.has_sync_marker || of.has_state_family || of.version == 1 => {
                 Database::OfStore
             }
             Some(Err(_)) => Database::Unreadable,

@@ -62,7 +62,7 @@ impl OldTables {
         };
         let (kind, key) = (CorruptionKind::Database, path.display().to_string());
         let found = format!("{name}, which may be corrupt");
-        Err(Error::corruption(kind, key, "new tables only", found))
+        Err(Error::corruption(kind, key, "new SST files only", found))
     }
 }
 
@@ -85,7 +85,7 @@ impl Drop for ReplacedTables {
         if let Some((tables, (path, logs))) = self.tables.get().zip(self.dirs.get())
             && let Err(e) = tables.delete(path, logs)
         {
-            log::warn!("a corrupt table remains, although its records are in newer ones: {e}");
+            log::warn!("a corrupt SST file remains, although its records are in newer ones: {e}");
         }
     }
 }

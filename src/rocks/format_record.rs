@@ -18,7 +18,7 @@ pub(super) fn generate() -> Result<StoreFormat> {
     Ok(StoreFormat {
         version: record::STORE_VERSION,
         store_id: random_id()?.to_vec(),
-        witness: false,
+        has_sync_marker: false,
         has_state_family: false,
         has_segments: false,
     })

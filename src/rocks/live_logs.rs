@@ -94,13 +94,13 @@ impl Log {
             || "the first sequence number".to_owned(),
             |sequences| format!("sequence number {}", sequences.end),
         );
-        let expected = format!("{next}, or a torn write at the end of the log");
+        let expected = format!("{next}, or a torn write at the end of the WAL");
         Some(self.corrupt(corruption.offset, &expected, corruption.reason))
     }
 
     fn corrupt(&self, offset: usize, expected: &str, found: &str) -> Error {
         let key = format!("byte {offset} of {}", self.path.display());
-        Error::corruption(CorruptionKind::WriteAheadLog, key, expected, found)
+        Error::corruption(CorruptionKind::Wal, key, expected, found)
     }
 
     /// Cuts off everything after the valid prefix, durably. A crash leaves the file cut or as it
@@ -163,7 +163,7 @@ impl StaleLogs {
 impl Drop for StaleLogs {
     fn drop(&mut self) {
         if let Err(e) = self.empty() {
-            log::warn!("the next open will read old write-ahead logs: {e}");
+            log::warn!("the next open will read old WALs: {e}");
         }
     }
 }
@@ -197,7 +197,7 @@ pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Res
             return Err(corruption);
         }
         if let Some(blank) = blank {
-            return Err(blank.corrupt(0, "a record", "none, but a later log"));
+            return Err(blank.corrupt(0, "a record", "none, but a later WAL"));
         }
         if let Some(next) = &log.prefix().sequences {
             // The first log may overlap with the flushed sequence numbers.

@@ -127,7 +127,7 @@ fn reason(error: &Error) -> String {
             found,
         }) => format!("{kind} at {key}: expected {expected}, found {found}"),
         Error(Reason::AcknowledgedWritesLost { synced, recovered }) => {
-            format!("write-ahead log: expected sequence numbers up to {synced}, found {recovered}")
+            format!("WAL: expected sequence numbers up to {synced}, found {recovered}")
         }
         Error(Reason::Rocks { source, .. }) => source.to_string(),
         other => other.to_string(),

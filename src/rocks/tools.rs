@@ -1,7 +1,7 @@
 //! Reads and repairs a closed database, even one that an open refuses.
 
 pub(crate) mod foreign_wal;
-mod log_cuts;
 pub(crate) mod rewrite;
 pub(crate) mod salvage;
 pub(crate) mod view;
+mod wal_cuts;

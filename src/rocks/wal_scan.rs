@@ -124,14 +124,14 @@ pub(crate) struct ValidPrefix {
 }
 
 const SEQUENCE_GAP: &str = "a gap in the sequence numbers";
-const RECYCLED_RECORD: &str = "a record of a recycled log in a new log";
+const RECYCLED_RECORD: &str = "a record of a recycled WAL in a new WAL";
 const CHECKSUM: &str = "a record with a wrong checksum";
 const INVALID_BEFORE_VALID: &str = "an invalid record before valid ones";
 
 /// The expected and the found record where RocksDB would loop forever.
 pub(crate) const HANGS: (&str, &str) = (
     "a record of the same type as the earlier ones",
-    "a record of a recycled log",
+    "a record of a recycled WAL",
 );
 
 /// Returns the offset that RocksDB (11.8, `ReadPhysicalRecord`) would read forever: a header of a

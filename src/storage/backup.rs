@@ -36,8 +36,8 @@ impl RaftStore {
     /// Copies the open store to `dir`, which must be missing or empty: the database with the application's
     /// column families, the sync marker and the snapshot files. The copy has every write
     /// acknowledged before the call, and the state of all groups at one moment. On the same file
-    /// system tables and snapshot files are hard links: move the copy to another disk to protect
-    /// it from a failure of this one. The call first waits for a running rewrite of tables.
+    /// system, SST files and snapshot files are hard links: move the copy to another disk to protect
+    /// it from a failure of this one. The call first waits for a running rewrite of SST files.
     ///
     /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole cluster is lost, restore it
     /// with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`, and create a new cluster with its data.

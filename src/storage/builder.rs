@@ -241,7 +241,7 @@ impl<'a> Batch<'a> {
     ///
     /// It still waits when the queue is full
     /// ([`StoreOptions::write_queue_bytes`](crate::StoreOptions::write_queue_bytes)), and once per
-    /// memtable, for the switch to a new write-ahead log.
+    /// memtable, for the switch to a new WAL.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the batch has an initial configuration, a snapshot, a truncation, entries, a hard
@@ -292,7 +292,7 @@ impl<'a> Batch<'a> {
     ///
     /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
     /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. On a disk without the reserve, it waits
-    /// for a running compaction of tables before it refuses entries.
+    /// for a running compaction of SST files before it refuses entries.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).

@@ -64,7 +64,7 @@ impl RaftStore {
                 .read_next(id, |group| Arc::clone(&group.log))
         };
         let logs = std::iter::successors(next(0), |log| next(log.group().checked_add(1)?));
-        let mut corruption = self.table_corruption();
+        let mut corruption = self.sst_corruption();
         corruption.extend(logs.filter_map(|log| {
             Some(CorruptionReport {
                 group: Some(log.group()),
@@ -81,15 +81,15 @@ impl RaftStore {
         }
     }
 
-    /// Reads about `bytes_max` bytes of the tables of all column families from a position on, and
+    /// Reads about `bytes_max` bytes of the SST files of all column families from a position on, and
     /// returns the next one, or `None` at the end. RocksDB compares each block with its checksum. The
     /// [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at intervals.
     ///
     /// Blocks in the page cache are not read from the disk.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a table is corrupt.
-    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): a table could not be read.
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): an SST file could not be read.
     #[doc(hidden)]
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
         self.inner.db.health.scrub(from, bytes_max)
@@ -97,7 +97,7 @@ impl RaftStore {
 
     /// Returns the column families of [`Health::corruption`], without a visit to each group.
     #[doc(hidden)]
-    pub fn table_corruption(&self) -> Vec<CorruptionReport> {
+    pub fn sst_corruption(&self) -> Vec<CorruptionReport> {
         let tables = self.inner.db.health.corruption().into_iter();
         tables
             .map(|table| CorruptionReport {

@@ -22,7 +22,7 @@ use crate::rocks::db::{Database, Db};
 const OWNER_FILE: &str = "store-id";
 
 impl RaftStore {
-    /// Opens the store in `dir`, or creates it. Checks first that the database, its logs and
+    /// Opens the store in `dir`, or creates it. Checks first that the database, its WALs and
     /// the sync marker agree; [Store operations] describes the remedy of each error.
     ///
     /// A new store may share `dir` with files of the application, but not with another RocksDB or Raft log. A node

@@ -11,11 +11,11 @@ use crate::log::recovery;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUsage {
-    /// The tables of the raft records, with deleted entries whose space has not returned yet.
+    /// The SST files of the raft records, with deleted entries whose space has not returned yet.
     pub log_bytes: u64,
-    /// The tables of the application's column families.
+    /// The SST files of the application's column families.
     pub application_bytes: u64,
-    /// The write-ahead logs, with those that are kept for reuse.
+    /// The WALs, with those that are kept for reuse.
     pub wal_bytes: u64,
     /// The complete and the unfinished snapshot files.
     pub snapshot_bytes: u64,
@@ -39,14 +39,14 @@ pub struct GroupSize {
     pub group: u64,
     /// The number of its entries.
     pub entries: u64,
-    /// The bytes that the entries take in tables, or will take after the next flush. After a compaction or a truncation
+    /// The bytes that the entries take in SST files, or will take after the next flush. After a compaction or a truncation
     /// among entries of different sizes, it can be off by up to 1 MiB for each end of the log.
-    pub table_bytes: u64,
+    pub sst_bytes: u64,
 }
 
 impl RaftStore {
     /// Returns the space of the store on its disks. After [`with_db`](Self::with_db), the other column families
-    /// and the write-ahead logs belong to the caller and count as 0.
+    /// and the WALs belong to the caller and count as 0.
     ///
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io): a directory cannot be listed.
@@ -65,7 +65,7 @@ impl RaftStore {
         })
     }
 
-    /// Returns up to `count` groups with the largest logs, by descending table bytes and then entries: those
+    /// Returns up to `count` groups with the largest logs, by descending SST bytes and then entries: those
     /// to compact when the disk fills. Groups without entries, and those whose bounds are corrupt, are left out.
     ///
     /// Covers each stored group, open or not. Reads nothing from the disk, except the entries from before format 6, and
@@ -79,14 +79,14 @@ impl RaftStore {
             let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
                 continue;
             };
-            let table_bytes = db.entry_bytes(group, log.clone())?;
+            let sst_bytes = db.entry_bytes(group, log.clone())?;
             sizes.push(GroupSize {
                 group,
                 entries: log.end - log.start,
-                table_bytes,
+                sst_bytes,
             });
         }
-        sizes.sort_by_key(|size| Reverse((size.table_bytes, size.entries)));
+        sizes.sort_by_key(|size| Reverse((size.sst_bytes, size.entries)));
         sizes.truncate(count);
         Ok(sizes)
     }

@@ -23,7 +23,7 @@
 //! - A record is intact only if all newer tables that can contain its key are readable. RocksDB ensures
 //!   this: a read fails if it cannot read one of them.
 //! - Entries in a corrupt table can be replaced like others. The table stays corrupt until
-//!   [`replace_corrupt_tables`], so that an open still refuses the group.
+//!   [`replace_corrupt_sst_files`], so that an open still refuses the group.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -388,7 +388,7 @@ pub(super) fn discard_unneeded(
 }
 
 /// Writes the records of all groups to new tables if a table is corrupt. Returns whether one was.
-pub(super) fn replace_corrupt_tables(dir: &Path, db: Db) -> Result<bool> {
+pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
     let mut old = Vec::new();
     for family in COLUMN_FAMILIES {
         match db.health.scrub_family(family) {

@@ -113,7 +113,7 @@ pub fn wal_files_in(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the path of the sync marker.
-pub fn witness_file(store: &Path) -> PathBuf {
+pub fn sync_marker_file(store: &Path) -> PathBuf {
     store.join("witness")
 }
 

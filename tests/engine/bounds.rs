@@ -201,7 +201,7 @@ fn corruption_in_deleted_entries_does_not_stop_writes() {
     file.write_all_at(b"corrupt!", len / 2).unwrap();
     let group = store.group(0).unwrap();
     compact_keeping(&group, 10);
-    until_blocking("the corruption is found", || store.table_corruption().pop());
+    until_blocking("the corruption is found", || store.sst_corruption().pop());
     append_mib(&group, LOG_MIB);
 }
 

@@ -15,7 +15,8 @@ use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::until_blocking;
 
 use crate::common::{
-    conf_state, copy_store, entries, hard_state, snapshot_files, unsynced, wal_files, witness_file,
+    conf_state, copy_store, entries, hard_state, snapshot_files, sync_marker_file, unsynced,
+    wal_files,
 };
 use crate::process::{test_name, test_process};
 
@@ -309,7 +310,7 @@ fn store_without_database_and_marker_is_not_created_again() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path(), with_snapshot_files());
     fs::remove_dir_all(dir.path().join("db")).unwrap();
-    fs::remove_file(witness_file(dir.path())).unwrap();
+    fs::remove_file(sync_marker_file(dir.path())).unwrap();
     let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
     assert!(error.is_corruption(), "{error}");
 }
@@ -616,7 +617,7 @@ fn store_is_poisoned_when_its_files_disappear() {
     let losses: [fn(&Path); 9] = [
         |dir| fs::remove_dir_all(dir).unwrap(),
         |dir| fs::remove_dir_all(dir.join("db")).unwrap(),
-        |dir| fs::remove_file(witness_file(dir)).unwrap(),
+        |dir| fs::remove_file(sync_marker_file(dir)).unwrap(),
         |dir| wal_files(dir).iter().try_for_each(fs::remove_file).unwrap(),
         |dir| fs::rename(dir, dir.with_extension("moved")).unwrap(),
         |dir| {

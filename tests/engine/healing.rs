@@ -499,7 +499,7 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
         assert_eq!(editor.corrupt_entries(group).unwrap(), []);
     }
     // Fails if a record other than an entry is unreadable.
-    editor.replace_corrupt_tables().ok()
+    editor.replace_corrupt_sst_files().ok()
 }
 
 #[test]
@@ -606,7 +606,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     store.close().unwrap();
     let editor = || Locked::take(dir.path()).unwrap().edit(None).unwrap();
     assert_eq!(editor().corrupt_entries(0).unwrap(), []);
-    assert!(editor().replace_corrupt_tables().unwrap());
+    assert!(editor().replace_corrupt_sst_files().unwrap());
     let store = open();
     assert_eq!(
         store.scrub(&ScrubPosition::default(), u64::MAX).unwrap(),

@@ -287,7 +287,7 @@ fn open_refuses_a_newer_format_without_changes() {
         let newer = record::StoreFormat {
             version: record::STORE_VERSION + 1,
             store_id: vec![7; 16],
-            witness: true,
+            has_sync_marker: true,
             has_state_family: true,
             has_segments: true,
         };

@@ -264,7 +264,7 @@ fn size_of_a_compacted_log_with_mixed_entries_is_known() {
             log.chunks(per_write)
                 .for_each(|write| group.append(write).unwrap());
             compact_keeping(&group, kept.0 as u64);
-            let found = store.largest_groups(1).unwrap()[0].table_bytes;
+            let found = store.largest_groups(1).unwrap()[0].sst_bytes;
             assert!(
                 found.abs_diff((kept.0 * kept.1) as u64) < 100_000,
                 "{found} bytes for {kept:?}"
@@ -286,10 +286,7 @@ fn size_of_a_log_with_one_large_entry_is_known() {
                 .unwrap();
             compact_keeping(&group, 1);
         }
-        assert_eq!(
-            store.largest_groups(1).unwrap()[0].table_bytes >> 10,
-            3 << 10
-        );
+        assert_eq!(store.largest_groups(1).unwrap()[0].sst_bytes >> 10, 3 << 10);
     }
 }
 
@@ -316,12 +313,12 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
             drop(store);
         }
         let store = RaftStore::open(&dir, options()).unwrap();
-        assert_eq!(store.table_corruption().is_empty(), is_closed);
+        assert_eq!(store.sst_corruption().is_empty(), is_closed);
         store.close().unwrap();
         let store = RaftStore::open(&dir, options()).unwrap();
         assert!(
             churn::is_intact(&store).unwrap()
-                && store.table_corruption().is_empty()
+                && store.sst_corruption().is_empty()
                 && !table.exists()
         );
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
@@ -354,7 +351,7 @@ fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
     (1..100).for_each(|id| assert_eq!(store.group(id).unwrap().log_range(), 1..9));
     store.destroy_group(100).unwrap();
     until_blocking("the corruption ends", || {
-        (!table.exists() && store.table_corruption().is_empty()).then_some(())
+        (!table.exists() && store.sst_corruption().is_empty()).then_some(())
     });
 }
 
@@ -406,7 +403,7 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
     flip(&tables[1], 1 << 20);
     store.destroy_group(3).unwrap();
     until_blocking("the other moves", || {
-        (!tables[1].exists() && !store.table_corruption().is_empty()).then_some(())
+        (!tables[1].exists() && !store.sst_corruption().is_empty()).then_some(())
     });
     assert!(tables[0].exists());
     assert_eq!(
@@ -525,7 +522,7 @@ fn entries_from_before_the_segments_return_their_space() {
     );
     let store = RaftStore::open(&dir, options()).unwrap();
     let group = store.group(3).unwrap();
-    assert_eq!(store.largest_groups(1).unwrap()[0].table_bytes / MIB, 8);
+    assert_eq!(store.largest_groups(1).unwrap()[0].sst_bytes / MIB, 8);
     group.append(&entries(510..520, 2)).unwrap();
     compact_keeping(&group, 20);
     until_blocking("the space returns", || {

@@ -46,7 +46,7 @@ fn largest_groups_are_those_with_the_most_live_bytes() {
     let largest = |count| {
         let sizes = store.largest_groups(count).unwrap().into_iter();
         let mib = |bytes: u64| (bytes + MIB / 2) / MIB;
-        Vec::from_iter(sizes.map(|size| (size.group, size.entries, mib(size.table_bytes))))
+        Vec::from_iter(sizes.map(|size| (size.group, size.entries, mib(size.sst_bytes))))
     };
     assert_eq!(largest(9), [(5, 128, 2), (0, 64, 1), (8, 998, 0)]);
     assert_eq!(largest(1), [(5, 128, 2)]);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::common::{
     copy_live, copy_store, database_dir, entries, entry, hard_state, unsynced, wal_files,
 };
-use crate::common::{tamper, witness_file};
+use crate::common::{sync_marker_file, tamper};
 use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB};
@@ -266,7 +266,7 @@ fn pages_missing_before_the_marker_are_refused_without_changes() {
 }
 
 fn is_log_corruption(error: &Error) -> bool {
-    let log = CorruptionKind::WriteAheadLog;
+    let log = CorruptionKind::Wal;
     matches!(error, Error(Reason::Corruption { kind, .. }) if *kind == log)
 }
 
@@ -338,7 +338,7 @@ fn assert_marker_refused(dir: &Path, expected: CorruptionKind) {
 #[test]
 fn open_refuses_a_missing_marker() {
     let dir = closed_store();
-    fs::remove_file(witness_file(dir.path())).unwrap();
+    fs::remove_file(sync_marker_file(dir.path())).unwrap();
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerMissing);
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerMissing);
 }
@@ -346,7 +346,7 @@ fn open_refuses_a_missing_marker() {
 #[test]
 fn open_refuses_the_marker_of_another_store() {
     let (one, two) = (closed_store(), closed_store());
-    fs::copy(witness_file(two.path()), witness_file(one.path())).unwrap();
+    fs::copy(sync_marker_file(two.path()), sync_marker_file(one.path())).unwrap();
     assert_marker_refused(one.path(), CorruptionKind::SyncMarkerForeign);
 }
 
@@ -357,13 +357,13 @@ fn open_uses_the_other_slot_if_one_is_torn() {
         .unwrap()
         .append(&entries(11..13, 1))
         .unwrap();
-    let whole = fs::read(witness_file(dir.path())).unwrap();
+    let whole = fs::read(sync_marker_file(dir.path())).unwrap();
     let torn = |slots: &[usize]| {
         let mut bytes = whole.clone();
         slots
             .iter()
             .for_each(|slot| bytes[slot * PAGE + 30..slot * PAGE + 35].fill(0xee));
-        fs::write(witness_file(dir.path()), bytes).unwrap();
+        fs::write(sync_marker_file(dir.path()), bytes).unwrap();
     };
     torn(&[0, 1]);
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarker);
@@ -378,7 +378,7 @@ fn open_uses_the_other_slot_if_one_is_torn() {
 #[test]
 fn open_accepts_an_older_marker() {
     let dir = closed_store();
-    let older = fs::read(witness_file(dir.path())).unwrap();
+    let older = fs::read(sync_marker_file(dir.path())).unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage.append(&entries(11..13, 1)).unwrap();
     drop(storage);
@@ -387,7 +387,7 @@ fn open_accepts_an_older_marker() {
         open_error(dir.path()),
         Error(Reason::AcknowledgedWritesLost { .. })
     ));
-    fs::write(witness_file(dir.path()), older).unwrap();
+    fs::write(sync_marker_file(dir.path()), older).unwrap();
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     assert_eq!(storage.last_index().unwrap(), 10);
 }
@@ -416,7 +416,7 @@ fn open_continues_after_a_marker_without_a_sync() {
     slot.extend(0u64.to_be_bytes());
     slot.extend(crc32c::crc32c(&slot).to_be_bytes());
     slot.resize(2 * PAGE, 0);
-    fs::write(witness_file(dir.path()), slot).unwrap();
+    fs::write(sync_marker_file(dir.path()), slot).unwrap();
     for last in [0, 1, 2] {
         let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), last);
@@ -432,12 +432,12 @@ fn open_adds_a_marker_to_an_old_store() {
         let dir = closed_store();
         tamper(dir.path(), clear_marker_flag);
         if !has_file {
-            fs::remove_file(witness_file(dir.path())).unwrap();
+            fs::remove_file(sync_marker_file(dir.path())).unwrap();
         }
         let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 10);
         drop(storage);
-        fs::remove_file(witness_file(dir.path())).unwrap();
+        fs::remove_file(sync_marker_file(dir.path())).unwrap();
         assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerMissing);
     }
 }
@@ -450,7 +450,7 @@ fn open_refuses_corruption_without_a_marker() {
         clear_marker_flag(db);
         (0..4u8).for_each(|n| db.put([b'z', n], vec![n; 3 * PAGE]).unwrap());
     });
-    fs::remove_file(witness_file(dir.path())).unwrap();
+    fs::remove_file(sync_marker_file(dir.path())).unwrap();
     let log = wal_files(dir.path()).pop().unwrap();
     let mut corrupt = fs::read(&log).unwrap();
     corrupt[4 * PAGE..5 * PAGE].fill(0);
@@ -463,8 +463,8 @@ fn open_refuses_corruption_without_a_marker() {
 fn clear_marker_flag(db: &raft_rocks_testkit::Records) {
     let bytes = db.get(keys::FORMAT).unwrap().unwrap();
     let mut format = record::decode_format(&bytes).unwrap();
-    assert!(format.witness);
-    format.witness = false;
+    assert!(format.has_sync_marker);
+    format.has_sync_marker = false;
     db.put(keys::FORMAT, record::encode_format(&format))
         .unwrap();
 }
@@ -498,10 +498,10 @@ fn marker_covers_every_acknowledged_write() {
     options.fsync = FsyncPolicy::Always;
     let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
     for term in 1..20 {
-        let marker = fs::read(witness_file(dir.path())).unwrap();
+        let marker = fs::read(sync_marker_file(dir.path())).unwrap();
         storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
         assert_ne!(
-            fs::read(witness_file(dir.path())).unwrap(),
+            fs::read(sync_marker_file(dir.path())).unwrap(),
             marker,
             "term {term}"
         );

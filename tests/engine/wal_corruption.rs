@@ -84,7 +84,7 @@ fn open_error(dir: &Path) -> Error {
 
 fn assert_log_refused(dir: &Path) {
     let error = open_error(dir);
-    let kind = CorruptionKind::WriteAheadLog;
+    let kind = CorruptionKind::Wal;
     assert!(
         matches!(error, Error(Reason::Corruption { kind: k, .. }) if k == kind),
         "{error}"
@@ -289,7 +289,7 @@ fn open_refuses_a_short_log_before_another() {
     zeroed[cut..].fill(0);
     for (corrupt, expected) in [
         (&whole[..cut], CorruptionKind::Database),
-        (&zeroed[..], CorruptionKind::WriteAheadLog),
+        (&zeroed[..], CorruptionKind::Wal),
     ] {
         std::fs::write(log, corrupt).unwrap();
         let error = RaftMachineStorage::open(dir.path(), options.clone()).unwrap_err();

@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::common::{
-    copy_live, copy_store, database_dir, entries, entry, hard_state, wal_files, witness_file,
+    copy_live, copy_store, database_dir, entries, entry, hard_state, sync_marker_file, wal_files,
 };
 use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
@@ -281,7 +281,7 @@ fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
 
 /// Returns the last sequence number that a sync has covered; docs/internals/format.md has the layout.
 fn synced_sequence(store: &Path) -> u64 {
-    let marker = std::fs::read(witness_file(store)).unwrap();
+    let marker = std::fs::read(sync_marker_file(store)).unwrap();
     let sequence = |slot: &[u8]| u64::from_be_bytes(slot[32..40].try_into().unwrap());
     marker.chunks(4096).map(sequence).max().unwrap()
 }
@@ -397,7 +397,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     copy_live(storage.store(), live.path(), dir.path());
 
     let refused = RaftMachineStorage::open(dir.path(), options).unwrap_err();
-    let kind = CorruptionKind::WriteAheadLog;
+    let kind = CorruptionKind::Wal;
     assert!(
         matches!(refused, raft_rocks::Error(Reason::Corruption { kind: found, .. }) if found == kind),
         "{refused}"

@@ -17,7 +17,7 @@ pub struct Common {
     #[arg(long, global = true, value_name = "DIR")]
     pub snapshots: Option<PathBuf>,
 
-    /// Directory for temporary copies of the store's logs
+    /// Directory for temporary copies of the store's WALs
     #[arg(long, global = true, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
     pub scratch: PathBuf,
 }

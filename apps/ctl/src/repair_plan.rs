@@ -18,9 +18,9 @@ pub enum StoreRepair {
     Nothing,
     /// Names this MANIFEST in `CURRENT`; loses nothing.
     WriteCurrent(String),
-    /// Keeps what is readable of the logs, under a new store id.
+    /// Keeps what is readable of the WALs, under a new store id.
     AcceptLoss,
-    /// Writes the records of all groups to new tables; loses nothing.
+    /// Writes the records of all groups to new SST files; loses nothing.
     ReplaceTables,
 }
 
@@ -130,7 +130,7 @@ impl RepairPlan {
         plan
     }
 
-    /// Adds the remedy for a corrupt table in a store whose groups are intact.
+    /// Adds the remedy for a corrupt SST file in a store whose groups are intact.
     pub fn replace_tables(&mut self, family: &str) {
         if self.store == StoreRepair::ReplaceTables && COLUMN_FAMILIES.contains(&family) {
             // One step replaces the tables of all families.
@@ -138,7 +138,8 @@ impl RepairPlan {
             self.store = StoreRepair::ReplaceTables;
             self.exit = self.exit.max(Exit::Corrupt);
             self.steps.push(Step {
-                what: "write the logs to new tables; only deleted records are corrupt".to_owned(),
+                what: "write the logs to new SST files; only deleted records are corrupt"
+                    .to_owned(),
                 is_lossy: false,
                 changes: Vec::new(),
             });
@@ -173,28 +174,28 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
     }
     if view.is_inconsistent() {
         return Some(
-            "some column families were flushed past the end of the remaining log; together they \
+            "some column families were flushed past the end of the remaining WAL; together they \
              are no state that the store ever had",
         );
     }
     let is_log_corruption = match refusal {
         Error(Reason::AcknowledgedWritesLost { .. }) => true,
         Error(Reason::Corruption { kind, .. }) => match kind {
-            CorruptionKind::WriteAheadLog
+            CorruptionKind::Wal
             | CorruptionKind::SyncMarker
             | CorruptionKind::SyncMarkerMissing
             | CorruptionKind::SyncMarkerForeign => true,
             CorruptionKind::FormatRecord => false,
-            _ => !view.log_cuts().is_empty(),
+            _ => !view.wal_cuts().is_empty(),
         },
-        other => Exit::from_store(other) == Exit::Lost && !view.log_cuts().is_empty(),
+        other => Exit::from_store(other) == Exit::Lost && !view.wal_cuts().is_empty(),
     };
     let lost = "the missing or corrupt files have no other copy in the store";
     (!is_log_corruption).then_some(lost)
 }
 
 fn cuts(view: &View) -> String {
-    let cuts = view.log_cuts();
+    let cuts = view.wal_cuts();
     let cuts = cuts.iter().map(|cut| {
         let cut_bytes = cut.len - cut.kept;
         format!(

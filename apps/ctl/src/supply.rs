@@ -56,7 +56,7 @@ fn fetch_group(
         // An earlier repair was interrupted.
         return Ok(Some(Supply {
             entries: Vec::new(),
-            what: "write the log to new tables".to_owned(),
+            what: "write the log to new SST files".to_owned(),
         }));
     }
     let names: Vec<_> = corrupt.iter().map(ToString::to_string).collect();

@@ -439,10 +439,7 @@ fn repair_replaces_a_table_whose_deleted_entries_are_corrupt() {
         store.seal_segment().unwrap();
     });
     let found = on(&store, &["verify", "--json"]);
-    assert_eq!(
-        (found.code, found.codes()),
-        (2, vec!["table-corrupt".into()])
-    );
+    assert_eq!((found.code, found.codes()), (2, vec!["sst-corrupt".into()]));
     assert!(
         on(&store, &["doctor"])
             .stdout
@@ -463,8 +460,5 @@ fn verify_finds_a_corrupt_table_of_the_application() {
         row.write().unwrap();
     });
     let found = on(&store, &["verify", "--json"]);
-    assert_eq!(
-        (found.code, found.codes()),
-        (3, vec!["table-corrupt".into()])
-    );
+    assert_eq!((found.code, found.codes()), (3, vec!["sst-corrupt".into()]));
 }

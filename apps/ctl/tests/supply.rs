@@ -200,7 +200,7 @@ fn corrupt_table_of_log_is_replaced() {
     let len = std::fs::metadata(&table).unwrap().len() as usize;
     common::flip_bit(&table, len / 2);
     let corrupt = on(&store, &["verify", "--json"]);
-    assert_eq!(corrupt.codes(), ["table-corrupt"], "{corrupt}");
+    assert_eq!(corrupt.codes(), ["sst-corrupt"], "{corrupt}");
     let node = Peer::start(&sound, HONEST);
     let done = repair(&store, &[&node.address], &["--yes"]);
     assert_eq!(done.code, 0, "{done}");

@@ -280,7 +280,7 @@ impl<S: LogStore, R> Replica<S, R> {
             || (self.is_holding() && self.memory.unpersisted.has_room())
     }
 
-    /// Returns whether inputs wait for room in [`MemoryLimits::unpersisted`], which other groups may free.
+    /// Returns whether inputs wait for capacity in [`MemoryLimits::unpersisted`], which other groups may free.
     pub fn is_holding(&self) -> bool {
         !self.held.is_empty() || self.requests.has(Wait::DISK)
     }

@@ -140,7 +140,7 @@ async fn undecodable_entry_is_no_corruption() {
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("is intact") && !error.contains("corruption"),
+        error.contains("is intact") && !error.contains("corrupt"),
         "{error}"
     );
     assert_eq!(

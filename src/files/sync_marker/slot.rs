@@ -58,7 +58,7 @@ pub(crate) struct Record {
     pub counter: u64,
     /// The last of RocksDB's sequence numbers that a completed sync covered.
     pub sequence: u64,
-    /// Whether the logs may be outside of the store's directory.
+    /// Whether the WALs may be outside of the store's directory.
     pub has_wal_dir: bool,
 }
 

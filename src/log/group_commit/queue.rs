@@ -117,7 +117,7 @@ pub(crate) struct CommitStats {
     pub inline: u64,
     /// Syncs of the WAL.
     pub syncs: u64,
-    /// Waits of writes for room in the queue: [`StoreOptions::write_queue_bytes`] is too
+    /// Waits of writes for queue capacity: [`StoreOptions::write_queue_bytes`] is too
     /// small for the load, or the disk is too slow.
     ///
     /// [`StoreOptions::write_queue_bytes`]: crate::StoreOptions::write_queue_bytes

@@ -59,7 +59,7 @@ impl Db {
         for family in self.families.names() {
             if let Some(handle) = self.families.rocks.cf_handle(family) {
                 let flushed = self.families.rocks.flush_cf(&handle);
-                flushed.map_err(self.families.failed(RocksOp::SwitchLog))?;
+                flushed.map_err(self.families.failed(RocksOp::SwitchWal))?;
             }
         }
         let is_flushed = |family: &String| {

@@ -91,7 +91,7 @@ impl Health {
         // Only tools open a database that lacks a table, and RocksDB then reports an I/O error for its keys.
         if self.is_for_tools() && self.families.lacks_table(family) {
             let key = self.families.path().display().to_string();
-            return Error::corruption(CorruptionKind::Database, key, "all tables", cause);
+            return Error::corruption(CorruptionKind::Database, key, "all SST files", cause);
         }
         let error = self.families.failed(RocksOp::Read)(error);
         if error.is_corruption() {
@@ -104,7 +104,7 @@ impl Health {
         error
     }
 
-    /// Counts a read that has failed for corruption in a group or in a table, and reports the corruption if it is new.
+    /// Counts a read that has failed because of corruption in a group or in a table, and reports the corruption if it is new.
     pub(crate) fn found_corruption(
         &self,
         group: Option<u64>,

@@ -92,11 +92,7 @@ impl Db {
             let marker = marker.as_ref().map(|(record, _)| record);
             let last_logged = Check::new(dir, &path, options, marker)?.run()?;
             if let (None, Some(marker)) = (last_logged, marker) {
-                log::info!(
-                    "the write-ahead logs of {} move to {}",
-                    dir.display(),
-                    to.display()
-                );
+                log::info!("the WALs of {} move to {}", dir.display(), to.display());
                 return wal_dir::change(dir, to, marker);
             }
         }
@@ -374,7 +370,7 @@ fn upgrade(wal: &Wal, tables: &mut Tables, old: StoreFormat, may_move_states: bo
     let map = map.filter(|_| has_state_family);
     let format = StoreFormat {
         version: STORE_VERSION,
-        witness: true,
+        has_sync_marker: true,
         has_state_family,
         has_segments: old.has_segments || map.is_some(),
         store_id: old.store_id.clone(),

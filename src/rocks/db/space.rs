@@ -396,7 +396,7 @@ impl Space {
         }
         if !fits {
             log::warn!(
-                "cannot compact the tables in {}: {lacking} more bytes must be free; compact more \
+                "cannot compact the SST files in {}: {lacking} more bytes must be free; compact more \
                  entries, or free space",
                 self.families.path().display()
             );

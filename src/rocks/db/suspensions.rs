@@ -41,13 +41,13 @@ impl Suspensions {
     pub(super) fn create_file(&self) {
         let Some(path) = &self.file else { return };
         if let Err(e) = create_empty(path) {
-            log::warn!("the next open will not know of the corrupt table: {e}");
+            log::warn!("the next open will not know of the corrupt SST file: {e}");
         }
     }
 
     pub(super) fn remove_file(&self) {
         if let Some(Err(e)) = self.file.as_deref().map(remove_file) {
-            log::warn!("the next open will read all tables: {e}");
+            log::warn!("the next open will read all SST files: {e}");
         }
     }
 }

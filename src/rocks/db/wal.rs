@@ -411,7 +411,7 @@ impl Wal {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == rocksdb::ErrorKind::TryAgain => Ok(false),
             Err(_) if self.compactions.is_cancelled.load(Ordering::Relaxed) => Ok(false),
-            Err(e) => Err(self.fail(self.families.failed(RocksOp::SwitchLog)(e))),
+            Err(e) => Err(self.fail(self.families.failed(RocksOp::SwitchWal)(e))),
         }
     }
 
@@ -562,6 +562,6 @@ impl Wal {
         let newest = newest.map(|(number, _)| number);
         // RocksDB deletes or recycles a file only after it has raised this number.
         let is_lost = newest < Some(first) && min_log_number(&self.families.rocks).ok()? == first;
-        is_lost.then(|| format!("the write-ahead log in {}", dir.display()))
+        is_lost.then(|| format!("the WAL in {}", dir.display()))
     }
 }

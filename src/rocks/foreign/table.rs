@@ -39,13 +39,13 @@ pub(super) type Rows = &'static [(&'static str, Class)];
 #[rustfmt::skip]
 pub(super) const DATABASE: Rows = &[
     ("best_efforts_recovery", Unsafe(FALSE,
-        "RocksDB then replays no write-ahead log, so an existing store may have lost votes and needs a new node id")),
+        "RocksDB then replays no WAL, so an existing store may have lost votes and needs a new node id")),
     ("wal_filter", Unsafe(NULL, "a filter can drop synced writes during recovery")),
     ("avoid_flush_during_recovery", Unsafe(FALSE,
         "RocksDB then does not sync the recovered writes, so a power cut can lose acknowledged votes")),
     // RocksDB 11.8 does not raise the number of the oldest needed log at an open then (db_impl_open.cc).
     ("allow_2pc", Unsafe(FALSE,
-        "RocksDB then replays old write-ahead logs at later opens, and refuses the database if one is recycled")),
+        "RocksDB then replays old WALs at later opens, and refuses the database if one is recycled")),
     ("persist_stats_to_disk", Unsafe(FALSE, "the store does not support it")),
     ("unordered_write", Doubtful(FALSE, "a pinned reader can then see later writes")),
     ("allow_mmap_writes two_write_queues", Doubtful(FALSE, UNTESTED)),
@@ -99,7 +99,7 @@ pub(super) const DATABASE: Rows = &[
 #[rustfmt::skip]
 pub(super) const FAMILY: Rows = &[
     ("comparator", Unsafe(&["leveldb.BytewiseComparator"], "another order scatters the log's entries")),
-    ("table_factory", Unsafe(&["BlockBasedTable"], "other tables cannot delete ranges of entries")),
+    ("table_factory", Unsafe(&["BlockBasedTable"], "other SST formats cannot delete ranges of entries")),
     ("compaction_filter compaction_filter_factory", Unsafe(NULL,
         "a filter, also that of a TTL, could delete raft's records")),
     ("compaction_style", Unsafe(&["kCompactionStyleLevel", "kCompactionStyleUniversal"],

@@ -35,7 +35,7 @@ pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
 /// different times.
 pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
     let found = if view.is_inconsistent {
-        "column families that were flushed past the end of the log"
+        "column families that were flushed past the end of the WAL"
     } else if view.db.is_none() {
         "a database that RocksDB cannot read"
     } else {
@@ -68,7 +68,7 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let rocks = options::open(&path, &rocks_options, &options, &families)?;
     let db = Db::read_only(rocks)?;
     let mut format = format_record::generate()?;
-    format.witness = true;
+    format.has_sync_marker = true;
     db.tables.describe_layout(&mut format);
     db.tables
         .write_format(&db.wal, BatchEncoder::default(), &format)?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, DBRecoveryMode};
 
-use super::log_cuts::{Cut, consistent_prefix};
+use super::wal_cuts::{Cut, consistent_prefix};
 use crate::config::StoreOptions;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{DATABASE_DIR, list, write_whole};

@@ -208,7 +208,7 @@ fn check_refuses_zeros_before_valid_record() {
     }
 }
 
-/// Also after corruption to the second fragment of a batch, whose first one is still valid.
+/// Also after corruption of the second fragment of a batch, whose first one is still valid.
 #[test]
 fn check_accepts_log_cut_after_valid_prefix() {
     for format in [Format::Plain, Format::Recyclable] {

@@ -16,7 +16,7 @@ use raft::eraftpb::{Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState, Ready, Storage};
 use raft_rocks::StoreOptions;
 
-use crate::common::{wal_files_in, witness_file};
+use crate::common::{sync_marker_file, wal_files_in};
 
 pub use original::Result;
 
@@ -84,7 +84,7 @@ impl RaftMachineStorage {
     pub fn synced(&self) -> (PathBuf, u64) {
         let database = self.real.store().database();
         // The statistics of the group commit lack the syncs that precede the drop of a segment.
-        let marker = std::fs::read(witness_file(database.path().parent().unwrap())).unwrap();
+        let marker = std::fs::read(sync_marker_file(database.path().parent().unwrap())).unwrap();
         let known = self.synced.take().filter(|known| known.0 == marker);
         let (marker, wal, len) = known.unwrap_or_else(|| {
             let wal = wal_files_in(database.path()).pop().unwrap();

@@ -106,7 +106,7 @@ fn remedy(code: Code) -> Option<&'static str> {
             "if the store has its own snapshot directory, name it with --snapshots; otherwise copy the snapshot \
              file back from a backup of this store that has the same file",
         ),
-        Code::Hole | Code::EntryCorrupt | Code::TableCorrupt => Some(
+        Code::Hole | Code::EntryCorrupt | Code::SstCorrupt => Some(
             "copy the entries from another node of the cluster (`raft-rocks-ctl repair STORE --from \
              HOST:PORT --yes`); nothing is lost",
         ),

@@ -60,8 +60,8 @@ fn store_json(view: &View, dir: &Path) -> Value {
         "sequence": view.sequence(),
         "sync_marker": sync_marker,
         "column_families": view.families(),
-        "table_bytes": bytes_in(&db, ".sst"),
-        "log_bytes": bytes_in(&logs, ".log"),
+        "sst_bytes": bytes_in(&db, ".sst"),
+        "wal_bytes": bytes_in(&logs, ".log"),
     })
 }
 

@@ -12,7 +12,7 @@ use crate::output::progress_bar;
 use crate::scan::{GroupScan, States};
 use crate::supply::Supplies;
 
-/// A store that is read through temporary copies of its logs.
+/// A store that is read through temporary copies of its WALs.
 pub struct Reading {
     pub view: View,
     /// Declared after the view, which must be dropped first.

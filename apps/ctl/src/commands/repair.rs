@@ -96,7 +96,7 @@ fn repair(
         }
     }
     if !supplies.is_empty() || plan.store == StoreRepair::ReplaceTables {
-        editor.replace_corrupt_tables().with_context(changed)?;
+        editor.replace_corrupt_sst_files().with_context(changed)?;
     }
     Ok(undo)
 }

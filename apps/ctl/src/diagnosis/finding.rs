@@ -1,4 +1,4 @@
-//! One corruption and its evidence.
+//! One case of corruption and its evidence.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     AcknowledgedWritesLost,
-    LogCorrupt,
+    WalCorrupt,
     SyncMarkerMissing,
     SyncMarkerCorrupt,
     SyncMarkerForeign,
@@ -24,7 +24,7 @@ pub enum Code {
     Hole,
     EntryCorrupt,
     TermsFall,
-    TableCorrupt,
+    SstCorrupt,
     LastIndexWrong,
     UncommitIndexWrong,
     CommitOutside,
@@ -38,12 +38,9 @@ impl Code {
         match self {
             Code::AcknowledgedWritesLost => (
                 "acknowledged-writes-lost",
-                "the log reaches the sequence number in the sync marker",
+                "the WAL reaches the sequence number in the sync marker",
             ),
-            Code::LogCorrupt => (
-                "log-corrupt",
-                "the write-ahead log is intact up to its last sync",
-            ),
+            Code::WalCorrupt => ("wal-corrupt", "the WAL is intact up to its last sync"),
             Code::SyncMarkerMissing => (
                 "sync-marker-missing",
                 "the sync marker, the file `witness`, is next to the database",
@@ -69,7 +66,7 @@ impl Code {
             Code::Hole => ("hole", "the log has no gaps"),
             Code::EntryCorrupt => ("entry-corrupt", "an entry is as it was written"),
             Code::TermsFall => ("terms-fall", "terms never decrease along the log"),
-            Code::TableCorrupt => ("table-corrupt", "RocksDB's tables are as it wrote them"),
+            Code::SstCorrupt => ("sst-corrupt", "RocksDB's SST files are as it wrote them"),
             Code::LastIndexWrong => (
                 "last-index-wrong",
                 "the last index and its term are those of the last entry",
@@ -98,7 +95,7 @@ impl fmt::Display for Code {
     }
 }
 
-/// One corruption.
+/// One case of corruption.
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub code: Code,
@@ -127,7 +124,7 @@ impl Finding {
                 found,
             }) => (format!("{kind}, {key}"), expected.clone(), found.clone()),
             Error(Reason::AcknowledgedWritesLost { synced, recovered }) => (
-                "write-ahead log".to_owned(),
+                "WAL".to_owned(),
                 format!("sequence numbers up to {synced}"),
                 format!("up to {recovered}"),
             ),

@@ -101,7 +101,7 @@ impl Examination<'_> {
                 Fault::Missing => Code::Hole,
                 Fault::Corrupt => Code::EntryCorrupt,
                 Fault::FallingTerm => Code::TermsFall,
-                Fault::Unreadable => Code::TableCorrupt,
+                Fault::Unreadable => Code::SstCorrupt,
             };
             let expected = match high - low {
                 0 => "an entry".to_owned(),

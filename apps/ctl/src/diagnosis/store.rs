@@ -22,8 +22,8 @@ pub fn corrupt_tables(view: &View) -> impl Iterator<Item = (&str, Finding)> {
     let meaning = "the column family is not compacted while its corruption is known, so it frees no space; \
                    reads of corrupt keys fail";
     view.families().iter().filter_map(move |family| {
-        let error = view.check_tables(family).err()?;
-        let finding = Finding::from_error(Code::TableCorrupt, None, &error, meaning);
+        let error = view.check_sst_files(family).err()?;
+        let finding = Finding::from_error(Code::SstCorrupt, None, &error, meaning);
         Some((family.as_str(), finding))
     })
 }
@@ -37,7 +37,7 @@ fn classify(error: &Error) -> Code {
     match error {
         Error(Reason::AcknowledgedWritesLost { .. }) => Code::AcknowledgedWritesLost,
         Error(Reason::Corruption { kind, .. }) => match kind {
-            CorruptionKind::WriteAheadLog => Code::LogCorrupt,
+            CorruptionKind::Wal => Code::WalCorrupt,
             CorruptionKind::SyncMarkerMissing => Code::SyncMarkerMissing,
             CorruptionKind::SyncMarkerForeign => Code::SyncMarkerForeign,
             CorruptionKind::SyncMarker => Code::SyncMarkerCorrupt,
@@ -61,16 +61,16 @@ fn meaning(code: Code) -> &'static str {
              committed entries. Nothing is lost if RepairDB of RocksDB was run on an intact store: it \
              gives the writes new sequence numbers"
         }
-        Code::LogCorrupt => {
+        Code::WalCorrupt => {
             "all writes after the corruption are lost, including acknowledged votes and entries"
         }
         Code::SyncMarkerMissing | Code::SyncMarkerCorrupt => {
-            "the end of the log may be lost, including acknowledged votes and entries; only the \
+            "the end of the WAL may be lost, including acknowledged votes and entries; only the \
              sync marker can prove that it is not"
         }
         Code::SyncMarkerForeign => {
             "one of the two was copied from another store, or a repair or restore was interrupted; \
-             a foreign sync marker cannot prove that the log is complete"
+             a foreign sync marker cannot prove that the WAL is complete"
         }
         Code::FormatCorrupt => "nothing else in the store can be trusted without this record",
         Code::CurrentMissing => {
@@ -78,6 +78,6 @@ fn meaning(code: Code) -> &'static str {
         }
         Code::FormatNewer => "the store is not corrupt; it needs a newer raft-rocks",
         Code::Unreadable => "the state of the store is unknown until its files can be read",
-        _ => "tables or logs are missing or corrupt: entries and votes may be lost",
+        _ => "SST files or WALs are missing or corrupt: entries and votes may be lost",
     }
 }

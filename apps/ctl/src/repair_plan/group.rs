@@ -60,7 +60,7 @@ struct Planner<'a> {
 pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     let states = &scan.states;
     if scan.log.is_unreadable {
-        return Err("RocksDB cannot read all of its tables".into());
+        return Err("RocksDB cannot read all of its SST files".into());
     }
     if scan.log.has_unknown_keys {
         return Err("there are unknown keys between the entries".into());

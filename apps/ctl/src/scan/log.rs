@@ -21,7 +21,7 @@ pub enum Fault {
     Corrupt,
     /// The term is 0 or lower than that of the previous entry.
     FallingTerm,
-    /// RocksDB cannot read the table that contains the entry.
+    /// RocksDB cannot read the SST file that contains the entry.
     Unreadable,
 }
 

@@ -75,11 +75,11 @@ macro_rules! corruptions {
 use Repair::{Impossible, Lossless, Lossy};
 
 corruptions! {
-    newest_log_deleted: 3 "acknowledged-writes-lost" "write-ahead log" Lossy(after(11, 30)),
+    newest_log_deleted: 3 "acknowledged-writes-lost" "WAL" Lossy(after(11, 30)),
         |store| fs::remove_file(newest_log(store)).unwrap();
-    newest_log_cut: 3 "acknowledged-writes-lost" "write-ahead log" Lossy(after(11, 59)),
+    newest_log_cut: 3 "acknowledged-writes-lost" "WAL" Lossy(after(11, 59)),
         |store| shorten(&newest_log(store));
-    bit_flip_in_log: 3 "log-corrupt" ".log" Lossy(after(11, 41)),
+    bit_flip_in_log: 3 "wal-corrupt" ".log" Lossy(after(11, 41)),
         |store| flip_bit(&newest_log(store), 1500);
     bit_flip_in_table: 3 "database-corrupt" "/db" Impossible,
         |store| flip_bit(&files(store, ".sst")[0], 20);
@@ -196,7 +196,7 @@ fn newer_format(db: &Records) {
     let newer = StoreFormat {
         version: record::STORE_VERSION + 1,
         store_id: vec![7; 16],
-        witness: true,
+        has_sync_marker: true,
         has_state_family: true,
         has_segments: true,
     };

@@ -101,7 +101,7 @@ pub struct Config {
     /// Data directory
     #[arg(long, default_value = "data")]
     pub dir: PathBuf,
-    /// Directory on another device for the write-ahead logs; nodes can share it [default: in --dir]
+    /// Directory on another device for the write-ahead logs (WALs); nodes can share it [default: in --dir]
     #[arg(long, value_name = "DIR")]
     pub wal_dir: Option<PathBuf>,
     /// Address for Redis clients

@@ -27,11 +27,7 @@ pub async fn measure(dir: PathBuf, wal_dir: Option<PathBuf>) {
         Unit::Bytes,
         "Free space on the disk of the data directory."
     );
-    describe_gauge!(
-        WAL_FREE,
-        Unit::Bytes,
-        "Free space on the disk of the write-ahead logs."
-    );
+    describe_gauge!(WAL_FREE, Unit::Bytes, "Free space on the disk of the WALs.");
     let mut period = interval(INTERVAL);
     loop {
         period.tick().await;

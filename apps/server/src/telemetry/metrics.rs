@@ -65,7 +65,7 @@ fn install() -> ProcessMetrics {
     let recorder = builder().build_recorder();
     let handle = recorder.handle();
     let exported = with_local_recorder(&recorder, || {
-        let help = "Time that one sync of the write-ahead log took.";
+        let help = "Time that one sync of the WAL took.";
         describe_histogram!(SYNC, Unit::Seconds, help);
         histogram!(SYNC)
     });

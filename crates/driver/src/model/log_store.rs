@@ -317,7 +317,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn is_corrupt(&self) -> bool {
-        self.corruption().is_some() || !self.store().table_corruption().is_empty()
+        self.corruption().is_some() || !self.store().sst_corruption().is_empty()
     }
 
     fn report_corruption(&self) {

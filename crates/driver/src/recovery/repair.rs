@@ -139,7 +139,7 @@ pub(super) async fn repair(site: &Arc<Site>) -> Result<bool, Failure> {
     let editor = release(site, editor).await;
     let may_rewrite = repaired.is_ok();
     let has_new_tables = site
-        .blocking(move || Ok(may_rewrite && editor.replace_corrupt_tables()?))
+        .blocking(move || Ok(may_rewrite && editor.replace_corrupt_sst_files()?))
         .await?;
     Ok(repaired? || has_new_tables)
 }
@@ -332,14 +332,14 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
             store.group(group)?;
         }
         let mut position = Some(ScrubPosition::default());
-        while let Some(from) = position.filter(|_| store.table_corruption().is_empty()) {
+        while let Some(from) = position.filter(|_| store.sst_corruption().is_empty()) {
             if is_cancelled() {
                 return Err(RecoveryError::Closed);
             }
             position = store.scrub(&from, CHECKED_BYTES)?;
         }
         Ok(store
-            .table_corruption()
+            .sst_corruption()
             .pop()
             .map(|corruption| corruption.cause))
     })

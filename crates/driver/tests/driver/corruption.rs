@@ -212,7 +212,7 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
         store.health().confirmed_corruption
     })
     .await;
-    assert_eq!(store.table_corruption()[0].family.as_deref(), Some(FAMILY));
+    assert_eq!(store.sst_corruption()[0].family.as_deref(), Some(FAMILY));
     retried("a proposal", || node.propose("after the snapshot")).await;
 }
 

@@ -52,7 +52,7 @@ pub fn all(rounds: u64) -> Vec<Part> {
             false,
         ),
         cut(
-            "power cuts, recycled logs",
+            "power cuts, recycled WALs",
             "power_cut::synced_writes_survive_in_recycled_logs",
             share,
             true,
@@ -64,7 +64,7 @@ pub fn all(rounds: u64) -> Vec<Part> {
             false,
         ),
         cut(
-            "power cuts, submitted, recycled logs",
+            "power cuts, submitted, recycled WALs",
             "power_cut::submitted_writes_survive_in_recycled_logs",
             share,
             true,

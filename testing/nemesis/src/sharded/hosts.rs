@@ -53,7 +53,7 @@ impl Host {
     }
 
     /// Overwrites a committed entry in up to three groups of this stopped host, and returns their number. Random
-    /// corruption to files hardly ever leaves a store that can be repaired.
+    /// corruption of files hardly ever leaves a store that can be repaired.
     pub fn corrupt_entries(&self, rng: &mut Rng) -> Result<usize> {
         let (dir, mut keys) = (self.dir.join("store"), Vec::new());
         let store = RaftStore::open(&dir, store_options(small_files()))?;

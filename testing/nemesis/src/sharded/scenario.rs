@@ -19,7 +19,7 @@ use crate::until;
 /// The first hosts, and the one that is added.
 pub const HOSTS: usize = REPLICAS + 1;
 const CLIENTS_PER_HOST: usize = 4;
-/// Corruptions until one must have had an effect.
+/// The most attempts to corrupt a host before it must have noticed.
 const STRIKES_MAX: usize = 20;
 
 /// The numbers of faults and moves, by name.
