@@ -46,7 +46,7 @@ impl Contender {
         let mut options = StoreOptions::default();
         options.fsync = fsync;
         options.reserve_bytes = 0;
-        let store = RaftStore::open(dir.path(), options).unwrap();
+        let store = RaftStore::open_or_create(dir.path(), options).unwrap();
         let groups = (0..groups)
             .map(|id| Appender::new(store.group(id).unwrap(), batch, bytes))
             .collect();

@@ -60,7 +60,7 @@ impl Contender {
             .with_statistics(true)
             .with_reserve_bytes(0);
         Contender {
-            storage: RaftMachineStorage::open(dir.path(), options).unwrap(),
+            storage: RaftMachineStorage::open_or_create(dir.path(), options).unwrap(),
             _dir: dir,
             data,
             bytes,

@@ -54,8 +54,9 @@ fn main() {
             .with_fsync(FsyncPolicy::Never)
             .with_reserve_bytes(0)
             .with_memory(budget.clone());
-        let open =
-            |id: u64| RaftMachineStorage::open(dir.path().join(id.to_string()), options.clone());
+        let open = |id: u64| {
+            RaftMachineStorage::open_or_create(dir.path().join(id.to_string()), options.clone())
+        };
         let stores: Vec<_> = (0..STORES).map(|id| open(id).unwrap()).collect();
         let (before, mut peak) = (written(), 0);
         for storage in (0..turns).flat_map(|_| &stores) {

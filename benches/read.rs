@@ -31,7 +31,7 @@ struct Log {
 impl Log {
     fn new(options: StoreOptions, term_length: u64, bytes: usize) -> Self {
         let dir = support::new_dir();
-        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
         support::fill(&storage, LAST_INDEX, term_length, &support::noise(bytes));
         Log {
             storage,

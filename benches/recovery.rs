@@ -51,7 +51,7 @@ fn open(dir: &Path, verify: VerifyOnOpen) -> RaftMachineStorage {
     options.fsync = FsyncPolicy::Never;
     options.reserve_bytes = 0;
     options.verify = verify;
-    RaftMachineStorage::open(dir, options).unwrap()
+    RaftMachineStorage::open_or_create(dir, options).unwrap()
 }
 
 /// Returns a copy of a closed store.

@@ -64,7 +64,7 @@ fn main() {
     let open = |name: &str, wal_dir: Option<&Path>| {
         let mut options = StoreOptions::default().with_reserve_bytes(0);
         options.wal_dir = wal_dir.map(Path::to_path_buf);
-        RaftMachineStorage::open(dirs[0].path().join(name), options).unwrap()
+        RaftMachineStorage::open_or_create(dirs[0].path().join(name), options).unwrap()
     };
     let stores = [open("one", None), open("two", Some(dirs[1].path()))];
     println!("| load | WALs | median, us | 99th percentile, us |\n|---|---|---|---|");

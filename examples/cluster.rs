@@ -55,7 +55,7 @@ impl Node {
     /// Opens node `id` in `dir`. The members have the ids from 1 on, in the order of `addresses`.
     fn open(id: u64, dir: &Path, addresses: &[SocketAddr]) -> Result<Node> {
         // A node that has lost its directory must not return under its id.
-        let storage = RaftMachineStorage::open_existing(dir, StoreOptions::default())?;
+        let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
         let members = (1..).zip(addresses);
         let config = Config {
             applied: storage.applied_index(),
@@ -313,7 +313,8 @@ fn demonstrate() -> Result<()> {
     // The initial members of a new cluster get their stores once, all with the same voters and state.
     for id in 1..=3 {
         let dir = dir.path().join(format!("node-{id}"));
-        RaftMachineStorage::open(dir, StoreOptions::default())?.bootstrap(([1, 2, 3], []), b"")?;
+        RaftMachineStorage::open_or_create(dir, StoreOptions::default())?
+            .bootstrap(([1, 2, 3], []), b"")?;
     }
     let mut nodes = (1..=3).map(start).collect::<Result<HashMap<_, _>>>()?;
     let mut leader = 0;

@@ -27,7 +27,7 @@ fn propose_one(dir: &std::path::Path, value: &str) -> Result<Option<String>, Box
     // data and the applied index.
     let mut options = StoreOptions::default();
     options.column_families = vec!["values".to_owned()];
-    let storage = RaftMachineStorage::open(dir, options)?;
+    let storage = RaftMachineStorage::open_or_create(dir, options)?;
     if storage.conf_state() == ConfState::default() {
         // Only on the first start, and with the same arguments on each initial member. A node that joins starts empty.
         storage.bootstrap((vec![1], vec![]), b"")?;

@@ -84,7 +84,7 @@ impl Node {
     fn open(dir: &Path) -> Result<Self, Failure> {
         let mut options = StoreOptions::default();
         options.column_families = vec![PAIRS.to_owned()];
-        let storage = RaftMachineStorage::open(dir, options)?;
+        let storage = RaftMachineStorage::open_or_create(dir, options)?;
         if storage.conf_state() == ConfState::default() {
             storage.bootstrap((vec![1], vec![]), b"")?;
         }

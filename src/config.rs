@@ -149,7 +149,7 @@ pub enum SnapshotPayload {
 ///     .with_entry_cache_bytes(8 << 20);
 /// ```
 ///
-/// [`with_db`](crate::RaftStore::with_db) ignores `sync_marker`, `memtable_bytes`, `memory`,
+/// [`open_with_db`](crate::RaftStore::open_with_db) ignores `sync_marker`, `memtable_bytes`, `memory`,
 /// `column_families`, `wal_dir`, `recycle_wal`, `reserve_bytes` and `statistics`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -218,7 +218,7 @@ pub struct StoreOptions {
 
     /// The directory of the snapshot files, which belongs to one store: an open deletes files
     /// without a record, and refuses a directory with those of another store. Default: `snapshots` in the store's directory; with
-    /// [`with_db`](crate::RaftStore::with_db) the database's canonical path, `.raft-snapshots-` and the
+    /// [`open_with_db`](crate::RaftStore::open_with_db) the database's canonical path, `.raft-snapshots-` and the
     /// column family's name.
     pub snapshot_dir: Option<PathBuf>,
 
@@ -253,7 +253,7 @@ pub struct StoreOptions {
     /// small cost per write. Default: off.
     pub statistics: bool,
 
-    /// Names of RocksDB options that [`with_db`](crate::RaftStore::with_db) accepts although they are
+    /// Names of RocksDB options that [`open_with_db`](crate::RaftStore::open_with_db) accepts although they are
     /// unknown or have a doubtful value, such as `wal_recovery_mode`. The name `OPTIONS` accepts a
     /// database without this file, whose options are then unchecked. The guarantees of the store may not
     /// hold with them. Values that are known to lose data stay refused. Default: none.

@@ -21,7 +21,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// use raft_rocks::{ErrorKind, RaftMachineStorage, StoreOptions};
 ///
 /// # let dir = tempfile::tempdir()?;
-/// match RaftMachineStorage::open_existing(dir.path(), StoreOptions::default()) {
+/// match RaftMachineStorage::open(dir.path(), StoreOptions::default()) {
 ///     Ok(storage) => println!("the log has the entries {:?}", storage.log_range()),
 ///     Err(error) if error.kind() == ErrorKind::NotFound => eprintln!("{error}"),
 ///     Err(error) => return Err(error.into()),
@@ -41,7 +41,7 @@ pub enum ErrorKind {
     /// The store has moved on: the index is compacted, the snapshot or the applied index is older than the stored
     /// one, or the group was destroyed.
     OutOfDate,
-    /// The group already has a log or a configuration.
+    /// The store or group already has Raft state, such as a log or a configuration.
     AlreadyExists,
     /// The store, the directory of its WAL, or the staged file of a snapshot does not exist.
     NotFound,
@@ -122,7 +122,9 @@ impl Error {
             | Reason::AppliedOutOfDate { .. }
             | Reason::SnapshotOutOfDate { .. }
             | Reason::GroupDestroyed { .. } => ErrorKind::OutOfDate,
-            Reason::AlreadyInitialized { .. } => ErrorKind::AlreadyExists,
+            Reason::AlreadyInitialized { .. } | Reason::StoreExists { .. } => {
+                ErrorKind::AlreadyExists
+            }
             Reason::InvalidArgument { .. }
             | Reason::ForeignDirectory { .. }
             | Reason::UnrestoredBackup { .. }
@@ -252,7 +254,7 @@ pub enum Reason {
 
     /// The sync marker could not be written or synced after a sync of the WAL. Whether the write is
     /// on disk is unknown; the store is poisoned.
-    #[error("cannot {op} the sync marker {}: {source}; stop the node, drop all handles of the store, then open it again with open_existing", path.display())]
+    #[error("cannot {op} the sync marker {}: {source}; stop the node, drop all handles of the store, then open it again", path.display())]
     SyncMarker {
         /// The operation, as a verb.
         op: &'static str,
@@ -303,7 +305,7 @@ pub enum Reason {
     /// acknowledged until the store is opened again: after a failed fsync the kernel may drop the
     /// dirty pages and report success the next time ("fsyncgate").
     #[error(
-        "the store refuses writes after an earlier failure: {cause}; stop the node, drop all handles of the store, then open it again with open_existing"
+        "the store refuses writes after an earlier failure: {cause}; stop the node, drop all handles of the store, then open it again"
     )]
     Poisoned {
         /// The first failure.
@@ -371,12 +373,28 @@ pub enum Reason {
 
     /// There is no store where one has to exist. Nothing was created.
     #[error(
-        "no store in {}; mount its disk or correct the path; if the store is lost, replace the node with a new \
-         node that has a new id", path.display()
+        "no store in {}; mount its disk or correct the path; a new node calls `{call}` instead, and needs a new \
+         id if it replaces a node whose store is lost", path.display()
     )]
     StoreMissing {
         /// The directory, or the database's directory and the column family.
         path: PathBuf,
+        /// The constructor that creates a store there.
+        call: &'static str,
+    },
+
+    /// The store that was to be created has Raft state. No record has changed.
+    #[error(
+        "the store in {} has Raft state in group {group}; restart its node with `{call}`, or name an empty \
+         location for a new node", path.display()
+    )]
+    StoreExists {
+        /// The directory, or the database's directory and the column family.
+        path: PathBuf,
+        /// The first group with Raft state.
+        group: u64,
+        /// The constructor that opens this store.
+        call: &'static str,
     },
 
     /// The directory holds other data and no store. A new store there would start a node without its log and its
@@ -689,7 +707,7 @@ pub enum Reason {
     /// The application's column family does not exist or holds the raft records.
     #[error(
         "column family {family:?} does not belong to the application; use a name other than those of the \
-         store's families, and list it in StoreOptions::column_families or create it in the database of with_db; for the driver, open the store with its store_options"
+         store's families, and list it in StoreOptions::column_families or create it in the database of open_with_db; for the driver, open the store with its store_options"
     )]
     ColumnFamily {
         /// The column family.
@@ -771,7 +789,7 @@ impl ForeignKind {
         match self {
             ForeignKind::RocksDb | ForeignKind::RaftEngine => {
                 "copy a Raft log to a new directory with `raft-rocks-ctl import`, share a RocksDB of the \
-                 application with RaftStore::with_db on an empty column family, or name a new directory for a new node"
+                 application with RaftStore::create_with_db on an empty column family, or name a new directory for a new node"
             }
             ForeignKind::OtherLog => {
                 "`raft-rocks-ctl import` cannot read it, so name a new directory and start a new node with a new id"

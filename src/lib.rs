@@ -19,10 +19,10 @@
 //! # let creates_the_group = true;
 //! // Once, on a command of the operator, and with the same voters and data on each initial member.
 //! if creates_the_group {
-//!     let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
+//!     let storage = RaftMachineStorage::create(dir.path(), StoreOptions::default())?;
 //!     storage.bootstrap((vec![1], vec![]), b"")?;
 //! }
-//! let storage = RaftMachineStorage::open_existing(dir.path(), StoreOptions::default())?;
+//! let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
 //! let mut config = Config::new(1);
 //! config.applied = storage.applied_index();
 //! let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -95,7 +95,7 @@
 //! 7. **Identity.** A node id belongs to one directory. If the directory is lost, corrupt or
 //!    restored from a copy, votes are lost too, and the node needs a new id. Only the initial members of a
 //!    group call [`bootstrap`](RaftMachineStorage::bootstrap). Restart a node with
-//!    [`open_existing`](RaftMachineStorage::open_existing), which does not take a lost directory for a new one.
+//!    [`open`](RaftMachineStorage::open), which does not take a lost directory for a new one.
 //!
 //! # Asynchronous writes and reads
 //!

@@ -23,7 +23,7 @@ use crate::metrics;
 /// let budget = MemoryBudget::new(128 << 20, 64 << 20);
 /// let options = StoreOptions::default().with_memory(budget.clone());
 /// let stores = [1, 2, 3].map(|disk| {
-///     RaftStore::open(dir.path().join(format!("disk-{disk}")), options.clone())
+///     RaftStore::create(dir.path().join(format!("disk-{disk}")), options.clone())
 /// });
 /// assert_eq!(budget.usage().stores, 3);
 /// # for store in stores { store?; }

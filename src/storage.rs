@@ -156,7 +156,7 @@ impl RaftStore {
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
     /// opened again. The memtables are written to SST files first, so that the next open has nothing to replay. The store
-    /// skips that step on a nearly full disk, during a rewrite of SST files, or after [`with_db`](Self::with_db).
+    /// skips that step on a nearly full disk, during a rewrite of SST files, or after [`open_with_db`](Self::open_with_db).
     ///
     /// Dropping the last handle syncs and closes the store too, but writes no SST files and cannot return an error.
     ///
@@ -215,7 +215,7 @@ impl RaftStore {
     }
 
     /// Syncs, seals the newest segment, and waits until all memtables are in SST files. Does nothing after
-    /// [`with_db`](Self::with_db). For tests; feature `tools`.
+    /// [`open_with_db`](Self::open_with_db). For tests; feature `tools`.
     ///
     /// # Errors
     /// As [`sync`](Self::sync).
@@ -316,7 +316,7 @@ impl RaftMachineStorage {
     /// # use raft_rocks::{RaftMachineStorage, StoreOptions};
     /// # use std::sync::mpsc;
     /// # let dir = tempfile::tempdir()?;
-    /// # let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
+    /// # let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default())?;
     /// # storage.bootstrap((vec![1], vec![]), b"")?;
     /// # let config = Config { id: 1, applied: 1, ..Default::default() };
     /// # let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -766,7 +766,7 @@ mod tests {
     /// Returns a store whose group 1 has an entry and a snapshot file, and whose next sync fails.
     fn failing_store(dir: &Path) -> RaftStore {
         let options = StoreOptions::default().with_reserve_bytes(0);
-        let store = RaftStore::open(dir, options.clone()).unwrap();
+        let store = RaftStore::open_or_create(dir, options.clone()).unwrap();
         let (group, mut entries) = (store.group(1).unwrap(), vec![Entry::default(); 2]);
         for (index, entry) in (1..).zip(&mut entries) {
             (entry.index, entry.term) = (index, 1);

@@ -25,7 +25,7 @@ pub fn create(
             "invalid id; ids start at 1, and the initial members must include this node".into(),
         );
     }
-    let storage = RaftMachineStorage::open(dir, options)?;
+    let storage = RaftMachineStorage::open_or_create(dir, options)?;
     if storage.creation_id().is_some() {
         return check_id(&storage, id);
     }
@@ -42,7 +42,7 @@ pub fn create(
 /// Replaces [`create`] for a store that was imported from the former storage of node `id`. `data` is
 /// a snapshot of the state machine at the imported applied index.
 pub fn adopt(dir: &Path, options: StoreOptions, id: u64, data: &[u8]) -> Result<()> {
-    let storage = RaftMachineStorage::open_existing(dir, options)?;
+    let storage = RaftMachineStorage::open(dir, options)?;
     if storage.metadata(NODE_ID)?.is_some() {
         return check_id(&storage, id);
     }
@@ -59,7 +59,7 @@ pub fn adopt(dir: &Path, options: StoreOptions, id: u64, data: &[u8]) -> Result<
 
 /// Opens the store for each start of the node, including the first one.
 pub fn open(dir: &Path, options: StoreOptions, id: u64) -> Result<RaftMachineStorage> {
-    let storage = RaftMachineStorage::open_existing(dir, options)?;
+    let storage = RaftMachineStorage::open(dir, options)?;
     check_id(&storage, id)?;
     Ok(storage)
 }

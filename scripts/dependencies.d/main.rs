@@ -23,7 +23,7 @@ fn with_db(dir: &str) -> Result<RaftStore> {
     options.set_wal_compression_type(rocksdb::DBCompressionType::Zstd);
     let db = rocksdb::DB::open_cf(&options, dir, ["raft"])?;
     let options = StoreOptions::default();
-    Ok(RaftStore::with_db(db.into(), "raft", options)?)
+    Ok(RaftStore::open_or_create_with_db(db.into(), "raft", options)?)
 }
 
 fn verify(storage: &RaftMachineStorage, acknowledged: u64) -> Result<()> {
@@ -44,7 +44,7 @@ fn verify(storage: &RaftMachineStorage, acknowledged: u64) -> Result<()> {
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().collect();
     let store = match arguments[1].as_str() {
-        "open" => RaftStore::open(&arguments[2], StoreOptions::default())?,
+        "open" => RaftStore::open_or_create(&arguments[2], StoreOptions::default())?,
         #[cfg(feature = "with-db")]
         "with_db" => with_db(&arguments[2])?,
         other => return Err(format!("unknown mode {other}").into()),

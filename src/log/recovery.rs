@@ -131,6 +131,16 @@ fn load_with(
     Ok(state)
 }
 
+/// Returns whether a stored group has a term, a log or a configuration. Reads no entries.
+pub(crate) fn has_raft_state(db: &Db, group: u64) -> Result<bool> {
+    Ok(
+        read_required::<HardState>(db, group)? != HardState::default()
+            || read_required::<LastIndex>(db, group)?.last_index > 0
+            || read_required::<AppliedConfState>(db, group)?.conf_state
+                != record::ConfState::default(),
+    )
+}
+
 /// Returns the indexes of a group's log on disk, unless its bounds are missing or unreadable.
 pub(crate) fn stored_range(db: &Db, group: u64) -> Option<Range<u64>> {
     let first: FirstIndex = read(db, group).ok()??;

@@ -120,9 +120,10 @@ pub fn classify(dir: &Path) -> Result<Contents> {
 pub(crate) fn require_store(dir: &Path) -> Result<()> {
     let path = dir.to_owned();
     let has_store = classify(dir)?.has_store(dir)?;
-    has_store
-        .then_some(())
-        .ok_or(Error(Reason::StoreMissing { path }))
+    has_store.then_some(()).ok_or(Error(Reason::StoreMissing {
+        path,
+        call: "create",
+    }))
 }
 
 /// Refuses the value of the option `field` if its directory holds another log, or is a part of another store than that
@@ -203,7 +204,7 @@ enum Database {
     /// A database that never had a write.
     Unwritten,
     OfStore,
-    /// A database with other data, or with a store that the application opens through `with_db`.
+    /// A database with other data, or with a store that the application opens through `open_with_db`.
     Other,
     /// A corrupt database, one that needs other options, or other files.
     Unreadable,

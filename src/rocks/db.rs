@@ -40,7 +40,7 @@ use crate::rocks::fifo::ReplacedTables;
 use crate::rocks::live_logs::StaleLogs;
 use crate::rocks::segments::map::UNSEGMENTED;
 
-/// The database type of [`RaftStore::with_db`](crate::RaftStore::with_db).
+/// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;
 
 /// The database that all groups of a store share. Each part uses only parts before it.

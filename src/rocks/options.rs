@@ -237,7 +237,7 @@ pub(super) fn database_error(op: RocksOp, path: &Path) -> impl FnOnce(rocksdb::E
 
 /// The application's families have no insertion hints: RocksDB keeps one in memory for each prefix.
 /// An application that needs others opens the database itself, with
-/// [`with_db`](crate::RaftStore::with_db).
+/// [`open_with_db`](crate::RaftStore::open_with_db).
 fn family_options<'a>(
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,

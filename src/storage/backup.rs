@@ -43,7 +43,7 @@ impl RaftStore {
     /// with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`, and create a new cluster with its data.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`with_db`](RaftStore::with_db)), or `dir`
+    /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`open_with_db`](RaftStore::open_with_db)), or `dir`
     ///   is not empty.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {

@@ -23,7 +23,7 @@ pub struct Health {
     /// full, and refuses it.
     ///
     /// A report lasts until the scrub or an open has read the whole family or group without corruption, for example after
-    /// the corrupt entry was compacted. After [`RaftStore::with_db`], that of a family lasts until the application opens
+    /// the corrupt entry was compacted. After [`RaftStore::open_with_db`], that of a family lasts until the application opens
     /// the database again.
     pub corruption: Vec<CorruptionReport>,
 

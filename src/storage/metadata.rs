@@ -24,7 +24,7 @@ impl RaftMachineStorage {
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
-    /// # let store = raft_rocks::RaftStore::open(dir.path(), Default::default())?;
+    /// # let store = raft_rocks::RaftStore::open_or_create(dir.path(), Default::default())?;
     /// let group = store.group(7)?;
     /// group.batch().put_metadata("node", "3").must_sync().write()?;
     /// assert_eq!(group.metadata("node")?, Some(b"3".to_vec()));

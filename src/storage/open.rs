@@ -21,41 +21,85 @@ use crate::rocks::db::{Database, Db};
 /// The file in a [`StoreOptions::snapshot_dir`] with the id of its store.
 const OWNER_FILE: &str = "store-id";
 
+/// The store that a constructor accepts.
+#[derive(Clone, Copy, PartialEq)]
+enum Expected {
+    Existing,
+    /// No store, or one without Raft state, as an interrupted first start leaves it.
+    New,
+    Any,
+}
+
+impl Expected {
+    fn if_missing(self) -> IfMissing {
+        match self {
+            Expected::Existing => IfMissing::Refuse,
+            Expected::New | Expected::Any => IfMissing::Create,
+        }
+    }
+
+    fn check(self, db: &Db, path: &Path, call: &'static str) -> Result<()> {
+        if self == Expected::New {
+            for group in db.tables.groups()? {
+                if recovery::has_raft_state(db, group)? {
+                    let path = path.to_owned();
+                    return Err(Error(Reason::StoreExists { path, group, call }));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
 impl RaftStore {
-    /// Opens the store in `dir`, or creates it. Checks first that the database, its WALs and
-    /// the sync marker agree; [Store operations] describes the remedy of each error.
+    /// Opens the store in `dir`, and never creates one: after a wrong path, or with a disk that is
+    /// not mounted, a new store would let the node vote a second time.
     ///
-    /// A new store may share `dir` with files of the application, but not with another RocksDB or Raft log. A node
-    /// that has run before should use [`open_existing`](Self::open_existing).
+    /// Checks first that the database, its WALs and the sync marker agree; [Store operations]
+    /// describes the remedy of each error.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds a [backup](Self::backup), or other data
     ///   and no store. No data was changed.
     /// - [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
     /// - [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
-    /// - [`ErrorKind::NotFound`]: the directory of the WAL is missing.
+    /// - [`ErrorKind::NotFound`]: `dir` has no store, or the directory of the WAL is missing.
+    ///   Nothing was created.
     /// - [`ErrorKind::Corruption`]: a file is corrupt, or the WAL ends before the last recorded sync.
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     ///
     /// [Store operations]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/stores.md
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        RaftStore::in_directory(dir.as_ref(), options, IfMissing::Create)
+        RaftStore::in_directory(dir.as_ref(), options, Expected::Existing)
     }
 
-    /// Opens the store in `dir`, and never creates one. After a wrong path, or with a disk that is not mounted, a new
-    /// store would let the node vote a second time.
+    /// Creates the store of a new node in `dir`. The call can be repeated until a group has Raft
+    /// state, which is a term, a configuration, a snapshot or an entry.
+    ///
+    /// The store may share `dir` with files of the application, but not with another RocksDB or Raft
+    /// log. A new `dir` gets the mode 0700, and its new parents follow the umask.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]: nothing was created. Otherwise as [`open`](Self::open).
-    pub fn open_existing(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        RaftStore::in_directory(dir.as_ref(), options, IfMissing::Refuse)
+    /// [`ErrorKind::AlreadyExists`]: `dir` has a store with Raft state. It was opened and closed,
+    /// and no record has changed. Otherwise as [`open`](Self::open).
+    pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        RaftStore::in_directory(dir.as_ref(), options, Expected::New)
     }
 
-    /// Keeps the logs in a column family of a database that the caller opened. No other code may
+    /// Opens the store in `dir`, or creates it if there is none. This is for tests and caches. A
+    /// `RawNode` that starts this way after the loss of its directory forgets its vote.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open), except for a missing store.
+    pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        RaftStore::in_directory(dir.as_ref(), options, Expected::Any)
+    }
+
+    /// Opens the store in a column family of a database that the caller opened. No other code may
     /// write to this family. This store has no sync marker, and the checks before a writable open
     /// are skipped, so the caller's recovery mode decides what corruption is detected. A database that
-    /// [`open`](Self::open) has created needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
+    /// [`create`](Self::create) has made needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// ([Durability]). They are checked once: later calls of `set_options` and families that
@@ -65,29 +109,49 @@ impl RaftStore {
     ///
     /// # Errors
     /// As [`RaftStore::open`]. Nothing was written after these errors:
+    /// - [`ErrorKind::NotFound`]: the family is empty.
     /// - [`ErrorKind::Locked`]: another store uses the same column family or snapshot directory.
     /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is refused, or a store
     ///   was poisoned since the database was opened. The text says whether [`StoreOptions::accepted_db_options`] can
     ///   accept the option.
     ///
     /// [Durability]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/durability.md
-    pub fn with_db(db: Arc<Database>, column_family: &str, options: StoreOptions) -> Result<Self> {
-        RaftStore::in_family(db, column_family, options, IfMissing::Create)
-    }
-
-    /// Opens the store in a column family as [`with_db`](Self::with_db) does, and never creates one.
-    ///
-    /// # Errors
-    /// [`ErrorKind::NotFound`]: the family is empty; nothing was written. Otherwise as [`with_db`](Self::with_db).
-    pub fn with_existing_db(
+    pub fn open_with_db(
         db: Arc<Database>,
         column_family: &str,
         options: StoreOptions,
     ) -> Result<Self> {
-        RaftStore::in_family(db, column_family, options, IfMissing::Refuse)
+        RaftStore::in_family(db, column_family, options, Expected::Existing)
     }
 
-    fn in_directory(dir: &Path, options: StoreOptions, if_missing: IfMissing) -> Result<Self> {
+    /// Creates the store of a new node in an empty column family, as [`create`](Self::create) does
+    /// in a directory.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]: the family has a store with Raft state; no record has changed.
+    /// Otherwise as [`open_with_db`](Self::open_with_db).
+    pub fn create_with_db(
+        db: Arc<Database>,
+        column_family: &str,
+        options: StoreOptions,
+    ) -> Result<Self> {
+        RaftStore::in_family(db, column_family, options, Expected::New)
+    }
+
+    /// Opens or creates the store in a column family. Like
+    /// [`open_or_create`](Self::open_or_create), this is for tests and caches.
+    ///
+    /// # Errors
+    /// As [`open_with_db`](Self::open_with_db), except for an empty family.
+    pub fn open_or_create_with_db(
+        db: Arc<Database>,
+        column_family: &str,
+        options: StoreOptions,
+    ) -> Result<Self> {
+        RaftStore::in_family(db, column_family, options, Expected::Any)
+    }
+
+    fn in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Self> {
         options.validate()?;
         check_directory_path(dir, "dir")?;
         let resolved = |dir: &Path| {
@@ -105,8 +169,9 @@ impl RaftStore {
         }
         check_restored(dir)?;
         check_snapshot_dir(&options, Some(dir))?;
-        let mut db = Db::open_or(dir, &options, if_missing)?;
+        let mut db = Db::open_or(dir, &options, expected.if_missing())?;
         db.tables.load_states()?;
+        expected.check(&db, dir, "open")?;
         let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
         let snapshots = open_snapshot_dir(&db, &options, default)?;
         RaftStore::start(db, snapshots, options)
@@ -116,7 +181,7 @@ impl RaftStore {
         rocks: Arc<Database>,
         family: &str,
         options: StoreOptions,
-        if_missing: IfMissing,
+        expected: Expected,
     ) -> Result<Self> {
         options.validate()?;
         rocks.path().parent().map_or(Ok(()), check_restored)?;
@@ -125,7 +190,8 @@ impl RaftStore {
         if !options.snapshot_dir.as_deref().is_some_and(is_database) {
             check_snapshot_dir(&options, rocks.path().parent())?;
         }
-        let db = Db::with_db(rocks, family, &options, if_missing)?;
+        let db = Db::with_db(rocks, family, &options, expected.if_missing())?;
+        expected.check(&db, &db.families.path().join(family), "open_with_db")?;
         let snapshots =
             open_snapshot_dir(&db, &options, default_of_family(db.families.path(), family))?;
         RaftStore::start(db, snapshots, options)
@@ -133,35 +199,44 @@ impl RaftStore {
 }
 
 impl RaftMachineStorage {
-    /// Opens or creates the store in `dir` and its group 0, for a node with one group.
+    /// Opens the store in `dir` and its group 0, for a node with one group. Never creates a store.
     ///
     /// # Errors
     /// As [`RaftStore::open`] and [`RaftStore::group`]. [`ErrorKind::InvalidInput`]: the store has other groups but no
     /// group 0, so the node's log and vote are probably in one of those.
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        open_group_zero(dir.as_ref(), options, IfMissing::Create)
+        open_group_zero(dir.as_ref(), options, Expected::Existing)
     }
 
-    /// Opens the store in `dir` and its group 0, and never creates a store.
+    /// Creates the store of a new node in `dir`, and returns its empty group 0.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`]: nothing was created. Otherwise as [`open`](Self::open).
-    pub fn open_existing(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        open_group_zero(dir.as_ref(), options, IfMissing::Refuse)
+    /// As [`RaftStore::create`].
+    pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        open_group_zero(dir.as_ref(), options, Expected::New)
+    }
+
+    /// Opens or creates the store in `dir` and its group 0. Like [`RaftStore::open_or_create`],
+    /// this is for tests and caches.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open), except for a missing store.
+    pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        open_group_zero(dir.as_ref(), options, Expected::Any)
     }
 }
 
 fn open_group_zero(
     dir: &Path,
     options: StoreOptions,
-    if_missing: IfMissing,
+    expected: Expected,
 ) -> Result<RaftMachineStorage> {
-    let storage = RaftStore::in_directory(dir, options, if_missing)?.group(0)?;
+    let storage = RaftStore::in_directory(dir, options, expected)?.group(0)?;
     if storage.creation_id().is_none()
         && let Some(other) = storage.store().groups()?.first()
     {
         let reason = format!(
-            "the store in {} has group {other} but no group 0; open it with RaftStore::open_existing and \
+            "the store in {} has group {other} but no group 0; open it with RaftStore::open and \
              call group({other})",
             dir.display()
         );

@@ -45,7 +45,7 @@ pub struct GroupSize {
 }
 
 impl RaftStore {
-    /// Returns the space of the store on its disks. After [`with_db`](Self::with_db), the other column families
+    /// Returns the space of the store on its disks. After [`open_with_db`](Self::open_with_db), the other column families
     /// and the WALs belong to the caller and count as 0.
     ///
     /// # Errors
@@ -69,7 +69,7 @@ impl RaftStore {
     /// to compact when the disk fills. Groups without entries, and those whose bounds are corrupt, are left out.
     ///
     /// Covers each stored group, open or not. Reads nothing from the disk, except the entries from before format 6, and
-    /// all entries after [`with_db`](Self::with_db).
+    /// all entries after [`open_with_db`](Self::open_with_db).
     ///
     /// # Errors
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed), [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.

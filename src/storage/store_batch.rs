@@ -28,7 +28,7 @@ use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 /// ```
 /// # use raft_rocks::{RaftStore, StoreOptions};
 /// # let dir = tempfile::tempdir()?;
-/// let store = RaftStore::open(dir.path(), StoreOptions::default())?;
+/// let store = RaftStore::create(dir.path(), StoreOptions::default())?;
 /// # store.group(1)?.bootstrap(([1], []), b"")?;
 /// let mut split = store.batch();
 /// for (id, keys) in [(2, "a..m"), (3, "m..z")] {

@@ -88,7 +88,7 @@ pub fn unwritable(dir: &Path, options: StoreOptions) -> RaftStore {
         raft_rocks::COLUMN_FAMILIES,
         false,
     );
-    RaftStore::with_db(Arc::new(read_only.unwrap()), "default", options).unwrap()
+    RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", options).unwrap()
 }
 
 /// Returns the RocksDB directory of a store.

@@ -1,4 +1,4 @@
-//! The options that `with_db` accepts, and the evidence for its table.
+//! The options that `open_with_db` accepts, and the evidence for its table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ fn first_name(options: &str) -> &str {
 
 fn open(db: &Arc<DB>, accepted: &[&str]) -> raft_rocks::Result<RaftStore> {
     let options = unsynced().with_accepted_db_options(accepted.iter().copied());
-    RaftStore::with_db(Arc::clone(db), LOG_FAMILY, options)
+    RaftStore::open_or_create_with_db(Arc::clone(db), LOG_FAMILY, options)
 }
 
 /// Asserts that the store refuses `name` and writes nothing, and returns the error's field.

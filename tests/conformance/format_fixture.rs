@@ -40,7 +40,7 @@ fn open(dir: &Path, version: u32) -> RaftStore {
     options.compress_bytes_min = is_compressed(version).then_some(0);
     options.snapshot_inline_bytes_max = 1000;
     options.column_families = vec!["kv".to_owned()];
-    RaftStore::open(dir, options).unwrap()
+    RaftStore::open_or_create(dir, options).unwrap()
 }
 
 fn joint_conf_state() -> ConfState {
@@ -231,7 +231,7 @@ fn nearly_full_disk_postpones_the_move_of_the_states() {
     copy_store(&of_version(4), dir.path());
     raise_to_format_5(dir.path());
     // No disk has space for four of these.
-    let store = RaftStore::open(&dir, unsynced().with_memtable_bytes(1 << 50)).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced().with_memtable_bytes(1 << 50)).unwrap();
     store.group(9).unwrap().append(&entries(1..3, 1)).unwrap();
     let last_index = keys::meta(9, keys::Meta::LastIndex);
     assert!(store.raw_database().get(last_index).unwrap().is_some());
@@ -249,7 +249,7 @@ fn read_only_database_of_an_older_version_is_read() {
     let db = open_for_reading(dir.path()).into();
     // The fixture has no OPTIONS file.
     let options = StoreOptions::default().with_accepted_db_options(["OPTIONS"]);
-    let store = RaftStore::with_db(db, "default", options).unwrap();
+    let store = RaftStore::open_or_create_with_db(db, "default", options).unwrap();
     assert_eq!(store.group(0).unwrap().log_range(), 4..9);
 }
 
@@ -287,7 +287,7 @@ fn store_before_format_5_is_refused_unchanged() {
                 .collect()
         };
         let before = files();
-        let error = RaftStore::open(&dir, StoreOptions::default()).unwrap_err();
+        let error = RaftStore::open_or_create(&dir, StoreOptions::default()).unwrap_err();
         assert_eq!(error.kind(), raft_rocks::ErrorKind::Unsupported, "{error}");
         assert!(error.to_string().contains("a7b9baf"), "{error}");
         assert!(files() == before, "format {version}");

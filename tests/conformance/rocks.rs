@@ -55,7 +55,7 @@ impl Rocks {
         let mut options = small_files();
         options.entry_cache_bytes = 16 << 10;
         options.snapshot_inline_bytes_max = 4 << 10;
-        RaftMachineStorage::open(path, options)
+        RaftMachineStorage::open_or_create(path, options)
     }
 
     fn path(&self) -> PathBuf {

@@ -13,7 +13,7 @@ use raft_rocks::{RaftMachineStorage, RaftStore};
 fn cold(dir: &std::path::Path, upto: u64) -> (RaftMachineStorage, Receiver<GetEntriesContext>) {
     let mut options = unsynced();
     options.entry_cache_bytes = 0;
-    let store = RaftStore::open(dir, options).unwrap();
+    let store = RaftStore::open_or_create(dir, options).unwrap();
     let storage = store.group(0).unwrap();
     storage.append(&entries(1..upto + 1, 1)).unwrap();
     let (sender, fetched) = mpsc::channel();
@@ -55,7 +55,7 @@ fn cold_read_is_served_after_its_fetch() {
 fn busy_group_gets_the_cache_of_idle_groups() {
     let dir = tempfile::tempdir().unwrap();
     let options = unsynced().with_entry_cache_bytes(256 << 10);
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let log: Vec<_> = (1..=300)
         .map(|index| common::entry(index, 1, vec![7; 1000]))
         .collect();
@@ -81,7 +81,7 @@ fn cached_or_blocking_read_returns_at_once() {
     assert_eq!(read, entries(3..10, 1));
     drop((storage, fetched));
 
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let (sender, fetched) = mpsc::channel();
     let notify = Arc::new(move |context| sender.send(context).unwrap_or_default());
     storage.set_async_fetch(Some(notify)).unwrap();
@@ -203,13 +203,13 @@ fn store_closes_with_pending_fetches() {
         assert_eq!(read_async(&storage, low, 90), None);
     }
     drop((storage, fetched));
-    RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
 }
 
 #[test]
 fn only_entries_since_the_open_are_cached() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let open = || RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert!(open().is_cached_from(0));
     open().append(&entries(1..4, 1)).unwrap();
     let storage = open();

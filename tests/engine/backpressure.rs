@@ -15,7 +15,7 @@ fn submitters_block_while_the_queue_is_full() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.write_queue_bytes = 64 << 10;
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let release = hold_up(&store.group(0).unwrap());
     let submitter = thread::spawn({
         let storage = store.group(1).unwrap();
@@ -97,13 +97,13 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
     ];
     for write in writers {
         let dir = tempfile::tempdir().unwrap();
-        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
         let log = entries(2..5, 1);
         let append = storage.batch().append(&log[2..]);
         write_in_full_queue(&storage, write, || append.submit_unbounded(drop).unwrap()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 4);
         drop(storage);
-        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
         assert_eq!(storage.read_entries(2..5, None).unwrap(), log);
     }
 }
@@ -111,14 +111,14 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
 #[test]
 fn blocking_write_waits_for_room() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     write_in_full_queue(&storage, |storage| storage.append(&entries(4..5, 1)), || ()).unwrap();
 }
 
 #[test]
 fn write_that_is_refused_after_its_wait_returns_its_room() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     let newer = storage.batch().set_applied(3);
     let refused = write_in_full_queue(
         &storage,
@@ -136,7 +136,7 @@ fn write_that_is_refused_after_its_wait_returns_its_room() {
 #[test]
 fn write_that_grows_during_its_wait_deletes_the_new_tail() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     let tail = entries(4..60, 1);
     let append = storage.batch().append(&tail);
     let written = write_in_full_queue(
@@ -147,14 +147,14 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
     written.and_then(|()| storage.sync()).unwrap();
     assert_eq!(storage.store().stats().queued_bytes, 0);
     drop(storage);
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     assert_eq!((storage.last_index(), storage.term(4)), (Ok(4), Ok(2)));
 }
 
 #[test]
 fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), small_queue()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_queue()).unwrap();
     let refused = thread::scope(|scope| {
         let storage = store.group(1).unwrap();
         storage.append(&entries(1..4, 1)).unwrap();
@@ -173,14 +173,14 @@ fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
     assert!(matches!(refused, Err(Error(Reason::GroupDestroyed { .. }))));
     assert_eq!(store.stats().queued_bytes, 0);
     drop(store);
-    let store = RaftStore::open(dir.path(), small_queue()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_queue()).unwrap();
     assert_eq!(store.group(1).unwrap().last_index(), Ok(0));
 }
 
 #[test]
 fn unbounded_submissions_take_room_from_other_writers() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     let large = || storage.batch().put("data", "key", vec![7; 100 << 10]);
     thread::scope(|scope| {
         let _release = hold_up(&storage);
@@ -197,7 +197,7 @@ fn write_larger_than_the_queue_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.write_queue_bytes = 64 << 10;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let (callback, reports) = report();
     let append = [entry(1, 1, vec![7; 1 << 20])];
     storage.batch().append(&append).submit(callback).unwrap();
@@ -208,7 +208,7 @@ fn write_larger_than_the_queue_is_accepted() {
 #[test]
 fn large_write_does_not_wait_for_later_unbounded_submissions() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     // Too large to be merged, so each has its own acknowledgement.
     let large = || storage.batch().put("data", "key", vec![7; 2 << 20]);
     thread::scope(|scope| {
@@ -228,7 +228,7 @@ fn large_write_does_not_wait_for_later_unbounded_submissions() {
 #[test]
 fn small_write_leaves_the_room_that_a_large_one_waits_for() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     let (sender, acknowledged) = mpsc::channel();
     let submit = |bytes: usize| {
         let (batch, sender) = (
@@ -261,7 +261,7 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
     ];
     for write in writers {
         let dir = tempfile::tempdir().unwrap();
-        let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
         let release = hold_up(&storage);
         storage.batch().submit(drop).unwrap();
         // A scope would turn a deadlock into a test that never ends.
@@ -285,7 +285,7 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
 #[test]
 fn large_write_precedes_later_writers_of_its_group() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         storage.batch().submit(drop).unwrap();
@@ -312,7 +312,7 @@ fn until_queued(store: &RaftStore, writes: usize) {
 #[test]
 fn sync_enters_a_full_queue() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         let large = storage.batch().put("data", "key", vec![7; 100 << 10]);
@@ -325,7 +325,7 @@ fn sync_enters_a_full_queue() {
 #[test]
 fn write_of_keys_does_not_lock_a_group_that_does_not_exist_yet() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), small_queue()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         scope.spawn(|| storage.batch().put("data", "key", "").write().unwrap());

@@ -71,7 +71,7 @@ struct Bounds {
 
 fn backups_under_load(recycle_wal: bool) {
     let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let store = RaftStore::open(live.path(), options(recycle_wal)).unwrap();
+    let store = RaftStore::open_or_create(live.path(), options(recycle_wal)).unwrap();
     let writers: Vec<Writer> = (0..PAIRS).map(|pair| Writer::new(&store, pair)).collect();
     let acknowledged = || -> Vec<u64> {
         let all = writers.iter();
@@ -115,7 +115,7 @@ fn backups_under_load(recycle_wal: bool) {
 
 fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
     let files = snapshot_files(dir).len();
-    let store = RaftStore::open(common::restored(dir), options(recycle_wal)).unwrap();
+    let store = RaftStore::open_or_create(common::restored(dir), options(recycle_wal)).unwrap();
     let mut snapshots = 0;
     for (pair, (before, after)) in bounds.before.iter().zip(&bounds.after).enumerate() {
         let [first, second] = [0, 1].map(|n| store.group(2 * pair as u64 + n).unwrap());
@@ -165,7 +165,7 @@ fn backup_and_store_share_no_logs() {
     use std::os::unix::fs::MetadataExt;
     let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let backup = backups.path().join("backup");
-    let storage = RaftMachineStorage::open(live.path(), options(false)).unwrap();
+    let storage = RaftMachineStorage::open_or_create(live.path(), options(false)).unwrap();
     for index in 1..200 {
         storage.append(&[entry(index, 1, vec![1; 2000])]).unwrap();
     }
@@ -190,7 +190,7 @@ fn backup_and_store_share_no_logs() {
     }
     // A repair writes to the backup in place, as this open does.
     std::fs::remove_file(backup.join("unrestored-backup")).unwrap();
-    let copy = RaftMachineStorage::open(&backup, options(false)).unwrap();
+    let copy = RaftMachineStorage::open_or_create(&backup, options(false)).unwrap();
     assert_eq!(
         copy.store().store_id().unwrap(),
         storage.store().store_id().unwrap()
@@ -199,7 +199,7 @@ fn backup_and_store_share_no_logs() {
     storage.append(&[entry(200, 1, "store")]).unwrap();
     drop((storage, copy));
     let data = |dir: &Path| {
-        let storage = RaftMachineStorage::open(dir, options(false)).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir, options(false)).unwrap();
         storage.read_entries(200..201, None).unwrap()[0]
             .data
             .to_vec()
@@ -216,7 +216,7 @@ fn backup_and_store_share_no_logs() {
 fn sync_marker_covers_the_whole_backup() {
     let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let backup = backups.path().join("backup");
-    let storage = RaftMachineStorage::open(live.path(), common::unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(live.path(), common::unsynced()).unwrap();
     storage
         .append(&[entry(1, 1, "first"), entry(2, 1, "second")])
         .unwrap();
@@ -235,7 +235,7 @@ fn sync_marker_covers_the_whole_backup() {
 #[test]
 fn failed_backup_overwrites_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path().join("store"), options(false)).unwrap();
+    let store = RaftStore::open_or_create(dir.path().join("store"), options(false)).unwrap();
     let taken = dir.path().join("taken");
     std::fs::create_dir_all(taken.join("other")).unwrap();
     let error = store.backup(&taken).unwrap_err();
@@ -265,7 +265,7 @@ fn failed_backup_overwrites_and_leaves_nothing() {
 #[test]
 fn backup_refuses_a_database_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
-    drop(RaftStore::open(dir.path(), common::unsynced()).unwrap());
+    drop(RaftStore::open_or_create(dir.path(), common::unsynced()).unwrap());
     let store = common::unwritable(dir.path(), common::unsynced());
     let error = store.backup(dir.path().join("backup")).unwrap_err();
     assert!(

@@ -20,7 +20,7 @@ fn options() -> StoreOptions {
 
 /// Returns a store whose groups share their tables.
 fn filled(dir: &Path, groups: u64) -> RaftStore {
-    let store = RaftStore::open(dir, options()).unwrap();
+    let store = RaftStore::open_or_create(dir, options()).unwrap();
     for id in (0..groups).cycle().take(LOG_MIB as usize + 1) {
         let group = store.group(id).unwrap();
         append_mib(&group, 1);
@@ -51,7 +51,7 @@ fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
     wait_for_tables(&database_dir(dir.path()), percent);
     store.group(99).unwrap().append(&entries(1..3, 1)).unwrap();
     copy_live(&store, dir.path(), killed.path());
-    let store = RaftStore::open(&killed, options()).unwrap();
+    let store = RaftStore::open_or_create(&killed, options()).unwrap();
     assert!(logs(&store) == before);
     assert_eq!(store.group(99).unwrap().log_range(), 1..3);
 }
@@ -111,7 +111,7 @@ fn space_returns_after_restart_without_opening_a_group() {
     compact_keeping(&store.group(0).unwrap(), 10);
     store.destroy_group(1).unwrap();
     store.close().unwrap();
-    let _store = RaftStore::open(&dir, options()).unwrap();
+    let _store = RaftStore::open_or_create(&dir, options()).unwrap();
     wait_for_tables(&database_dir(dir.path()), 5);
 }
 
@@ -134,7 +134,7 @@ fn space_returns_after_pinned_reader_is_dropped() {
 fn tables_of_a_backup_are_rewritten_after_it_is_deleted() {
     let dir = scratch().unwrap();
     let (database, backup) = (database_dir(dir.path()), dir.path().join("backup"));
-    let store = RaftStore::open(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
     (0..2).for_each(|id| append_mib(&store.group(id).unwrap(), LOG_MIB / 2));
     store.seal_segment().unwrap();
     settle(&store);
@@ -142,7 +142,7 @@ fn tables_of_a_backup_are_rewritten_after_it_is_deleted() {
     (0..2).for_each(|id| compact_keeping(&store.group(id).unwrap(), 10));
     drop(store);
     // Without its reserve, a store completes a due rewrite before the close.
-    let reopen = || RaftStore::open(&dir, options().with_reserve_bytes(1 << 60)).unwrap();
+    let reopen = || RaftStore::open_or_create(&dir, options().with_reserve_bytes(1 << 60)).unwrap();
     reopen().close().unwrap();
     assert!(table_bytes(&database) > LOG_MIB << 20);
     std::fs::remove_dir_all(backup).unwrap();
@@ -173,7 +173,7 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
     rocks.set_compression_type(rocksdb::DBCompressionType::None);
     let db = Arc::new(DB::open_cf_with_opts(&rocks, &path, [("raft", rocks.clone())]).unwrap());
     let flush = || db.flush_cf(&db.cf_handle("raft").unwrap()).unwrap();
-    let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     for _ in 0..LOG_MIB {
         append_mib(&store.group(3).unwrap(), 1);
         flush();
@@ -192,7 +192,7 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
 fn corruption_in_deleted_entries_does_not_stop_writes() {
     use std::os::unix::fs::FileExt;
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options().with_memtable_bytes(16 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(16 << 20)).unwrap();
     append_mib(&store.group(0).unwrap(), 8);
     store.seal_segment().unwrap();
     let tables = tables(&database_dir(dir.path())).into_iter();
@@ -210,7 +210,7 @@ fn corruption_in_deleted_entries_does_not_stop_writes() {
 fn rising_keys_leave_few_tables_and_a_short_manifest() {
     let dir = scratch().unwrap();
     let options = options().with_memtable_bytes(64 << 10);
-    let store = RaftStore::open(&dir, options.clone()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options.clone()).unwrap();
     let group = store.group(0).unwrap();
     for index in 1..=400u64 {
         let entries = [entry(index, 1, vec![7; 64 << 10])];
@@ -232,7 +232,7 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
     let manifest = std::fs::read_to_string(database.join("CURRENT")).unwrap();
     let len = database.join(manifest.trim()).metadata().unwrap().len();
     assert!(len < 150 << 10, "a MANIFEST of {len} bytes");
-    let store = RaftStore::open(&dir, options).unwrap();
+    let store = RaftStore::open_or_create(&dir, options).unwrap();
     assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 400);
 }
 
@@ -241,7 +241,7 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
 fn restarts_leave_few_files() {
     let dir = scratch().unwrap();
     for id in 1..=60u64 {
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         let (group, entries) = (store.group(id).unwrap(), entries(1..2, 1));
         let batch = group.batch().append(&entries);
         batch.put(FAMILY, id.to_be_bytes(), "v").write().unwrap();
@@ -257,7 +257,8 @@ fn restarts_leave_few_files() {
 fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
     use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
     let dir = scratch().unwrap();
-    let open = || RaftStore::open(&dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
+    let open =
+        || RaftStore::open_or_create(&dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
     let store = open();
     for group in (0..20).map(|id| store.group(id).unwrap()) {
         group.append(&entries(1..3, 1)).unwrap();
@@ -293,12 +294,12 @@ fn open_after_a_crash_reads_the_log_twice() {
 #[cfg(target_os = "linux")]
 fn crash_and_count_reads(dir: &std::path::Path) {
     let options = unsynced().with_memtable_bytes(64 << 20);
-    let storage = RaftMachineStorage::open(dir, options.clone()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir, options.clone()).unwrap();
     append_mib(&storage, 8);
     let log = storage.log_range();
     crate::common::stop_without_flush(storage);
     let before = crate::common::bytes_read();
-    let store = RaftStore::open(dir, options).unwrap();
+    let store = RaftStore::open_or_create(dir, options).unwrap();
     let mib = (crate::common::bytes_read() - before) >> 20;
     assert!((16..20).contains(&mib), "{mib} MiB were read");
     assert_eq!(store.group(0).unwrap().log_range(), log);
@@ -309,13 +310,13 @@ fn crash_and_count_reads(dir: &std::path::Path) {
 #[test]
 fn opening_all_groups_reads_the_tables_a_few_times() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     for id in 0..2_000 {
         store.group(id).unwrap().append(&entries(1..4, 1)).unwrap();
     }
     store.close().unwrap();
     let before = crate::common::bytes_read();
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     for id in store.groups().unwrap() {
         store.group(id).unwrap().read_entries(1..4, None).unwrap();
     }
@@ -328,7 +329,7 @@ fn opening_all_groups_reads_the_tables_a_few_times() {
 fn space_of_2_gib_returns_with_default_sizes() {
     for (groups, is_destroyed) in [(1, false), (1, true), (256, false), (256, true)] {
         let dir = scratch().unwrap();
-        let store = RaftStore::open(&dir, StoreOptions::default()).unwrap();
+        let store = RaftStore::open_or_create(&dir, StoreOptions::default()).unwrap();
         for id in (0..groups).cycle().take(2048) {
             append_mib(&store.group(id).unwrap(), 1);
         }

@@ -19,7 +19,7 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
         .collect();
 
     let options = unsynced().with_compress_bytes_min(Some(100));
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries).unwrap();
     assert_eq!(storage.read_entries(1..4, None).unwrap(), entries);
     let (backup, restored) = (dir.path().join("backup"), dir.path().join("restored"));
@@ -56,7 +56,7 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     drop(db);
 
     let options = unsynced().with_entry_cache_bytes(0);
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     assert_eq!(storage.read_entries(1..4, None).unwrap(), entries);
     assert_eq!(
         storage.read_entries(1..4, 500).unwrap(),

@@ -16,7 +16,7 @@ use crate::scenarios::cluster::{Cluster, count};
 
 pub fn empty() -> (TempDir, RaftMachineStorage) {
     let dir = scratch().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     (dir, storage)
 }
 
@@ -204,7 +204,7 @@ fn applied_index_does_not_skip_a_configuration_change() {
             );
         }
         storage.close().unwrap();
-        storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     }
 
     // The remedy in the error text.

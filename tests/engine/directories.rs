@@ -65,8 +65,10 @@ fn refusal<T>(root: &Path, call: impl FnOnce() -> raft_rocks::Result<T>) -> Erro
 fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
     let scratch = tempfile::tempdir().unwrap();
     for error in [
-        refusal(root, || RaftStore::open(dir, StoreOptions::default())),
-        refusal(root, || RaftMachineStorage::open_existing(dir, unsynced())),
+        refusal(root, || {
+            RaftStore::open_or_create(dir, StoreOptions::default())
+        }),
+        refusal(root, || RaftMachineStorage::open(dir, unsynced())),
         refusal(root, || View::open(dir, None, scratch.path())),
         refusal(root, || Locked::take(dir)),
         refusal(root, || tools::restore(dir, &root.join("restored"))),
@@ -121,13 +123,13 @@ fn fill(storage: &RaftMachineStorage) {
 }
 
 fn make_store(dir: &Path, options: StoreOptions) {
-    let storage = RaftMachineStorage::open(dir, options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir, options).unwrap();
     fill(&storage);
     storage.close().unwrap();
 }
 
 fn assert_has_vote(dir: &Path, options: StoreOptions) {
-    let storage = RaftMachineStorage::open_existing(dir, options).unwrap();
+    let storage = RaftMachineStorage::open(dir, options).unwrap();
     assert_eq!(storage.hard_state().vote, 3);
 }
 
@@ -170,7 +172,8 @@ fn unusual_databases_are_refused_without_changes() {
         },
         // The application's database with a store in it.
         |path| {
-            let store = RaftStore::with_db(database(path, &["kv"]), "default", unsynced());
+            let store =
+                RaftStore::open_or_create_with_db(database(path, &["kv"]), "default", unsynced());
             fill(&store.unwrap().group(0).unwrap());
         },
     ];
@@ -209,11 +212,11 @@ fn other_logs_and_taken_names_are_refused_without_changes() {
         fs::write(&file, "of the application").unwrap();
         assert_foreign(root.path(), &dir, kind);
         // The remedies.
-        RaftStore::open(root.path().join("new"), unsynced()).unwrap();
+        RaftStore::open_or_create(root.path().join("new"), unsynced()).unwrap();
         if kind == TakenName {
             let name = file.strip_prefix(&dir).unwrap().iter().next().unwrap();
             fs::rename(dir.join(name), dir.join("renamed")).unwrap();
-            RaftStore::open(&dir, unsynced()).unwrap();
+            RaftStore::open_or_create(&dir, unsynced()).unwrap();
         }
     }
 }
@@ -248,7 +251,9 @@ fn files_of_the_application_are_accepted() {
 fn database_of_the_application_can_be_shared_as_the_error_says() {
     let dir = tempfile::tempdir().unwrap();
     drop(foreign_database(dir.path(), Some("kv"), false));
-    let text = RaftStore::open(&dir, unsynced()).unwrap_err().to_string();
+    let text = RaftStore::open_or_create(&dir, unsynced())
+        .unwrap_err()
+        .to_string();
     assert!(
         text.contains("raft-rocks-ctl import") && text.contains("with_db"),
         "{text}"
@@ -256,7 +261,7 @@ fn database_of_the_application_can_be_shared_as_the_error_says() {
     let db = database(dir.path(), &["kv", "raft"]);
     let snapshots = tempfile::tempdir().unwrap();
     let options = unsynced().with_snapshot_dir(snapshots.path());
-    let store = RaftStore::with_db(db, "raft", options).unwrap();
+    let store = RaftStore::open_or_create_with_db(db, "raft", options).unwrap();
     fill(&store.group(0).unwrap());
     assert!(
         store
@@ -280,7 +285,8 @@ fn parent_and_parts_of_a_store_are_refused_and_name_it() {
         (root.path().join("link"), ForeignKind::EnclosingStore),
     ] {
         assert_foreign(root.path(), &dir, kind);
-        let Err(Error(Reason::ForeignDirectory { found, .. })) = RaftStore::open(dir, unsynced())
+        let Err(Error(Reason::ForeignDirectory { found, .. })) =
+            RaftStore::open_or_create(dir, unsynced())
         else {
             panic!("{kind:?}");
         };
@@ -300,7 +306,7 @@ fn database_in_the_place_of_that_of_a_store_is_not_written() {
             db.flush().unwrap();
         }
         drop(db);
-        let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
+        let error = refusal(dir.path(), || RaftStore::open_or_create(&dir, unsynced()));
         assert!(error.is_corruption(), "{error}");
     }
 }
@@ -311,7 +317,7 @@ fn store_without_database_and_marker_is_not_created_again() {
     make_store(dir.path(), with_snapshot_files());
     fs::remove_dir_all(dir.path().join("db")).unwrap();
     fs::remove_file(sync_marker_file(dir.path())).unwrap();
-    let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
+    let error = refusal(dir.path(), || RaftStore::open_or_create(&dir, unsynced()));
     assert!(error.is_corruption(), "{error}");
 }
 
@@ -321,7 +327,7 @@ fn interrupted_creation_without_a_marker_is_completed() {
     let dir = tempfile::tempdir().unwrap();
     drop(database(&dir.path().join("db"), &[STATE_COLUMN_FAMILY]));
     fs::write(dir.path().join("lock"), "").unwrap();
-    let error = refusal(dir.path(), || RaftStore::open_existing(&dir, unsynced()));
+    let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
     assert!(
         matches!(error, Error(Reason::StoreMissing { .. })),
         "{error}"
@@ -330,18 +336,16 @@ fn interrupted_creation_without_a_marker_is_completed() {
 }
 
 #[test]
-fn open_existing_creates_nothing() {
+fn open_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
     let (dir, disk) = (root.path().join("mount/raft"), root.path().join("disk"));
     make_store(&disk.join("raft"), unsynced());
     let options = unsynced().with_wal_dir(root.path().join("wal"));
     let options = options.with_snapshot_dir(root.path().join("snapshots"));
     for _ in ["missing", "empty"] {
-        let error = refusal(root.path(), || {
-            RaftStore::open_existing(&dir, options.clone())
-        });
+        let error = refusal(root.path(), || RaftStore::open(&dir, options.clone()));
         assert!(
-            matches!(&error, Error(Reason::StoreMissing { path }) if *path == dir),
+            matches!(&error, Error(Reason::StoreMissing { path, .. }) if *path == dir),
             "{error}"
         );
         fs::create_dir_all(&dir).unwrap();
@@ -356,13 +360,13 @@ fn open_existing_creates_nothing() {
 fn with_existing_db_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
     let db = database(&root.path().join("application"), &["raft"]);
-    let open = || RaftStore::with_existing_db(Arc::clone(&db), "raft", unsynced());
+    let open = || RaftStore::open_with_db(Arc::clone(&db), "raft", unsynced());
     let error = refusal(root.path(), open);
     assert!(
         matches!(error, Error(Reason::StoreMissing { .. })),
         "{error}"
     );
-    RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     open().unwrap();
 }
 
@@ -375,7 +379,7 @@ fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
     make_store(&path("own"), unsynced());
     for named in ["old", "other/db", "other/snapshots"].map(path) {
         for dir in ["new", "own"].map(path) {
-            let open = |options| refusal(root.path(), || RaftStore::open(&dir, options));
+            let open = |options| refusal(root.path(), || RaftStore::open_or_create(&dir, options));
             assert_invalid(&open(unsynced().with_wal_dir(&named)), "wal_dir");
             assert_invalid(&open(unsynced().with_snapshot_dir(&named)), "snapshot_dir");
         }
@@ -394,7 +398,7 @@ fn snapshot_directory_of_another_store_is_refused() {
     make_store(&path("first"), options());
     let before = fingerprint(&path("snapshots"));
     for _ in ["new", "existing"] {
-        let error = RaftStore::open(path("second"), options()).unwrap_err();
+        let error = RaftStore::open_or_create(path("second"), options()).unwrap_err();
         assert_invalid(&error, "snapshot_dir");
     }
     assert!(fingerprint(&path("snapshots")) == before);
@@ -402,7 +406,7 @@ fn snapshot_directory_of_another_store_is_refused() {
     fs::write(path("snapshots/store-id"), "").unwrap();
     assert_has_vote(&path("first"), options());
     fs::remove_file(snapshot_files(root.path()).pop().unwrap()).unwrap();
-    RaftStore::open(path("second"), options()).unwrap();
+    RaftStore::open_or_create(path("second"), options()).unwrap();
 }
 
 /// The snapshot directory was `s.raft-snapshots-raft` for one spelling, and in `s/` for another.
@@ -411,7 +415,7 @@ fn with_db_finds_its_snapshots_under_every_spelling_of_the_path() {
     let root = tempfile::tempdir().unwrap();
     let group = |path: &str| {
         let db = database(&root.path().join(path), &["raft"]);
-        let store = RaftStore::with_db(db, "raft", with_snapshot_files());
+        let store = RaftStore::open_or_create_with_db(db, "raft", with_snapshot_files());
         store.unwrap().group(0).unwrap()
     };
     fill(&group("s"));
@@ -461,8 +465,8 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
     symlink("one", "link").unwrap();
     let linked = std::path::absolute("link/raft").unwrap();
     let stores = [
-        RaftMachineStorage::open(linked, options.clone()).unwrap(),
-        RaftMachineStorage::open("relative", options.with_snapshot_dir("files")).unwrap(),
+        RaftMachineStorage::open_or_create(linked, options.clone()).unwrap(),
+        RaftMachineStorage::open_or_create("relative", options.with_snapshot_dir("files")).unwrap(),
     ];
     fs::remove_file("link").unwrap();
     symlink("two", "link").unwrap();
@@ -479,7 +483,7 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
 #[test]
 fn open_can_be_repeated_after_a_thread_did_not_start() {
     if std::env::var_os(CHILD).is_some() {
-        let error = RaftStore::open("raft", unsynced()).unwrap_err();
+        let error = RaftStore::open_or_create("raft", unsynced()).unwrap_err();
         assert!(matches!(error, Error(Reason::Thread { .. })), "{error}");
         return;
     }
@@ -497,7 +501,7 @@ fn open_can_be_repeated_after_its_path_was_unusable() {
     let root = tempfile::tempdir().unwrap();
     let (link, dir) = (root.path().join("link"), root.path().join("link/raft"));
     symlink(root.path().join("disk"), &link).unwrap();
-    let error = refusal(root.path(), || RaftStore::open(&dir, unsynced()));
+    let error = refusal(root.path(), || RaftStore::open_or_create(&dir, unsynced()));
     assert!(matches!(error, Error(Reason::Io { .. })), "{error}");
     fs::create_dir(root.path().join("disk")).unwrap();
     make_store(&dir, unsynced());
@@ -510,7 +514,7 @@ fn open_refuses_a_path_that_cannot_be_a_directory() {
     fs::write(&file, "data").unwrap();
     for dir in [PathBuf::new(), file.join("raft"), file] {
         assert_invalid(
-            &refusal(root.path(), || RaftStore::open(dir, unsynced())),
+            &refusal(root.path(), || RaftStore::open_or_create(dir, unsynced())),
             "dir",
         );
     }
@@ -526,7 +530,7 @@ fn delete_refuses_an_open_store_and_a_directory_without_one() {
         "{error}"
     );
     make_store(dir.path(), unsynced());
-    let store = RaftStore::open_existing(&dir, unsynced()).unwrap();
+    let store = RaftStore::open(&dir, unsynced()).unwrap();
     let error = tools::delete(dir.path()).unwrap_err();
     assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
     store.close().unwrap();
@@ -540,7 +544,7 @@ fn copies_refuse_wrong_sources_and_destinations() {
     let root = tempfile::tempdir().unwrap();
     let [live, backup, new] = ["live", "backup", "new"].map(|name| root.path().join(name));
     make_store(&live, with_snapshot_files());
-    let store = RaftStore::open_existing(&live, unsynced()).unwrap();
+    let store = RaftStore::open(&live, unsynced()).unwrap();
     assert_invalid(&store.backup("").unwrap_err(), "backup");
     assert_invalid(&tools::restore(&backup, &new).unwrap_err(), "backup");
     let error = tools::restore(&live, &new).unwrap_err();
@@ -551,11 +555,11 @@ fn copies_refuse_wrong_sources_and_destinations() {
     fs::remove_dir_all(backup.join("snapshots")).unwrap();
     let error = tools::restore(&backup, &new).unwrap_err().to_string();
     assert!(error.contains("/backup/snapshots/"), "{error}");
-    let same = RaftStore::open(&new, unsynced().with_snapshot_dir(&new));
+    let same = RaftStore::open_or_create(&new, unsynced().with_snapshot_dir(&new));
     assert_invalid(&same.unwrap_err(), "snapshot_dir");
     assert!(!new.exists());
     symlink(&live, &new).unwrap();
-    let linked = RaftStore::open(&live, unsynced().with_snapshot_dir(&new));
+    let linked = RaftStore::open_or_create(&live, unsynced().with_snapshot_dir(&new));
     assert_invalid(&linked.unwrap_err(), "snapshot_dir");
 }
 
@@ -566,21 +570,19 @@ fn backup_opens_only_after_a_restore() {
     let (root, options) = (root.path(), StoreOptions::default);
     let [live, backup, copy] = ["live", "backup", "copy"].map(|name| root.join(name));
     make_store(&live, options());
-    let store = RaftStore::open_existing(&live, options()).unwrap();
+    let store = RaftStore::open(&live, options()).unwrap();
     let id = store.store_id().unwrap();
     store.backup(&backup).unwrap();
     store.close().unwrap();
     Locked::take(&backup).unwrap().copy_to(&copy).unwrap();
     for error in [
-        refusal(root, || RaftStore::open(&backup, options())),
-        refusal(root, || {
-            RaftMachineStorage::open_existing(&backup, options())
-        }),
-        refusal(root, || RaftStore::open_existing(&copy, options())),
+        refusal(root, || RaftStore::open_or_create(&backup, options())),
+        refusal(root, || RaftMachineStorage::open(&backup, options())),
+        refusal(root, || RaftStore::open(&copy, options())),
         refusal(root, || {
             let (path, families) = (copy.join("db"), raft_rocks::COLUMN_FAMILIES);
             let db = DB::open_cf_for_read_only(&Options::default(), path, families, false);
-            RaftStore::with_existing_db(Arc::new(db.unwrap()), "default", options())
+            RaftStore::open_with_db(Arc::new(db.unwrap()), "default", options())
         }),
     ] {
         assert!(
@@ -590,7 +592,7 @@ fn backup_opens_only_after_a_restore() {
     }
     let restored = crate::common::restored(&backup);
     assert_has_vote(&restored, options());
-    let store = RaftStore::open_existing(&restored, options()).unwrap();
+    let store = RaftStore::open(&restored, options()).unwrap();
     assert_ne!(store.store_id().unwrap(), id);
 }
 
@@ -638,7 +640,7 @@ fn store_is_poisoned_when_its_files_disappear() {
     for (case, lose) in losses.into_iter().enumerate() {
         let mut options = unsynced();
         options.wal_dir = (case == 6).then(|| dir(case).with_extension("wal"));
-        let storage = RaftMachineStorage::open(dir(case), options).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir(case), options).unwrap();
         fill(&storage);
         assert!(storage.store().health().failure.is_none());
         lose(&dir(case));
@@ -646,7 +648,7 @@ fn store_is_poisoned_when_its_files_disappear() {
     }
     stores.into_iter().for_each(assert_poisoned);
     // The remedy of the error creates no empty store, and finds a moved one that has returned.
-    let reopened = RaftStore::open_existing(dir(0), unsynced());
+    let reopened = RaftStore::open(dir(0), unsynced());
     assert!(matches!(reopened, Err(Error(Reason::StoreMissing { .. }))));
     fs::rename(dir(4).with_extension("moved"), dir(4)).unwrap();
     assert_has_vote(&dir(4), unsynced());
@@ -655,7 +657,7 @@ fn store_is_poisoned_when_its_files_disappear() {
 #[test]
 fn close_reports_a_deletion_at_once() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
     dir.close().unwrap();
     assert!(matches!(
         storage.close(),
@@ -668,8 +670,8 @@ fn store_in_a_moved_database_is_poisoned_until_the_database_is_opened_again() {
     let root = tempfile::tempdir().unwrap();
     let (path, moved) = (root.path().join("application"), root.path().join("moved"));
     let db = database(&path, &["raft"]);
-    let open = |db: &Arc<DB>| RaftStore::with_existing_db(Arc::clone(db), "raft", unsynced());
-    let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    let open = |db: &Arc<DB>| RaftStore::open_with_db(Arc::clone(db), "raft", unsynced());
+    let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     let storage = store.group(0).unwrap();
     drop(store);
     fill(&storage);

@@ -20,7 +20,8 @@ const FAMILIES: [&str; 4] = raft_rocks::COLUMN_FAMILIES;
 
 /// Group 1 has a log and a snapshot file; group 2 has only voted.
 fn make_store(dir: &Path) -> RaftStore {
-    let store = RaftStore::open(dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
+    let store =
+        RaftStore::open_or_create(dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
     let one = store.group(1).unwrap();
     one.append(&entries(1..4, 1)).unwrap();
     one.create_snapshot(2, &conf_state(&[1]), b"state").unwrap();
@@ -74,7 +75,7 @@ fn crash_between_the_flushes_of_the_families_loses_nothing() {
         db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
         store.group(1).unwrap().append(&entries(3..6, 2)).unwrap();
         copy_live(&store, dir.path(), killed.path());
-        let store = RaftStore::open(&killed, unsynced()).unwrap();
+        let store = RaftStore::open_or_create(&killed, unsynced()).unwrap();
         let read = store.group(1).unwrap().read_entries(1..6, None).unwrap();
         assert_eq!(read, [entries(1..3, 1), entries(3..6, 2)].concat());
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
@@ -86,7 +87,7 @@ fn crash_between_the_flushes_of_the_families_loses_nothing() {
 fn open_store_reads_no_state_from_rocksdb() {
     let dir = scratch().unwrap();
     drop(make_store(dir.path()));
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     let records = Records(store.raw_database());
     for meta in Meta::STATES {
         records.delete(keys::meta(2, meta)).unwrap();
@@ -102,7 +103,7 @@ fn open_store_reads_no_state_from_rocksdb() {
 fn scrub_does_not_sort_many_states_in_each_pass() {
     let dir = scratch().unwrap();
     make_store(dir.path()).close().unwrap();
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     let from = ScrubPosition {
         family: STATE_COLUMN_FAMILY.to_owned(),
         key: Vec::new(),
@@ -127,7 +128,7 @@ fn open_refuses_a_database_without_the_family_of_the_states() {
         let mut db = DB::open_cf(&Options::default(), database_dir(dir.path()), FAMILIES).unwrap();
         db.drop_cf(family).unwrap();
         drop(db);
-        let error = RaftStore::open(&dir, unsynced()).unwrap_err();
+        let error = RaftStore::open_or_create(&dir, unsynced()).unwrap_err();
         assert!(error.is_corruption(), "{error}");
     }
 }
@@ -145,7 +146,7 @@ fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
     bytes[100] ^= 1;
     std::fs::write(path, bytes).unwrap();
     assert!(
-        RaftStore::open(&dir, unsynced())
+        RaftStore::open_or_create(&dir, unsynced())
             .unwrap_err()
             .is_corruption()
     );
@@ -162,7 +163,7 @@ fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
         states.iter().try_for_each(|key| db.delete(key))
     })
     .unwrap();
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     assert!(store.group(1).unwrap_err().is_corruption());
     assert_eq!(snapshot_files(dir.path()).len(), 1);
     drop(store);
@@ -176,13 +177,14 @@ fn caller_that_opens_a_stores_database_needs_both_families() {
     drop(make_store(dir.path()));
     let (options, path) = (Options::default(), database_dir(dir.path()));
     let db = DB::open_for_read_only(&options, &path, false).unwrap();
-    let error = RaftStore::with_db(Arc::new(db), "default", unsynced()).unwrap_err();
+    let error = RaftStore::open_or_create_with_db(Arc::new(db), "default", unsynced()).unwrap_err();
     assert!(
         matches!(error, Error(Reason::InvalidArgument { .. })),
         "{error}"
     );
     let db = Arc::new(DB::open_cf(&options, path, FAMILIES).unwrap());
-    let open = || RaftStore::with_db(Arc::clone(&db), "default", unsynced()).unwrap();
+    let open =
+        || RaftStore::open_or_create_with_db(Arc::clone(&db), "default", unsynced()).unwrap();
     let vote = hard_state(8, 1, 0);
     open().group(2).unwrap().set_hard_state(&vote).unwrap();
     assert_eq!(open().group(2).unwrap().hard_state(), vote);
@@ -231,10 +233,10 @@ fn tools_read_and_delete_ranges_of_both_families() {
 #[test]
 fn rewrite_flushes_the_states() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, unsynced().with_memtable_bytes(16 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced().with_memtable_bytes(16 << 20)).unwrap();
     append_mib(&store.group(0).unwrap(), 8);
     store.close().unwrap();
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     compact_keeping(&store.group(0).unwrap(), 1);
     until_blocking("the space returns", || {
         (store.disk_usage().unwrap().log_bytes < 1 << 20).then_some(())
@@ -249,7 +251,7 @@ fn reads_skip_the_segments_without_their_entries() {
     const PER_TABLE: u64 = 200;
     let dir = scratch().unwrap();
     let options = || unsynced().with_memtable_bytes(StoreOptions::default().memtable_bytes);
-    let store = RaftStore::open(&dir, options().with_entry_cache_bytes(0)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_entry_cache_bytes(0)).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
     // Deleted entries, and in each table a tail that the next one replaces.
     groups[1].append(&entries(1..900, 1)).unwrap();

@@ -13,7 +13,7 @@ fn open(dir: &std::path::Path, fsync: FsyncPolicy) -> RaftMachineStorage {
     options.statistics = true;
     options.column_families = vec!["kv".to_owned()];
     options.snapshot_inline_bytes_max = 1024;
-    RaftMachineStorage::open(dir, options).unwrap()
+    RaftMachineStorage::open_or_create(dir, options).unwrap()
 }
 
 /// Returns the number of syncs and logged bytes during `run`.

@@ -44,7 +44,7 @@ pub fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
 #[test]
 fn single_caller_writes_and_syncs_inline() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     for index in 1..11 {
         storage.append(&[entry(index, 1, "x")]).unwrap();
     }
@@ -63,7 +63,7 @@ fn single_caller_writes_and_syncs_inline() {
 #[test]
 fn blocking_writes_of_many_groups_share_batches_and_syncs() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), counted()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), counted()).unwrap();
     let (threads, mut next) = (16, 1);
     // One round is enough in practice; the scheduler decides which calls overlap.
     while store.stats().batches == store.stats().writes
@@ -89,7 +89,7 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
         next += 20;
     }
     drop(store);
-    let store = RaftStore::open(dir.path(), counted()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), counted()).unwrap();
     for group in 0..threads as u64 {
         assert_eq!(store.group(group).unwrap().last_index().unwrap(), next - 1);
     }
@@ -98,7 +98,7 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
 #[test]
 fn blocking_and_submitted_writes_keep_their_order() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let release = hold_up(&storage);
     let (callback, submitted) = report();
     let first = entries(1..4, 1);
@@ -117,14 +117,14 @@ fn blocking_and_submitted_writes_keep_their_order() {
     };
     assert_eq!(terms(&storage), [1, 1, 2, 2, 2]);
     drop(storage);
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     assert_eq!(terms(&storage), [1, 1, 2, 2, 2]);
 }
 
 #[test]
 fn queued_writes_share_a_batch_and_a_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let release = hold_up(&store.group(0).unwrap());
     let (sender, reports) = mpsc::channel();
     let submit = |index| {
@@ -159,7 +159,7 @@ fn queued_writes_share_a_batch_and_a_sync() {
 #[test]
 fn submitted_write_is_synced_before_its_callback() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), counted()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), counted()).unwrap();
     let storage = store.group(3).unwrap();
     for index in 1..50 {
         let syncs = store.stats().wal_syncs;
@@ -178,7 +178,7 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     let mut options = StoreOptions::default();
     // Unpersisted entries stay in the cache regardless of its size.
     options.entry_cache_bytes = 0;
-    let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     let release = hold_up(&storage);
     let (callback, reports) = report();
@@ -209,7 +209,7 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.entry_cache_bytes = 0;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     let release = hold_up(&storage);
     let (callback, reports) = report();
@@ -233,7 +233,7 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
 #[test]
 fn write_without_sync_is_acknowledged_in_order() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let storage = store.group(0).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     let release = hold_up(&storage);
@@ -270,7 +270,7 @@ fn unsynced_write_returns_before_earlier_syncs() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.column_families = vec!["application".to_owned()];
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let storage = store.group(0).unwrap();
     // From here on the committer is blocked and acknowledges nothing.
     let release = hold_up(&storage);
@@ -306,7 +306,7 @@ fn unsynced_write_returns_before_earlier_syncs() {
 #[test]
 fn unsynced_write_refuses_raft_state() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let (append, vote) = (entries(1..2, 1), hard_state(5, 2, 0));
     let mut snapshot = Snapshot::default();
     snapshot.mut_metadata().index = 5;
@@ -330,7 +330,7 @@ fn unsynced_write_refuses_raft_state() {
 #[test]
 fn failed_unsynced_write_poisons_the_store() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
     let store = unwritable(dir.path(), unsynced());
@@ -358,7 +358,7 @@ fn failed_unsynced_write_poisons_the_store() {
 #[test]
 fn repeated_vote_waits_for_the_sync_of_the_first() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let vote = hard_state(5, 2, 0);
@@ -384,7 +384,7 @@ fn repeated_vote_waits_for_the_sync_of_the_first() {
 #[test]
 fn empty_synced_write_waits_for_submitted_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let append = entries(1..4, 1);
     let batch = storage.batch().append(&append);
     batch.submit(|result| result.unwrap()).unwrap();
@@ -395,7 +395,7 @@ fn empty_synced_write_waits_for_submitted_writes() {
 #[test]
 fn refused_submission_changes_nothing_and_drops_its_callback() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let (callback, reports) = report();
     let gap = entries(5..6, 1);
     let refused = storage.batch().append(&gap).submit(callback).unwrap_err();
@@ -410,7 +410,7 @@ fn refused_submission_changes_nothing_and_drops_its_callback() {
 #[test]
 fn pending_writes_fail_in_order_after_a_write_error() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
     let mut options = unsynced();
@@ -462,7 +462,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
 #[test]
 fn callback_cannot_write_or_open_groups() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let (sender, reports) = mpsc::channel();
     let inside = storage.clone();
     let callback = move |_: Result<()>| {
@@ -491,7 +491,7 @@ fn callback_cannot_write_or_open_groups() {
 #[test]
 fn panic_in_a_callback_leaves_other_writes_running() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let callback = |_: Result<()>| panic!("on purpose");
     storage.batch().submit(callback).unwrap();
     storage.append(&entries(1..2, 1)).unwrap();
@@ -506,7 +506,7 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
     for policy in [FsyncPolicy::Always, FsyncPolicy::Never] {
         let mut options = StoreOptions::default();
         options.fsync = policy;
-        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
         let (sender, reports) = mpsc::channel();
         let from = storage.log_range().end;
         for index in from..from + 50 {
@@ -523,7 +523,7 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
             "all callbacks ran before the drop returned"
         );
         assert!(results.iter().all(Result::is_ok));
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), from + 49);
     }
 }
@@ -545,7 +545,7 @@ fn drop_in_callback(policy: FsyncPolicy) {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.fsync = policy;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..3, 1)).unwrap();
     let (release, released) = mpsc::channel::<()>();
     let (callback, reports) = report();
@@ -561,7 +561,7 @@ fn drop_in_callback(policy: FsyncPolicy) {
     reports.recv().unwrap().unwrap();
     // The committer closes the store after the callback.
     let reopened = loop {
-        match RaftMachineStorage::open(dir.path(), StoreOptions::default()) {
+        match RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()) {
             Err(Error(Reason::Locked { .. })) => thread::yield_now(),
             other => break other,
         }
@@ -574,7 +574,7 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.snapshot_inline_bytes_max = 0;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     storage
         .create_snapshot(2, &common::conf_state(&[1]), b"old")
@@ -613,7 +613,7 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
 #[test]
 fn append_with_one_invalid_part_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let (log, next, voted) = (entries(1..3, 2), entries(3..6, 2), hard_state(2, 1, 0));
     let first = storage.batch().append(&log).set_hard_state(&voted);
     first.write().unwrap();

@@ -26,7 +26,7 @@ fn make_store(dir: &Path, entries: &[Entry], commit: u64) -> RaftStore {
 }
 
 fn make_store_with(dir: &Path, options: StoreOptions, entries: &[Entry], commit: u64) -> RaftStore {
-    let store = RaftStore::open(dir, options).unwrap();
+    let store = RaftStore::open_or_create(dir, options).unwrap();
     let storage = store.group(GROUP).unwrap();
     storage
         .initialize_with_conf_state((vec![1, 2, 3], vec![]))
@@ -90,7 +90,7 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     drop(editor);
     let now = records(dir.path());
     assert!(now == if healed.is_ok() { original } else { before });
-    let opened = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let opened = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let is_sound = healed.is_ok() || corrupt.is_empty();
     assert_eq!(opened.group(GROUP).is_ok(), is_sound);
     healed
@@ -190,7 +190,7 @@ fn healed_log_equals_original() {
         drop(editor);
         if !is_other_branch {
             assert!(records(&own) == original, "seed {seed}");
-            let opened = RaftStore::open(&own, unsynced()).unwrap();
+            let opened = RaftStore::open_or_create(&own, unsynced()).unwrap();
             assert_eq!(
                 opened
                     .group(GROUP)
@@ -338,7 +338,7 @@ fn corruption_is_deleted_if_machine_does_not_need_it() {
             continue;
         };
         assert_eq!(deleted.unwrap(), snapshot || !corrupt.is_empty(), "{case}");
-        let storage = RaftStore::open(dir.path(), unsynced())
+        let storage = RaftStore::open_or_create(dir.path(), unsynced())
             .unwrap()
             .group(GROUP);
         let storage = storage.unwrap();
@@ -426,7 +426,7 @@ fn supplier_returns_entries_before_its_own_corruption() {
     let dir = tempfile::tempdir().unwrap();
     drop(make_store(dir.path(), &log(), 6));
     // Reads the entries from the disk.
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let supplier = store.group(GROUP).unwrap().entry_supplier();
     flip(&Records(store.raw_database()), 8);
     let read = |indexes| supplier.read(indexes, 12, u64::MAX);
@@ -447,7 +447,7 @@ fn supplier_returns_entries_before_its_own_corruption() {
 /// records in the older ones.
 fn make_tables(dir: &Path, options: &StoreOptions) {
     for round in 0..3 {
-        let store = RaftStore::open(dir, options.clone()).unwrap();
+        let store = RaftStore::open_or_create(dir, options.clone()).unwrap();
         for group in [0, GROUP] {
             let storage = store.group(group).unwrap();
             if round == 0 {
@@ -470,7 +470,7 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
         // The next open writes the data to a table.
         store.close().unwrap();
     }
-    drop(RaftStore::open(dir, options.clone()).unwrap());
+    drop(RaftStore::open_or_create(dir, options.clone()).unwrap());
 }
 
 /// Replaces all corrupt entries by those of the same groups in `others`, and then corrupt tables after
@@ -510,10 +510,10 @@ fn corrupt_table_of_log_is_replaced() {
     options.column_families = vec!["rows".to_owned()];
     make_tables(&sound, &options);
     make_tables(&other, &options);
-    let others = RaftStore::open(&other, options.clone()).unwrap();
+    let others = RaftStore::open_or_create(&other, options.clone()).unwrap();
     // Returns `None` if something cannot be read.
     let rows = |dir: &Path| {
-        let store = RaftStore::open(dir, options.clone()).ok()?;
+        let store = RaftStore::open_or_create(dir, options.clone()).ok()?;
         for group in store.groups().unwrap() {
             store.group(group).ok()?;
         }
@@ -563,7 +563,7 @@ fn corrupt_table_of_log_is_replaced() {
 #[test]
 fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let storage = store.group(0).unwrap();
     let members = (vec![1], vec![]);
     storage.initialize_with_conf_state(members).unwrap();
@@ -578,14 +578,14 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     drop(storage);
     store.close().unwrap();
     // The open writes a table, and the next one another with the deletion.
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let storage = store.group(0).unwrap();
     storage.batch().set_applied(95).write().unwrap();
     storage.create_snapshot(95, &conf_state(&[1]), b"").unwrap();
     storage.compact(90).unwrap();
     drop(storage);
     store.close().unwrap();
-    let open = || RaftStore::open(dir.path(), unsynced()).unwrap();
+    let open = || RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let store = open();
     let tables = store.raw_database().live_files().unwrap();
     let largest = tables.iter().max_by_key(|table| table.size).unwrap();

@@ -71,7 +71,7 @@ struct Log {
 impl Log {
     fn new() -> Log {
         let dir = raft_rocks_testkit::scratch().unwrap();
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         let storage = Some(storage);
         Log { storage, dir }
     }
@@ -102,7 +102,7 @@ impl Log {
             }
             Step::Reopen => {
                 self.storage = None;
-                let reopened = RaftMachineStorage::open(self.dir.path(), unsynced())?;
+                let reopened = RaftMachineStorage::open_or_create(self.dir.path(), unsynced())?;
                 self.storage = Some(reopened);
             }
             Step::Term(index) => output = format!("term {}\n", storage.term_at(*index)?),

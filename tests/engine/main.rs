@@ -17,6 +17,7 @@ mod backup;
 mod bounds;
 mod compression;
 mod contract;
+mod defaults;
 mod directories;
 mod errors;
 mod families;

@@ -89,7 +89,7 @@ fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usiz
             let copied = raft_rocks_testkit::scratch().unwrap();
             copy_store(dir, copied.path());
             std::fs::write(manifest_of(copied.path()), &manifest[..cut]).unwrap();
-            let found = RaftMachineStorage::open(copied.path(), options.clone());
+            let found = RaftMachineStorage::open_or_create(copied.path(), options.clone());
             let what = format!("truncated to {cut} of {} bytes", manifest.len());
             match found {
                 Ok(storage) => {
@@ -118,7 +118,7 @@ fn is_loss(error: &Error) -> bool {
 }
 
 fn open(dir: &Path, options: &StoreOptions) -> Result<RaftMachineStorage> {
-    RaftMachineStorage::open(dir, options.clone())
+    RaftMachineStorage::open_or_create(dir, options.clone())
 }
 
 /// Opens a store several times, and truncates copies of its MANIFEST after each kill and close. The
@@ -256,7 +256,7 @@ fn log_that_ends_with_a_deletion_opens() {
 #[test]
 fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
     let (dir, options) = (tempfile::tempdir().unwrap(), options(true, &[]));
-    let open = || RaftMachineStorage::open(dir.path(), options.clone());
+    let open = || RaftMachineStorage::open_or_create(dir.path(), options.clone());
     let storage = open().unwrap();
     let manifest = manifest_of(dir.path());
     let without_tables = std::fs::read(&manifest).unwrap();
@@ -279,7 +279,7 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         let [live, failed, corrupt] =
             ["live", "failed", "corrupt"].map(|name| root.path().join(name));
         let options = StoreOptions::default().with_column_families(vec![FAMILY.to_owned()]);
-        let storage = RaftMachineStorage::open(&live, options.clone()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(&live, options.clone()).unwrap();
         let (store, all) = (storage.store(), None::<&[u8]>);
         let family = store.raw_database().cf_handle(FAMILY).unwrap();
         for term in 1..=3 {
@@ -319,7 +319,7 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         }
         assert_refused_for_a_table(&corrupt, &options);
 
-        let opened = RaftMachineStorage::open(&failed, options.clone()).unwrap();
+        let opened = RaftMachineStorage::open_or_create(&failed, options.clone()).unwrap();
         assert_eq!(state(&opened, &options), (1..1, 3, 4));
     }
 }
@@ -328,7 +328,7 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
 fn assert_refused_for_a_table(dir: &Path, options: &StoreOptions) {
     let manifest = std::fs::File::open(manifest_of(dir)).unwrap();
     manifest.set_modified(UNIX_EPOCH).unwrap();
-    let error = RaftMachineStorage::open(dir, options.clone()).unwrap_err();
+    let error = RaftMachineStorage::open_or_create(dir, options.clone()).unwrap_err();
     let modified = manifest_of(dir).metadata().unwrap().modified().unwrap();
     assert_eq!(modified, UNIX_EPOCH, "the refusal wrote to the MANIFEST");
     assert!(
@@ -343,7 +343,7 @@ fn assert_refused_for_a_table(dir: &Path, options: &StoreOptions) {
 fn flushes_are_not_undone_if_only_the_last_log_exists() {
     let root = tempfile::tempdir().unwrap();
     let [live, killed] = ["live", "killed"].map(|name| root.path().join(name));
-    let storage = RaftMachineStorage::open(&live, StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(&live, StoreOptions::default()).unwrap();
     for term in 1..=3 {
         storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
         storage.store().seal_segment().unwrap();
@@ -361,6 +361,6 @@ fn flushes_are_not_undone_if_only_the_last_log_exists() {
     move_newest(&database_dir(&killed), root.path());
     assert_refused_for_a_table(&killed, &StoreOptions::default());
     move_newest(root.path(), &database_dir(&killed));
-    let opened = RaftMachineStorage::open(&killed, StoreOptions::default()).unwrap();
+    let opened = RaftMachineStorage::open_or_create(&killed, StoreOptions::default()).unwrap();
     assert_eq!(opened.hard_state().term, 3);
 }

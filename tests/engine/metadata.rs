@@ -12,7 +12,7 @@ fn put(group: &RaftMachineStorage, name: &[u8]) {
 #[test]
 fn metadata_and_creation_id_end_with_their_group_only() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || RaftStore::open(dir.path(), unsynced()).unwrap();
+    let open = || RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let (all, store) = ([0, 1, 255, 256, u64::MAX], open());
     let created = all.map(|id| {
         let group = store.group(id).unwrap();
@@ -44,7 +44,7 @@ fn metadata_and_creation_id_end_with_their_group_only() {
 #[test]
 fn prefix_selects_metadata_and_refused_write_changes_none() {
     let dir = tempfile::tempdir().unwrap();
-    let group = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let group = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let all: [&[u8]; 5] = [b"", b"a\xff", b"a\xff\xff", b"b", b"\xff"];
     all.iter().for_each(|name| put(&group, name));
     let gap = entries(5..6, 1);
@@ -64,14 +64,14 @@ fn prefix_selects_metadata_and_refused_write_changes_none() {
 #[test]
 fn read_and_open_refuse_metadata_under_another_name() {
     let dir = tempfile::tempdir().unwrap();
-    let group = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let group = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     put(&group, b"a");
     let db = group.store().raw_database();
     let record = db.get(keys::metadata(0, b"a")).unwrap().unwrap();
     db.put(keys::metadata(0, b"b"), record).unwrap();
     let read = group.metadata("b").unwrap_err();
     group.close().unwrap();
-    let open = RaftMachineStorage::open(dir.path(), unsynced()).unwrap_err();
+    let open = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap_err();
     for error in [read, open] {
         let Error(Reason::Corruption { kind, .. }) = error else {
             panic!("{error}");

@@ -93,7 +93,7 @@ fn recorded_metrics_match_the_table() {
 
 fn appends_batches_and_syncs(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     recorded.take();
     storage.append(&entries(1..8, 1)).unwrap();
     storage.append(&[entry(8, 1, vec![7; 1000])]).unwrap();
@@ -117,7 +117,7 @@ fn queue(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.write_queue_bytes = 64 << 10;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let (release, released) = mpsc::channel::<()>();
     let (reached, at_it) = mpsc::channel();
     let held = move |_: Result<()>| {
@@ -164,7 +164,7 @@ fn queue(recorded: &Recorded) {
 
 fn reads(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..20, 1)).unwrap();
     recorded.take();
     let read = |storage: &RaftMachineStorage| storage.read_entries(3..10, None).unwrap();
@@ -182,7 +182,7 @@ fn reads(recorded: &Recorded) {
     assert_eq!(counts(), [2, 0, 0]);
     drop(storage);
 
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     read(&storage);
     assert_eq!(counts(), [0, 1, 0], "the cache is empty after open");
     let (sender, fetched) = mpsc::channel();
@@ -197,7 +197,7 @@ fn reads(recorded: &Recorded) {
 
 fn poisoning(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
-    drop(RaftStore::open(dir.path(), unsynced()).unwrap());
+    drop(RaftStore::open_or_create(dir.path(), unsynced()).unwrap());
     // A database opened for reading refuses writes, like a failing disk.
     let path = database_dir(dir.path());
     let read_only = DB::open_cf_for_read_only(
@@ -206,7 +206,9 @@ fn poisoning(recorded: &Recorded) {
         raft_rocks::COLUMN_FAMILIES,
         false,
     );
-    let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", unsynced()).unwrap();
+    let store =
+        RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", unsynced())
+            .unwrap();
     let storage = store.group(0).unwrap();
     recorded.take();
     for _ in 0..3 {
@@ -222,7 +224,7 @@ fn memory(recorded: &Recorded) {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let budget = MemoryBudget::new(512 << 10, 1 << 20);
     let options = unsynced().with_memory(budget.clone());
-    let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     let write = |range: Range<u64>| {
         for index in range {
             let entries = [entry(index, 1, vec![7; 1 << 10])];
@@ -236,7 +238,7 @@ fn memory(recorded: &Recorded) {
     let used = gauge(&recorded.take(), "raft_rocks_memtable_bytes");
     assert!(used > 200_000.0 && used <= f64::from(1 << 20), "{used}");
     // A second store halves the share.
-    let second = RaftMachineStorage::open(other.path(), options).unwrap();
+    let second = RaftMachineStorage::open_or_create(other.path(), options).unwrap();
     assert_eq!(budget.usage().stores, 2);
     write(300..301);
     let next = newest_log();
@@ -319,7 +321,7 @@ impl metrics::Recorder for Panics {
 #[test]
 fn panic_in_the_recorder_leaves_writes_running() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     metrics::with_local_recorder(&Panics, || {
         storage.append(&entries(1..4, 1)).unwrap();
         storage.batch().set_applied(3).write_unsynced().unwrap();

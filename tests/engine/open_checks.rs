@@ -14,7 +14,7 @@ use raft_rocks_testkit::Records;
 
 /// Entries 3..=9 after a compaction to 3, with terms 2, 2, 2, 3, 3, 3, 3; commit 6, applied 5.
 fn make_store(dir: &Path) {
-    let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
     storage
         .initialize_with_conf_state((vec![1, 2, 3], vec![]))
         .unwrap();
@@ -32,7 +32,7 @@ fn make_store(dir: &Path) {
 fn open(dir: &Path, verify: VerifyOnOpen) -> Result<RaftMachineStorage> {
     let mut options = unsynced();
     options.verify = verify;
-    RaftMachineStorage::open(dir, options)
+    RaftMachineStorage::open_or_create(dir, options)
 }
 
 /// Corrupts a new store, and asserts that its open names `key`.
@@ -264,7 +264,7 @@ fn quick_open_detects_corruption_at_the_end_of_the_log() {
 #[test]
 fn read_detects_corruption_that_the_quick_open_skips() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..1001, 1)).unwrap();
     storage.set_applied(1000).unwrap();
     drop(storage);
@@ -333,8 +333,8 @@ fn open_refuses_records_without_a_format() {
 #[test]
 fn open_refuses_a_locked_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let first = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
-    let error = RaftStore::open(dir.path(), unsynced()).unwrap_err();
+    let first = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+    let error = RaftStore::open_or_create(dir.path(), unsynced()).unwrap_err();
     assert!(
         matches!(error, Error(Reason::Locked { .. })) && error.is_retryable(),
         "{error}"
@@ -342,11 +342,11 @@ fn open_refuses_a_locked_directory() {
     let clone = first.clone();
     drop(first);
     assert!(
-        RaftStore::open(dir.path(), unsynced()).is_err(),
+        RaftStore::open_or_create(dir.path(), unsynced()).is_err(),
         "locked by a clone"
     );
     drop(clone);
-    RaftStore::open(dir.path(), unsynced()).unwrap();
+    RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
 }
 
 #[test]
@@ -355,20 +355,20 @@ fn invalid_options_create_no_directory() {
     let path = dir.path().join("store");
     let mut options = StoreOptions::default();
     options.memtable_bytes = 0;
-    assert!(RaftStore::open(&path, options).is_err());
+    assert!(RaftStore::open_or_create(&path, options).is_err());
     assert!(!path.exists());
 }
 
 #[test]
 fn corrupt_group_leaves_other_groups_usable() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     for id in [1, 2] {
         store.group(id).unwrap().append(&entries(1..4, 1)).unwrap();
     }
     drop(store);
     tamper(dir.path(), |db| db.delete(keys::entry(1, 2)).unwrap());
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert!(store.group(1).is_err());
     assert_eq!(store.group(2).unwrap().last_index().unwrap(), 3);
     store.destroy_group(1).unwrap();
@@ -412,7 +412,7 @@ fn open_refuses_a_snapshot_that_contradicts_the_log() {
 #[test]
 fn open_refuses_a_corrupt_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage
         .apply_snapshot(&snapshot(5, 2, &[1, 2], vec![7; 300_000]))
         .unwrap();
@@ -469,7 +469,7 @@ fn open_completes_an_interrupted_creation() {
     for name in ["MANIFEST-000001", "IDENTITY", "000001.dbtmp", "LOCK", "LOG"] {
         std::fs::write(database.join(name), "").unwrap();
     }
-    RaftMachineStorage::open(dir.path(), unsynced())
+    RaftMachineStorage::open_or_create(dir.path(), unsynced())
         .unwrap()
         .append(&entries(1..3, 1))
         .unwrap();
@@ -485,7 +485,7 @@ fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
         options.snapshot_inline_bytes_max = 0;
-        let store = RaftStore::open(dir.path(), options).unwrap();
+        let store = RaftStore::open_or_create(dir.path(), options).unwrap();
         for id in [0, 3, 4] {
             let group = store.group(id).unwrap();
             group.append(&entries(1..10, 1)).unwrap();
@@ -503,7 +503,7 @@ fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
             )
             .unwrap();
         });
-        let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+        let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(store.groups().unwrap(), [0, 3, 4]);
         let corrupt = if corruption.starts_with(b"/raft") {
             0

@@ -8,7 +8,7 @@ use raft_rocks::{Error, RaftMachineStorage};
 #[test]
 fn failed_write_poisons_the_store_until_it_is_reopened() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
 
@@ -58,7 +58,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     assert_eq!(*cause, *first.to_string(), "the first failure");
     drop((one, two, store));
 
-    let storage = RaftMachineStorage::open_existing(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
     storage.append(&entries(4..6, 1)).unwrap();
     assert_eq!(storage.last_index().unwrap(), 5);
 }

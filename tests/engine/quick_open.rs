@@ -34,7 +34,7 @@ fn term_of(index: u64) -> u64 {
 
 /// Creates a store whose groups have the same log of four terms.
 fn create(dir: &Path, groups: Range<u64>) {
-    let store = RaftStore::open(dir, unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir, unsynced()).unwrap();
     let log = (1..END).map(|index| entry(index, term_of(index), vec![7; 1000]));
     let log: Vec<_> = log.collect();
     for id in groups {
@@ -72,7 +72,10 @@ fn scrub(store: &RaftStore) -> Health {
 }
 
 fn refusal(dir: &Path, group: u64, options: StoreOptions) -> Option<CorruptionKind> {
-    match RaftStore::open(dir, options).unwrap().group(group) {
+    match RaftStore::open_or_create(dir, options)
+        .unwrap()
+        .group(group)
+    {
         Ok(_) => None,
         Err(Error(Reason::Corruption { kind, .. })) => Some(kind),
         Err(e) => panic!("{e}"),
@@ -95,7 +98,7 @@ fn quick_open_verifies_only_unapplied_entries() {
 fn quick_open_finds_all_terms() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
-    let storage = RaftMachineStorage::open(dir.path(), watched(unsynced()).0).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), watched(unsynced()).0).unwrap();
     assert!((1..END).all(|index| storage.term_at(index).unwrap() == term_of(index)));
 }
 
@@ -105,7 +108,7 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
     create(dir.path(), 1..3);
     (1..3).for_each(|group| lose_entry(dir.path(), group, 77));
     let (options, reports) = watched(unsynced());
-    let store = RaftStore::open(dir.path(), options.clone()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
     assert_eq!(group.read_entries(78..END, None).unwrap().len(), 923);
     assert_eq!(group.corruption(), None);
@@ -130,7 +133,7 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
         assert!(refusal(dir.path(), 1, options.clone()).is_some());
     }
     assert_eq!(refusal(dir.path(), 2, options.clone()), None);
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     store.destroy_group(1).unwrap();
     assert!(!corruption_mark(dir.path(), 1).exists());
 }
@@ -142,7 +145,7 @@ fn corruption_is_an_error_without_a_callback() {
     create(dir.path(), 0..1);
     lose_entry(dir.path(), 0, 77);
     let options = unsynced().with_verify(raft_rocks::VerifyOnOpen::Quick);
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let read = storage.entries(70, 80, None, GetEntriesContext::empty(true));
     assert!(matches!(
         read,
@@ -163,7 +166,7 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
     tamper(dir.path(), moved);
     let (options, reports) = watched(unsynced());
     let options = options.with_scrub_bytes_per_second(Some(64 << 20));
-    let store = RaftStore::open(dir.path(), options.clone()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
     let mut found = [(); 2].map(|()| reports.recv_timeout(DEADLINE).unwrap().group);
     found.sort_unstable();
@@ -189,7 +192,7 @@ fn corrupt_table_makes_the_next_open_full() {
     // Entry 90 or so, which the search for terms does not read.
     flip_bit(&table, |len| len / 11);
     let (options, reports) = watched(unsynced());
-    let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     assert!(
         storage
             .store()
@@ -225,14 +228,14 @@ fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub(
     for index in [APPLIED, APPLIED - 1] {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), 0..1);
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         let (voters, data) = (conf_state(&[1]), vec![7; 1 << 20]);
         storage.create_snapshot(index, &voters, &data).unwrap();
         drop(storage);
         flip_bit(&snapshot_files(dir.path())[0], |len| len - 100);
         let (options, reports) = watched(unsynced());
         if index != APPLIED {
-            let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+            let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
             assert!(scrub(storage.store()).confirmed_corruption.is_some());
             assert_eq!(reports.try_recv().unwrap().group, Some(0));
         }
@@ -246,7 +249,7 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..2);
     let (options, reports) = watched(unsynced());
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
     group.create_snapshot(5, &voters, &[7; 1 << 20]).unwrap();
     let (file, aside) = (
@@ -275,11 +278,11 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
 #[test]
 fn pass_ends_while_appends_are_faster_than_the_scrub() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     common::append_mib(&storage, 1);
     storage.close().unwrap();
     let options = unsynced().with_scrub_bytes_per_second(Some(4 << 20));
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     while storage.store().health().scrub_passes == 0 {
         assert!(storage.log_range().end < 100_000, "the pass does not end");
         common::append_mib(&storage, 1);
@@ -292,7 +295,7 @@ fn pass_ends_while_appends_are_faster_than_the_scrub() {
 fn scrub_skips_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions::default().with_scrub_bytes_per_second(Some(256 << 10));
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
     storage.append(&log.collect::<Vec<_>>()).unwrap();
     let passes = || storage.store().health().scrub_passes;
@@ -305,7 +308,7 @@ fn scrub_finds_corruption_before_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
     lose_entry(dir.path(), 0, 77);
-    let storage = RaftMachineStorage::open(dir.path(), watched(unsynced()).0).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), watched(unsynced()).0).unwrap();
     storage
         .append(&entries(END..END + 10, term_of(END)))
         .unwrap();
@@ -323,7 +326,7 @@ fn scrub_continues_after_a_restart() {
     std::fs::write(&position, [0x18, 0, 0x20, 0xd4, 0x06]).unwrap();
     // The pass waits for its group, and the close stores the position again.
     let eager = options.clone().with_scrub_bytes_per_second(Some(1 << 30));
-    let reopened = RaftStore::open(dir.path(), eager).unwrap();
+    let reopened = RaftStore::open_or_create(dir.path(), eager).unwrap();
     (1..2_000).for_each(|id| drop(reopened.group(id).unwrap()));
     assert_eq!(reopened.health().scrub_passes, 0);
     std::fs::remove_file(&position).unwrap();
@@ -338,7 +341,7 @@ fn scrub_continues_after_a_restart() {
         sender.send(status.unwrap().scrub_passes).unwrap();
     });
     let mut opening = slot.lock().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     *opening = Some(storage.store().clone());
     drop(opening);
     assert_ne!(passes.recv_timeout(DEADLINE).unwrap(), 0);
@@ -350,7 +353,8 @@ fn scrub_reports_nothing_while_groups_change() {
     let dir = tempfile::tempdir().unwrap();
     let (options, reports) = watched(unsynced().with_entry_cache_bytes(0));
     let options = options.with_scrub_bytes_per_second(Some(u64::MAX));
-    let store = RaftStore::open(dir.path(), options.with_snapshot_inline_bytes_max(0)).unwrap();
+    let store =
+        RaftStore::open_or_create(dir.path(), options.with_snapshot_inline_bytes_max(0)).unwrap();
     let mut term = 0;
     while term < 200 || store.health().scrub_passes < 200 {
         term += 1;
@@ -419,7 +423,8 @@ fn corruption_callback_does_not_weaken_the_open() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 1..2);
     lose_entry(dir.path(), 1, 7);
-    let store = RaftStore::open(&dir, StoreOptions::default().with_on_corruption(|_| {})).unwrap();
+    let store = RaftStore::open_or_create(&dir, StoreOptions::default().with_on_corruption(|_| {}))
+        .unwrap();
     assert!(!store.request_scrub());
     assert!(store.group(1).unwrap_err().is_corruption());
 }
@@ -432,7 +437,7 @@ fn health_names_the_corrupt_groups_without_a_callback() {
         .into_iter()
         .for_each(|group| lose_entry(dir.path(), group, 7));
     let options = StoreOptions::default().with_corruption_policy(CorruptionPolicy::Continue);
-    let store = RaftStore::open(&dir, options).unwrap();
+    let store = RaftStore::open_or_create(&dir, options).unwrap();
     assert!(store.health().is_ok());
     let _groups = [0, 1, 2, u64::MAX].map(|id| store.group(id).unwrap());
     let health = scrub(&store);

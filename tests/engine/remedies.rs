@@ -128,7 +128,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
     let open = |name, payload| {
         let mut options = unsynced();
         options.snapshot_payload = payload;
-        RaftMachineStorage::open(dirs.path().join(name), options).unwrap()
+        RaftMachineStorage::open_or_create(dirs.path().join(name), options).unwrap()
     };
     let follower = open("follower", SnapshotPayload::Reference);
     let leader = open("leader", SnapshotPayload::Inline);
@@ -194,7 +194,7 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     storage.close().unwrap();
     let listed = unsynced().with_column_families(["data"]);
     put(
-        &RaftMachineStorage::open(dir.path(), listed).unwrap(),
+        &RaftMachineStorage::open_or_create(dir.path(), listed).unwrap(),
         "data",
     )
     .unwrap();
@@ -205,7 +205,7 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     let borrowed = |families: &[&str]| {
         let db = rocksdb::DB::open_cf(&options, dir.path().join("db"), families).unwrap();
         put(
-            &RaftStore::with_db(Arc::new(db), "raft", unsynced())?.group(0)?,
+            &RaftStore::open_or_create_with_db(Arc::new(db), "raft", unsynced())?.group(0)?,
             "data",
         )
     };
@@ -250,10 +250,10 @@ fn store_without_group_zero_names_its_group() {
         .append(&entries(1..3, 2))
         .unwrap();
     zero.close().unwrap();
-    for open in [RaftMachineStorage::open, RaftMachineStorage::open_existing] {
+    for open in [RaftMachineStorage::open_or_create, RaftMachineStorage::open] {
         refused!(Error(Reason::InvalidArgument { reason, .. }) = open(dir.path(), unsynced()));
         assert!(reason.ends_with("group(7)"), "{reason}");
     }
-    let store = RaftStore::open_existing(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
     assert_eq!(store.group(7).unwrap().log_range(), 1..3);
 }

@@ -8,7 +8,7 @@ use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, Result};
 
 fn open(dir: &Path) -> Result<RaftMachineStorage> {
-    RaftMachineStorage::open(dir, unsynced())
+    RaftMachineStorage::open_or_create(dir, unsynced())
 }
 
 /// Writes a store with a table and, after a kill, a write-ahead log.

@@ -56,14 +56,14 @@ fn scenario_1_follower_without_acknowledged_entries_is_replaced() {
 #[test]
 fn scenario_2_open_refuses_a_hole_in_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..31, 1)).unwrap();
     storage.close().unwrap();
     tamper(dir.path(), |rocks| {
         rocks.delete(keys::entry(0, 17)).unwrap();
         rocks.flush_wal(true).unwrap();
     });
-    let refused = RaftMachineStorage::open(dir.path(), unsynced()).unwrap_err();
+    let refused = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap_err();
     assert!(
         matches!(&refused, Error(Reason::Corruption { key, .. }) if key == "/raft/entry/17"),
         "{refused}"
@@ -99,7 +99,7 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
         batch.append(&entries(101..105, 7)).write().unwrap();
     };
     crash_states::each(&unsynced(), before, install, |dir| {
-        let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
         let range = storage.log_range();
         let (first, last) = (range.start, range.end - 1);
         let applied = storage.applied_index();
@@ -141,7 +141,7 @@ fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
         batch.append(&entries(10..13, 2)).write().unwrap();
     };
     crash_states::each(&unsynced(), before, conflict, |dir| {
-        let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
         let last = storage.last_index().unwrap();
         let (expected, terms) = match last {
             140 => (

@@ -22,7 +22,7 @@ fn options() -> StoreOptions {
 
 /// Creates a store with rows of the application in a table.
 fn make_store(dir: &Path) {
-    let storage = RaftMachineStorage::open(dir, options()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir, options()).unwrap();
     storage
         .initialize_with_conf_state((vec![1], vec![]))
         .unwrap();
@@ -35,7 +35,7 @@ fn make_store(dir: &Path) {
     batch.write().unwrap();
     storage.close().unwrap();
     // Recovery writes the tables.
-    RaftMachineStorage::open(dir, options()).unwrap();
+    RaftMachineStorage::open_or_create(dir, options()).unwrap();
 }
 
 fn corrupt_largest_table(dir: &Path) -> PathBuf {
@@ -59,7 +59,7 @@ fn flip_bit(table: &Path) {
 fn scrub_reads_everything_once() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
-    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     let mut position = Some(ScrubPosition::default());
     let mut keys = Vec::new();
     while let Some(from) = position {
@@ -77,7 +77,7 @@ fn scrub_finds_corruption_that_an_open_does_not_read() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     corrupt_largest_table(dir.path());
-    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     let found = storage.store().scrub(&ScrubPosition::default(), u64::MAX);
     assert!(
         found.as_ref().is_err_and(raft_rocks::Error::is_corruption),
@@ -91,7 +91,7 @@ fn write_after_failed_compaction_reports_corruption() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     corrupt_largest_table(dir.path());
-    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     let database = storage.store().raw_database();
     let family = || database.cf_handle(FAMILY).unwrap();
     let mut rewrite = CompactOptions::default();
@@ -103,7 +103,7 @@ fn write_after_failed_compaction_reports_corruption() {
         "{failed:?}"
     );
     drop(storage);
-    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     fill_memtables(&storage, 6);
     assert_eq!(corrupt(&storage), [FAMILY]);
 }
@@ -158,7 +158,7 @@ fn known_corruption_does_not_stop_writes() {
         let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
         make_store(&store);
         corrupt_largest_table(&store);
-        let storage = RaftMachineStorage::open(&store, options()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(&store, options()).unwrap();
         assert!(finds_corruption(storage.store()));
         fill_memtables(&storage, 31);
         // Each flush was the store's own, also beyond the number of tables that delays writes.
@@ -170,7 +170,7 @@ fn known_corruption_does_not_stop_writes() {
         storage.store().backup(&backup).unwrap();
         drop(storage);
         for dir in [store, crate::common::restored(&backup)] {
-            let storage = RaftMachineStorage::open(dir, options()).unwrap();
+            let storage = RaftMachineStorage::open_or_create(dir, options()).unwrap();
             assert_eq!(corrupt(&storage), [FAMILY]);
             fill_memtables(&storage, 11);
             assert!(tables(&storage, "default") < 10);
@@ -181,7 +181,7 @@ fn known_corruption_does_not_stop_writes() {
 #[test]
 fn corrupt_table_of_the_log_does_not_stop_writes() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || RaftMachineStorage::open(dir.path(), options()).unwrap();
+    let open = || RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     open().append(&entries(1..3_000, 1)).unwrap();
     let storage = open();
     corrupt_largest_table(dir.path());
@@ -197,7 +197,7 @@ fn compactions_resume_once_the_whole_family_is_intact() {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path());
         let table = corrupt_largest_table(dir.path());
-        let mut storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+        let mut storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
         assert!(scrub_fails(storage.store()));
         let after_corruption = ScrubPosition {
             family: FAMILY.to_owned(),
@@ -208,7 +208,7 @@ fn compactions_resume_once_the_whole_family_is_intact() {
         flip_bit(&table);
         if reopens {
             drop(storage);
-            storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+            storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
         } else {
             let mut position = Some(ScrubPosition::default());
             while let Some(from) = position {
@@ -233,7 +233,8 @@ fn known_corruption_does_not_stop_writes_to_a_callers_database() {
         raft_rocks::COLUMN_FAMILIES.into_iter().chain([FAMILY]),
     );
     let database = Arc::new(database.unwrap());
-    let store = RaftStore::with_db(Arc::clone(&database), "default", unsynced()).unwrap();
+    let store =
+        RaftStore::open_or_create_with_db(Arc::clone(&database), "default", unsynced()).unwrap();
     assert!(scrub_fails(&store));
     // By default, RocksDB stops writes at 36 tables.
     for _ in 0..40 {
@@ -250,7 +251,7 @@ fn query_of_corruption_does_not_wait_for_its_record() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     corrupt_largest_table(dir.path());
-    let storage = RaftMachineStorage::open(dir.path(), options()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     // The creation of this file blocks until the pipe has a reader.
     let record = dir.path().join("damaged");
     nix::unistd::mkfifo(&record, nix::sys::stat::Mode::S_IRWXU).unwrap();

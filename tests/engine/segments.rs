@@ -57,7 +57,7 @@ fn copies(dir: &Path) -> usize {
 
 /// Opens a store that lacks its reserve, and so returns all space that it can before its close ends.
 fn reclaim_all(dir: &Path) {
-    RaftStore::open(dir, options().with_reserve_bytes(1 << 60))
+    RaftStore::open_or_create(dir, options().with_reserve_bytes(1 << 60))
         .unwrap()
         .close()
         .unwrap();
@@ -66,7 +66,7 @@ fn reclaim_all(dir: &Path) {
 #[test]
 fn sliding_logs_return_their_space_without_a_copy() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
     for round in 0..16 {
         for group in [0, 1].map(|id| store.group(id).unwrap()) {
             append_mib(&group, 1);
@@ -91,7 +91,7 @@ fn sliding_logs_return_their_space_without_a_copy() {
 #[test]
 fn short_logs_reach_no_table() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     for group in [0, 1].map(|id| store.group(id).unwrap()) {
         append_mib(&group, 1);
         compact_keeping(&group, 1);
@@ -102,7 +102,7 @@ fn short_logs_reach_no_table() {
 
 /// Creates a store in which group `id` has an entry after its last index, and group 2 a long log. Returns the entry's key.
 fn store_with_a_wrong_last_index(dir: &Path, id: u64) -> String {
-    let store = RaftStore::open(dir, options()).unwrap();
+    let store = RaftStore::open_or_create(dir, options()).unwrap();
     store.group(id).unwrap().append(&entries(1..10, 1)).unwrap();
     append_mib(&store.group(2).unwrap(), 6);
     store.close().unwrap();
@@ -121,13 +121,13 @@ fn entries_after_a_wrong_last_index_are_kept_and_reported() {
     for id in [0, 1] {
         let dir = scratch().unwrap();
         let key = store_with_a_wrong_last_index(dir.path(), id);
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         compact_keeping(&store.group(2).unwrap(), 0);
         settle(&store);
         store.close().unwrap();
         reclaim_all(dir.path());
 
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         let error = store.group(id).expect_err("the entry is gone");
         assert!(error.to_string().contains(&key), "{error}");
     }
@@ -137,13 +137,13 @@ fn entries_after_a_wrong_last_index_are_kept_and_reported() {
 fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
     let dir = scratch().unwrap();
     let key = store_with_a_wrong_last_index(dir.path(), 1);
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     settle(&store);
     let table = tables_of(&store, SEGMENT_FAMILY).pop().unwrap();
     store.close().unwrap();
 
     flip(&table, 10);
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     settle(&store);
     flip(&table, 10);
     let error = store.group(1).expect_err("the read was not repeated");
@@ -155,7 +155,7 @@ fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
 fn replaced_entries_are_not_read_from_an_older_segment() {
     for id in [0, 1] {
         let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         let group = store.group(id).unwrap();
         group.append(&entries(1..20, 1)).unwrap();
         seal(&store);
@@ -165,7 +165,7 @@ fn replaced_entries_are_not_read_from_an_older_segment() {
         copy_live(&store, dir.path(), killed.path());
         for group in [
             group,
-            RaftStore::open(&killed, options())
+            RaftStore::open_or_create(&killed, options())
                 .unwrap()
                 .group(id)
                 .unwrap(),
@@ -179,7 +179,7 @@ fn replaced_entries_are_not_read_from_an_older_segment() {
 #[test]
 fn reads_find_entries_while_they_move() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options().with_memtable_bytes(64 << 10)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 10)).unwrap();
     let kept = store.group(churn::KEPT).unwrap();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
@@ -193,13 +193,13 @@ fn reads_find_entries_while_they_move() {
         }
     });
     drop((kept, store));
-    assert!(churn::is_intact(&RaftStore::open(&dir, options()).unwrap()).unwrap());
+    assert!(churn::is_intact(&RaftStore::open_or_create(&dir, options()).unwrap()).unwrap());
 }
 
 #[test]
 fn idle_log_moves_once() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     append_mib(&store.group(1).unwrap(), 1);
     for turn in 1..=3 {
         append_mib(&store.group(2).unwrap(), 2);
@@ -225,7 +225,7 @@ fn idle_log_moves_once() {
 #[test]
 fn store_of_many_idle_groups_is_not_rewritten() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     for (index, id) in (1..=3).flat_map(|index| (0..1_500).map(move |id| (index, id))) {
         let group = store.group(id).unwrap();
         group.append(&[entry(index, 1, vec![7; 4 << 10])]).unwrap();
@@ -245,7 +245,7 @@ fn store_of_many_idle_groups_is_not_rewritten() {
 #[test]
 fn size_of_a_compacted_log_with_mixed_entries_is_known() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     for (id, per_write) in [(0, 1), (1, 1), (2, 1000)] {
         // The number and the size of the compacted entries, and of the kept ones.
         for (dead, kept) in [
@@ -278,7 +278,7 @@ fn size_of_a_compacted_log_with_mixed_entries_is_known() {
 fn size_of_a_log_with_one_large_entry_is_known() {
     let dir = scratch().unwrap();
     for is_new in [true, false] {
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         if is_new {
             let group = store.group(1).unwrap();
             group
@@ -295,7 +295,7 @@ fn size_of_a_log_with_one_large_entry_is_known() {
 fn running_store_replaces_a_corrupt_table_of_the_states() {
     for is_closed in [true, false] {
         let dir = scratch().unwrap();
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         (0..9).for_each(|_| churn::step(&store).unwrap());
         store
             .group(2)
@@ -312,10 +312,10 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
         } else {
             drop(store);
         }
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         assert_eq!(store.sst_corruption().is_empty(), is_closed);
         store.close().unwrap();
-        let store = RaftStore::open(&dir, options()).unwrap();
+        let store = RaftStore::open_or_create(&dir, options()).unwrap();
         assert!(
             churn::is_intact(&store).unwrap()
                 && store.sst_corruption().is_empty()
@@ -327,7 +327,7 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
 
 /// Returns the table that has the entries of group 100 alone.
 fn make_hundred_groups(dir: &Path) -> PathBuf {
-    let store = RaftStore::open(dir, options()).unwrap();
+    let store = RaftStore::open_or_create(dir, options()).unwrap();
     for id in 1..=100 {
         store.group(id).unwrap().append(&entries(1..9, 1)).unwrap();
         if id >= 99 {
@@ -342,7 +342,7 @@ fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
     let dir = scratch().unwrap();
     let table = make_hundred_groups(dir.path());
     flip(&table, 100);
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     let error = store.group(100).unwrap_err();
     assert!(
         error.is_corruption() && error.to_string().contains("of group 100"),
@@ -364,7 +364,7 @@ fn lost_segment_is_reported_with_its_groups_and_indexes() {
     for lose in losses {
         let dir = scratch().unwrap();
         lose(&make_hundred_groups(dir.path()));
-        let error = RaftStore::open(&dir, options()).unwrap_err();
+        let error = RaftStore::open_or_create(&dir, options()).unwrap_err();
         assert!(
             error.is_corruption() && error.to_string().contains("1..9 of group 100"),
             "{error}"
@@ -381,7 +381,7 @@ fn corrupt_record_of_the_map_is_refused() {
         let other = db.get_cf(&states, keys::extent(99, 1)).unwrap().unwrap();
         db.put_cf(&states, keys::extent(100, 1), other).unwrap();
     });
-    let error = RaftStore::open(&dir, options()).unwrap_err();
+    let error = RaftStore::open_or_create(&dir, options()).unwrap_err();
     assert!(
         error.is_corruption() && error.to_string().contains("/extent/100/1") && table.exists(),
         "{error}"
@@ -391,7 +391,7 @@ fn corrupt_record_of_the_map_is_refused() {
 #[test]
 fn corrupt_live_entry_keeps_only_its_own_segment() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     for id in [1, 2] {
         store.group(id).unwrap().append(&entries(1..9, 1)).unwrap();
         append_mib(&store.group(3).unwrap(), 2);
@@ -421,7 +421,7 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
         .with_memtable_bytes(64 << 20)
         .with_column_families(["rows"]);
     options.memory = Some(budget.clone());
-    let store = RaftStore::open(&dir, options).unwrap();
+    let store = RaftStore::open_or_create(&dir, options).unwrap();
     let db = store.raw_database();
     // Compactions begin only when a flush would wait for them.
     db.set_options_cf(
@@ -450,7 +450,7 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
 #[test]
 fn quick_open_of_many_groups_reads_little() {
     let (dir, mut ids) = (scratch().unwrap(), Vec::from_iter(0..600));
-    let store = RaftStore::open(&dir, options().with_memtable_bytes(1 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(1 << 20)).unwrap();
     for index in 1..=12 {
         for group in ids.iter().map(|id| store.group(*id).unwrap()) {
             let entries = [entry(index, 1, vec![7; 1 << 10])];
@@ -465,7 +465,8 @@ fn quick_open_of_many_groups_reads_little() {
     store.close().unwrap();
     fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed()).shuffle(&mut ids);
     let before = common::bytes_read();
-    let store = RaftStore::open(&dir, options().with_verify(VerifyOnOpen::Quick)).unwrap();
+    let store =
+        RaftStore::open_or_create(&dir, options().with_verify(VerifyOnOpen::Quick)).unwrap();
     ids.iter()
         .for_each(|id| assert_eq!(store.group(*id).unwrap().log_range(), 1..13));
     let (read, size) = (
@@ -480,7 +481,7 @@ fn quick_open_of_many_groups_reads_little() {
 #[test]
 fn installations_between_compactions_leave_few_tombstones() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
     let (group, mut readers) = (store.group(1).unwrap(), Vec::new());
     for index in (1..=100).map(|round| round * 100) {
         group.apply_snapshot(&snapshot(index, 1, &[1], "")).unwrap();
@@ -514,13 +515,13 @@ fn entries_from_before_the_segments_return_their_space() {
     let db =
         DB::open_cf_with_opts(&Options::default(), database_dir(dir.path()), families).unwrap();
     append_mib(
-        &RaftStore::with_db(db.into(), "default", options())
+        &RaftStore::open_or_create_with_db(db.into(), "default", options())
             .unwrap()
             .group(3)
             .unwrap(),
         8,
     );
-    let store = RaftStore::open(&dir, options()).unwrap();
+    let store = RaftStore::open_or_create(&dir, options()).unwrap();
     let group = store.group(3).unwrap();
     assert_eq!(store.largest_groups(1).unwrap()[0].sst_bytes / MIB, 8);
     group.append(&entries(510..520, 2)).unwrap();

@@ -11,14 +11,14 @@ fn disk_usage_equals_the_lengths_of_the_files() {
     let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let options = unsynced().with_column_families(["rows"]);
     let options = options.with_reserve_bytes(MIB).with_wal_dir(logs.path());
-    let store = RaftStore::open(dir.path(), options.clone()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
     append_mib(&group, 2);
     let row = group.batch().put("rows", "key", vec![7; 300_000]);
     row.write().unwrap();
     drop((group, store));
 
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
     group.create_snapshot(9, &voters, &[7; 100_000]).unwrap();
     append_mib(&group, 1);
@@ -34,7 +34,7 @@ fn disk_usage_equals_the_lengths_of_the_files() {
 #[test]
 fn largest_groups_are_those_with_the_most_live_bytes() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     for (id, mib) in [(0, 1), (5, 2), (6, 3), (7, 4)] {
         append_mib(&store.group(id).unwrap(), mib);
     }
@@ -42,7 +42,7 @@ fn largest_groups_are_those_with_the_most_live_bytes() {
     compact_keeping(&store.group(6).unwrap(), 0);
     store.destroy_group(7).unwrap();
     drop(store);
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let largest = |count| {
         let sizes = store.largest_groups(count).unwrap().into_iter();
         let mib = |bytes: u64| (bytes + MIB / 2) / MIB;

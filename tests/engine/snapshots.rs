@@ -40,7 +40,7 @@ fn read_data(storage: &RaftMachineStorage) -> Vec<u8> {
 fn snapshot_data_of_any_size_survives_reopen() {
     for len in [0, 10, LARGE] {
         let dir = tempfile::tempdir().unwrap();
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         storage.append(&entries(1..10, 2)).unwrap();
         storage
             .create_snapshot(6, &conf_state(&[1, 2]), &data(len))
@@ -52,7 +52,7 @@ fn snapshot_data_of_any_size_survives_reopen() {
             "{len} bytes"
         );
 
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         let snapshot = storage.snapshot(0, 2).unwrap();
         assert_eq!(snapshot.get_metadata().index, 6);
         assert_eq!(snapshot.get_metadata().term, 2);
@@ -68,7 +68,7 @@ fn snapshot_data_of_any_size_survives_reopen() {
 #[test]
 fn newer_snapshot_replaces_the_older_and_its_file() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage
         .create_snapshot(3, &conf_state(&[1]), &data(LARGE))
@@ -102,7 +102,7 @@ fn newer_snapshot_replaces_the_older_and_its_file() {
 #[test]
 fn refused_snapshot_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_hard_state(&hard_state(1, 1, 8)).unwrap();
     let old = storage
@@ -139,7 +139,7 @@ fn refused_snapshot_leaves_no_file() {
 #[test]
 fn open_deletes_unreferenced_snapshot_files() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage
         .create_snapshot(6, &conf_state(&[1]), &data(LARGE))
@@ -155,7 +155,7 @@ fn open_deletes_unreferenced_snapshot_files() {
     std::fs::write(&foreign, "foreign").unwrap();
     assert_eq!(snapshot_files(dir.path()).len(), 5);
 
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(
         snapshot_files(dir.path()).len(),
         2,
@@ -169,7 +169,7 @@ fn open_deletes_unreferenced_snapshot_files() {
 #[test]
 fn reference_payload_carries_a_descriptor_only() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let leader = RaftMachineStorage::open(from.path(), by_reference()).unwrap();
+    let leader = RaftMachineStorage::open_or_create(from.path(), by_reference()).unwrap();
     leader.append(&entries(1..10, 3)).unwrap();
     let mut writer = leader.stage_snapshot(7, 3, &conf_state(&[1, 2])).unwrap();
     writer.write_all(&data(LARGE)).unwrap();
@@ -181,7 +181,7 @@ fn reference_payload_carries_a_descriptor_only() {
     let reference = SnapshotReference::from_bytes(&message.data).unwrap();
     assert_eq!((reference.index, reference.data_bytes), (7, LARGE as u64));
 
-    let follower = RaftMachineStorage::open(to.path(), by_reference()).unwrap();
+    let follower = RaftMachineStorage::open_or_create(to.path(), by_reference()).unwrap();
     let missing = follower.apply_snapshot(&message).unwrap_err();
     assert!(
         matches!(
@@ -233,7 +233,7 @@ fn reference_payload_carries_a_descriptor_only() {
 #[test]
 fn staged_file_of_another_group_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), by_reference()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), by_reference()).unwrap();
     let (one, two) = (store.group(1).unwrap(), store.group(2).unwrap());
     for group in [&one, &two] {
         group.append(&entries(1..3, 1)).unwrap();
@@ -257,7 +257,7 @@ fn staged_file_of_another_group_is_refused() {
 #[test]
 fn producer_gets_one_request_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_applied(8).unwrap();
     assert_unavailable(&storage, 0);
@@ -293,7 +293,7 @@ fn producer_gets_one_request_at_a_time() {
     assert_eq!(requests.try_recv().unwrap().index(), 9);
     drop(storage);
     assert!(
-        RaftStore::open(dir.path(), unsynced()).is_ok(),
+        RaftStore::open_or_create(dir.path(), unsynced()).is_ok(),
         "a request keeps no lock"
     );
 }
@@ -310,7 +310,7 @@ fn assert_unavailable(storage: &RaftMachineStorage, request_index: u64) {
 #[test]
 fn snapshot_older_than_the_log_is_not_sent() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage
         .create_snapshot(3, &conf_state(&[1]), b"old")
@@ -328,7 +328,7 @@ fn read_finds_a_snapshot_during_its_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.snapshot_inline_bytes_max = 0;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..600, 1)).unwrap();
     storage
         .create_snapshot(1, &conf_state(&[1]), b"state")
@@ -352,7 +352,7 @@ fn read_finds_a_snapshot_during_its_replacement() {
 #[test]
 fn staged_file_of_a_destroyed_group_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     store.group(5).unwrap().append(&entries(1..10, 1)).unwrap();
     let stage = || {
         store
@@ -377,7 +377,7 @@ fn staged_file_of_a_destroyed_group_is_refused() {
 #[test]
 fn staged_file_keeps_the_store_locked() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let staged = storage
         .stage_snapshot(5, 1, &conf_state(&[1]))
         .unwrap()
@@ -385,11 +385,11 @@ fn staged_file_keeps_the_store_locked() {
         .unwrap();
     drop(storage);
     assert!(matches!(
-        RaftStore::open(dir.path(), unsynced()),
+        RaftStore::open_or_create(dir.path(), unsynced()),
         Err(Error(Reason::Locked { .. }))
     ));
     drop(staged);
-    RaftStore::open(dir.path(), unsynced()).unwrap();
+    RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
 }
 
 struct CompactsOnDrop(RaftMachineStorage);
@@ -408,14 +408,14 @@ impl Drop for CompactsOnDrop {
 #[test]
 fn producer_can_use_the_storage_in_its_drop() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.set_snapshot_producer(Some(Arc::new(CompactsOnDrop(storage.clone()))));
     storage.set_snapshot_producer(None);
 }
 
 /// Returns a follower with the entries 1 to 10 of term 1, of which 7 are committed.
 fn follower_with_tail(dir: &std::path::Path) -> RaftMachineStorage {
-    let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
     storage
         .initialize_with_conf_state(conf_state(&[1, 2]))
         .unwrap();

@@ -30,7 +30,7 @@ fn receive_entry(node: &mut RawNode<RaftMachineStorage>) {
 #[test]
 fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
     storage.initialize_with_conf_state(([1, 2], [])).unwrap();
     let mut node = start_node(2, &storage).unwrap();
@@ -50,7 +50,7 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     assert!(matches!(refusal(&other), Error(Reason::Poisoned { .. })));
 
     drop((storage, other, store));
-    let store = RaftStore::open(dir.path(), StoreOptions::default()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let storage = store.group(1).unwrap();
     let mut node = start_node(2, &storage).unwrap();
     receive_entry(&mut node);
@@ -61,7 +61,7 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
 #[test]
 fn start_waits_for_the_submitted_writes_of_its_group_only() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
     let release = hold_up(&storage);
     let submitted = entries(1..4, 1);
@@ -81,7 +81,7 @@ fn start_waits_for_the_submitted_writes_of_its_group_only() {
 #[test]
 fn start_syncs_unsynced_writes_once() {
     let dir = scratch().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     let syncs = storage.store().stats().syncs;
     for _ in 0..2 {
@@ -94,7 +94,7 @@ fn start_syncs_unsynced_writes_once() {
 #[test]
 fn node_does_not_start_on_a_destroyed_group() {
     let dir = scratch().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     storage.store().destroy_group(0).unwrap();
     assert!(matches!(
@@ -110,7 +110,7 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     use raft_rocks::ErrorKind::InvalidInput;
 
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(&dir, StoreOptions::default()).unwrap();
+    let store = RaftStore::open_or_create(&dir, StoreOptions::default()).unwrap();
     let [storage, empty] = [1, 2].map(|id| store.group(id).unwrap());
     let members = ConfState::from(([1], [2]));
     storage.bootstrap(members.clone(), b"").unwrap();

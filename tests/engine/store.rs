@@ -19,7 +19,7 @@ fn with_family(name: &str) -> StoreOptions {
 #[test]
 fn groups_are_independent_and_listed() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), []);
     for (nth, id) in GROUPS.into_iter().enumerate() {
         let group = store.group(id).unwrap();
@@ -28,7 +28,7 @@ fn groups_are_independent_and_listed() {
         group.set_hard_state(&hard_state(1, id.max(1), 1)).unwrap();
     }
     drop(store);
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), GROUPS);
     for (nth, id) in GROUPS.into_iter().enumerate() {
         let group = store.group(id).unwrap();
@@ -45,7 +45,7 @@ fn rows_of_the_application_take_little_memory_beside_their_bytes() {
     const ROWS: u64 = 10_000;
     const ROW_BYTES: u64 = 40;
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), with_family("rows")).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), with_family("rows")).unwrap();
     let mut batch = storage.batch();
     for number in 0..ROWS {
         batch = batch.put("rows", format!("{number:05}{:035}", 0), "");
@@ -61,7 +61,7 @@ fn rows_of_the_application_take_little_memory_beside_their_bytes() {
 #[test]
 fn unwritten_group_is_not_stored() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     store.group(7).unwrap().append(&[]).unwrap();
     assert_eq!(store.groups().unwrap(), []);
 }
@@ -69,7 +69,7 @@ fn unwritten_group_is_not_stored() {
 #[test]
 fn handles_of_a_group_share_its_state() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let (one, other) = (store.group(3).unwrap(), store.group(3).unwrap());
     one.append(&entries(1..5, 1)).unwrap();
     assert_eq!(other.last_index().unwrap(), 4);
@@ -78,7 +78,7 @@ fn handles_of_a_group_share_its_state() {
 #[test]
 fn destroyed_group_is_deleted_and_its_handles_fail() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     for id in GROUPS {
         let group = store.group(id).unwrap();
         group.append(&entries(1..100, 1)).unwrap();
@@ -113,7 +113,7 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
     );
     recreated.append(&entries(1..3, 1)).unwrap();
     drop((recreated, store));
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), [0, 1, 2]);
     assert_eq!(store.group(0).unwrap().last_index().unwrap(), 2);
 }
@@ -121,7 +121,7 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
 #[test]
 fn application_data_and_applied_index_are_one_write() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), with_family("kv")).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), with_family("kv")).unwrap();
     storage.append(&entries(1..5, 1)).unwrap();
     storage
         .batch()
@@ -147,7 +147,7 @@ fn application_data_and_applied_index_are_one_write() {
     ));
     drop(storage);
 
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     // The options need not name an existing column family.
     let db = storage.store().database();
     assert_eq!(db.get("kv", "x").unwrap().unwrap(), b"1");
@@ -161,7 +161,7 @@ fn application_data_and_applied_index_are_one_write() {
 #[test]
 fn application_cannot_write_to_the_raft_family() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let raft_family = storage
         .batch()
         .put("default", "/raft/hard_state", "x")
@@ -194,7 +194,8 @@ fn store_works_in_a_family_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("application");
     let db = foreign_database(&path);
-    let missing = RaftStore::with_db(Arc::clone(&db), "nope", unsynced()).unwrap_err();
+    let missing =
+        RaftStore::open_or_create_with_db(Arc::clone(&db), "nope", unsynced()).unwrap_err();
     assert!(
         matches!(
             missing,
@@ -205,7 +206,7 @@ fn store_works_in_a_family_of_the_application() {
         ),
         "{missing}"
     );
-    let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     for id in GROUPS {
         let group = store.group(id).unwrap();
         group.append(&entries(1..100, 1)).unwrap();
@@ -224,7 +225,7 @@ fn store_works_in_a_family_of_the_application() {
     drop((store, db));
 
     let db = foreign_database(&path);
-    let store = RaftStore::with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+    let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), GROUPS);
     for id in GROUPS {
         let group = store.group(id).unwrap();
@@ -286,7 +287,8 @@ fn open_refuses_options_that_lose_records() {
             DB::open_cf_with_opts(&options, dir.path(), families).unwrap()
         };
         let db = Arc::new(open());
-        let error = RaftStore::with_db(Arc::clone(&db), FAMILY, unsynced()).unwrap_err();
+        let error =
+            RaftStore::open_or_create_with_db(Arc::clone(&db), FAMILY, unsynced()).unwrap_err();
         let Error(Reason::InvalidArgument {
             field: "column_family",
             reason,
@@ -308,7 +310,7 @@ fn open_refuses_a_family_with_other_data() {
     let db = foreign_database(dir.path());
     db.put_cf(&db.cf_handle("mine").unwrap(), "foreign key", "value")
         .unwrap();
-    let error = RaftStore::with_db(Arc::clone(&db), "mine", unsynced()).unwrap_err();
+    let error = RaftStore::open_or_create_with_db(Arc::clone(&db), "mine", unsynced()).unwrap_err();
     let Error(Reason::Corruption { found, .. }) = &error else {
         panic!("{error}");
     };
@@ -321,7 +323,7 @@ fn reads_are_independent_of_the_cache_budget() {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
         options.entry_cache_bytes = budget;
-        let store = RaftStore::open(dir.path(), options).unwrap();
+        let store = RaftStore::open_or_create(dir.path(), options).unwrap();
         for id in 0..4 {
             store
                 .group(id)
@@ -350,7 +352,7 @@ fn readers_see_whole_states_during_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.entry_cache_bytes = 0;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..50, 1)).unwrap();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| replace_tails(&storage));
@@ -411,7 +413,7 @@ fn families_of_a_database_are_separate_stores() {
     let db = foreign_database(&dir.path().join("application"));
     let mut options = unsynced();
     options.snapshot_inline_bytes_max = 0;
-    let open = |family| RaftStore::with_db(Arc::clone(&db), family, options.clone());
+    let open = |family| RaftStore::open_or_create_with_db(Arc::clone(&db), family, options.clone());
     let one = open("raft").unwrap().group(0).unwrap();
     one.append(&entries(1..10, 1)).unwrap();
     one.create_snapshot(5, &conf_state(&[1]), b"state").unwrap();
@@ -420,7 +422,8 @@ fn families_of_a_database_are_separate_stores() {
     assert!(one.open_snapshot().unwrap().is_some());
     let mut with_other_dir = options.clone();
     with_other_dir.snapshot_dir = Some(dir.path().join("other"));
-    let other_dir = RaftStore::with_db(Arc::clone(&db), "raft", with_other_dir).unwrap_err();
+    let other_dir =
+        RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", with_other_dir).unwrap_err();
     assert!(
         matches!(other_dir, Error(Reason::Locked { .. })),
         "another snapshot directory: {other_dir}"
@@ -438,7 +441,7 @@ fn readers_see_the_whole_log_while_the_cache_shrinks() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.entry_cache_bytes = 1 << 20;
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let group = store.group(0).unwrap();
     let log: Vec<_> = (1..5001)
         .map(|index| common::entry(index, 1, vec![1; 100]))
@@ -456,7 +459,7 @@ fn readers_see_the_whole_log_while_the_cache_shrinks() {
 #[test]
 fn destroy_group_ignores_files_it_cannot_delete() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let held = store.group(5).unwrap();
     held.append(&entries(1..10, 1)).unwrap();
     // A directory of that name cannot be deleted as a file.
@@ -479,7 +482,7 @@ fn destroy_group_ignores_files_it_cannot_delete() {
 fn store_reopens_right_after_close() {
     let dir = tempfile::tempdir().unwrap();
     for round in 0..20 {
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         let next = storage.log_range().end;
         assert_eq!(next, 1 + round);
         let append = entries(next..next + 1, 1);
@@ -494,7 +497,7 @@ fn store_reopens_right_after_close() {
 #[test]
 fn close_names_open_handles_and_staged_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let open = || RaftStore::open(dir.path(), unsynced());
+    let open = || RaftStore::open_or_create(dir.path(), unsynced());
     let left = |closed: raft_rocks::Result<()>| match closed.unwrap_err() {
         Error(Reason::StillOpen {
             stores,
@@ -518,7 +521,7 @@ fn close_names_open_handles_and_staged_snapshots() {
 #[test]
 fn pinned_reader_sees_one_moment() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), with_family("kv")).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), with_family("kv")).unwrap();
     let put = |key: &str| storage.batch().put("kv", key, key).write().unwrap();
     ["a1", "a2", "b1"].into_iter().for_each(put);
     let (now, pinned) = (
@@ -546,7 +549,7 @@ fn pinned_reader_sees_one_moment() {
 #[test]
 fn read_names_a_range_that_ends_before_its_start() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
     storage.append(&entries(1..12, 1)).unwrap();
     let read = storage.read_entries(std::ops::Range { start: 8, end: 6 }, None);
     assert!(

@@ -22,7 +22,7 @@ fn push_next(batch: StoreBatch, group: &RaftMachineStorage) -> StoreBatch {
 #[test]
 fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let fill = |group: RaftMachineStorage| {
         let mut batch = group.store().batch();
         batch = batch.push(group.batch().append(&entries(1..4, 1)));
@@ -40,7 +40,7 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     assert_eq!((stats.writes, stats.batches, stats.syncs), (1, 1, 1));
     store.close().unwrap();
 
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     for group in groups::<8>(&store) {
         let expected = [entries(1..3, 1), entries(3..6, 2)].concat();
         assert_eq!(group.read_entries(1..6, None).unwrap(), expected);
@@ -51,7 +51,7 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
 #[test]
 fn batch_is_synced_if_any_part_needs_it() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let [a, b] = groups(&store);
     a.append(&entries(1..9, 1)).unwrap();
     for (applied, syncs) in [(1, 1), (2, 2), (3, 3)] {
@@ -71,7 +71,7 @@ fn batch_is_synced_if_any_part_needs_it() {
 #[test]
 fn invalid_part_refuses_the_batch_and_names_its_group() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let [a, b, c] = groups(&store);
     c.append(&entries(1..3, 1)).unwrap();
     let mut batch = store.batch();
@@ -96,7 +96,7 @@ fn invalid_part_refuses_the_batch_and_names_its_group() {
 #[test]
 fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let mut batch = store.batch();
     let old = store.group(3).unwrap();
     store.destroy_group(3).unwrap();
@@ -115,7 +115,7 @@ fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
 #[test]
 fn parts_of_another_store_refuse_the_batch() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let [own, other] = [0, 1].map(|at| RaftStore::open(&dirs[at], unsynced()).unwrap());
+    let [own, other] = [0, 1].map(|at| RaftStore::open_or_create(&dirs[at], unsynced()).unwrap());
     let (mut pushed, mut merged, mut theirs) = (own.batch(), own.batch(), other.batch());
     pushed = push_next(pushed, &other.group(4).unwrap());
     theirs = theirs.destroy_group(4);
@@ -140,7 +140,7 @@ fn parts_of_another_store_refuse_the_batch() {
 fn submitted_batch_is_readable_before_it_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let options = small_files().with_entry_cache_bytes(0);
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let [a, b] = groups(&store);
     let release = hold_up(&a);
     let mut batch = store.batch();
@@ -165,7 +165,7 @@ fn submitted_batch_is_readable_before_it_is_persisted() {
 #[test]
 fn group_is_opened_again_only_after_its_destruction_is_durable() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open(dir.path(), unsynced()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let [a, b] = groups(&store);
     b.append(&entries(1..4, 1)).unwrap();
     let data = vec![7; 100_000];
@@ -195,7 +195,7 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
 #[test]
 fn failed_batch_changes_no_group() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
     let store = unwritable(dir.path(), unsynced());
@@ -220,7 +220,7 @@ fn failed_batch_changes_no_group() {
 fn batches_with_any_order_of_groups_do_not_block_each_other() {
     let dir = tempfile::tempdir().unwrap();
     let options = unsynced().with_entry_cache_bytes(2_000);
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let seed = raft_rocks_testkit::environment::seed();
     let run = |store: RaftStore, seed| {
         let mut random = fastrand::Rng::with_seed(seed);

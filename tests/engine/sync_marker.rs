@@ -46,7 +46,8 @@ struct Crashed {
 impl Crashed {
     fn new(recycle_wal: bool, synced: usize, unsynced: usize) -> Self {
         let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let storage = RaftMachineStorage::open(live.path(), options(recycle_wal)).unwrap();
+        let storage =
+            RaftMachineStorage::open_or_create(live.path(), options(recycle_wal)).unwrap();
         let write = || {
             let index = storage.log_range().end;
             let entries = [entry(index, index, vec![index as u8; 5 * PAGE])];
@@ -92,7 +93,7 @@ impl Crashed {
 
     fn open_with(&self, log: &[u8]) -> Result<RaftMachineStorage> {
         fs::write(&self.log, log).unwrap();
-        RaftMachineStorage::open(self.dir.path(), options(self.recycle_wal))
+        RaftMachineStorage::open_or_create(self.dir.path(), options(self.recycle_wal))
     }
 
     /// Opens a copy and returns its term.
@@ -100,7 +101,7 @@ impl Crashed {
         fs::write(&self.log, log).unwrap();
         let copied = raft_rocks_testkit::scratch().unwrap();
         copy_store(self.dir.path(), copied.path());
-        let open = || RaftMachineStorage::open(copied.path(), options(self.recycle_wal));
+        let open = || RaftMachineStorage::open_or_create(copied.path(), options(self.recycle_wal));
         let storage = open()?;
         let term = storage.hard_state().term;
         assert_eq!(
@@ -199,7 +200,7 @@ fn open_refuses_a_log_without_its_synced_end() {
         }
         crashed.assert_lost(&crashed.bytes[..crashed.last().0 - 9]);
         fs::remove_file(&crashed.log).unwrap();
-        let error = RaftMachineStorage::open(crashed.dir.path(), options(recycle_wal));
+        let error = RaftMachineStorage::open_or_create(crashed.dir.path(), options(recycle_wal));
         let error = error.unwrap_err();
         assert!(
             matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
@@ -275,7 +276,7 @@ fn is_log_corruption(error: &Error) -> bool {
 fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
     for (recycle_wal, synced) in [(false, 0), (false, 3), (true, 0), (true, 3)] {
         let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let open = |dir: &Path| RaftMachineStorage::open(dir, options(recycle_wal));
+        let open = |dir: &Path| RaftMachineStorage::open_or_create(dir, options(recycle_wal));
         let storage = open(live.path()).unwrap();
         storage.append(&entries(1..50, 1)).unwrap();
         drop(storage);
@@ -317,14 +318,14 @@ fn truncated_log_opens_after_a_second_crash() {
 /// Returns the directory of a closed store with ten synced entries.
 fn closed_store() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..11, 1)).unwrap();
     crate::common::stop_without_flush(storage);
     dir
 }
 
 fn open_error(dir: &Path) -> Error {
-    RaftMachineStorage::open(dir, unsynced()).unwrap_err()
+    RaftMachineStorage::open_or_create(dir, unsynced()).unwrap_err()
 }
 
 fn assert_marker_refused(dir: &Path, expected: CorruptionKind) {
@@ -353,7 +354,7 @@ fn open_refuses_the_marker_of_another_store() {
 #[test]
 fn open_uses_the_other_slot_if_one_is_torn() {
     let dir = closed_store();
-    RaftMachineStorage::open(dir.path(), unsynced())
+    RaftMachineStorage::open_or_create(dir.path(), unsynced())
         .unwrap()
         .append(&entries(11..13, 1))
         .unwrap();
@@ -369,7 +370,7 @@ fn open_uses_the_other_slot_if_one_is_torn() {
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarker);
     for slot in [0, 1] {
         torn(&[slot]);
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 12);
     }
 }
@@ -379,7 +380,7 @@ fn open_uses_the_other_slot_if_one_is_torn() {
 fn open_accepts_an_older_marker() {
     let dir = closed_store();
     let older = fs::read(sync_marker_file(dir.path())).unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(11..13, 1)).unwrap();
     drop(storage);
     fs::write(wal_files(dir.path()).pop().unwrap(), "").unwrap();
@@ -388,7 +389,7 @@ fn open_accepts_an_older_marker() {
         Error(Reason::AcknowledgedWritesLost { .. })
     ));
     fs::write(sync_marker_file(dir.path()), older).unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(storage.last_index().unwrap(), 10);
 }
 
@@ -418,7 +419,7 @@ fn open_continues_after_a_marker_without_a_sync() {
     slot.resize(2 * PAGE, 0);
     fs::write(sync_marker_file(dir.path()), slot).unwrap();
     for last in [0, 1, 2] {
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), last);
         storage.append(&entries(last + 1..last + 2, 1)).unwrap();
     }
@@ -434,7 +435,7 @@ fn open_adds_a_marker_to_an_old_store() {
         if !has_file {
             fs::remove_file(sync_marker_file(dir.path())).unwrap();
         }
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 10);
         drop(storage);
         fs::remove_file(sync_marker_file(dir.path())).unwrap();
@@ -475,7 +476,7 @@ fn strict_policy_syncs_the_marker_with_each_write() {
     let mut options = StoreOptions::default();
     options.statistics = true;
     options.sync_marker = SyncMarkerPolicy::Strict;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let syncs = || {
         let counted = storage.store().stats();
         (counted.wal_syncs, counted.sync_marker_syncs)
@@ -496,7 +497,7 @@ fn marker_covers_every_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.fsync = FsyncPolicy::Always;
-    let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     for term in 1..20 {
         let marker = fs::read(sync_marker_file(dir.path())).unwrap();
         storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
@@ -528,7 +529,7 @@ fn database_of_the_application_has_no_marker() {
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
     let db = Arc::new(DB::open_cf(&options, dir.path().join("application"), ["default"]).unwrap());
-    let store = RaftStore::with_db(db, "default", unsynced()).unwrap();
+    let store = RaftStore::open_or_create_with_db(db, "default", unsynced()).unwrap();
     store.group(0).unwrap().append(&entries(1..3, 1)).unwrap();
     store.close().unwrap();
     let names: Vec<_> = fs::read_dir(dir.path())

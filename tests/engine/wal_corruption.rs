@@ -38,7 +38,7 @@ fn unsynced_store_with_blocks_of_hard_states() -> (tempfile::TempDir, PathBuf) {
 }
 
 fn fill(dir: &Path) -> RaftMachineStorage {
-    let storage = RaftMachineStorage::open(dir, unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
     storage.append(&entries(1..101, 1)).unwrap();
     let wal = wal_files(dir).pop().unwrap();
     let len = || std::fs::metadata(&wal).unwrap().len() as usize;
@@ -79,7 +79,8 @@ fn record_boundary(log: &[u8], block: usize, skip: usize) -> usize {
 }
 
 fn open_error(dir: &Path) -> Error {
-    RaftMachineStorage::open(dir, unsynced()).expect_err("the open ignored the corruption")
+    RaftMachineStorage::open_or_create(dir, unsynced())
+        .expect_err("the open ignored the corruption")
 }
 
 fn assert_log_refused(dir: &Path) {
@@ -95,7 +96,7 @@ fn assert_log_refused(dir: &Path) {
 fn open_recovers_an_intact_log() {
     let dir = tempfile::tempdir().unwrap();
     store_with_blocks_of_hard_states(dir.path());
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(
         (storage.last_index().unwrap(), storage.hard_state().term),
         (999, TERMS - 1)
@@ -148,7 +149,7 @@ fn torn_last_record_is_truncated_unless_it_was_synced() {
     let (dir, wal) = unsynced_store_with_blocks_of_hard_states();
     let bytes = std::fs::read(&wal).unwrap();
     std::fs::write(&wal, &bytes[..bytes.len() - 3]).unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(storage.last_index().unwrap(), 998);
     let log = storage.read_entries(1..999, None).unwrap();
     assert_eq!(log.len(), 998);
@@ -162,7 +163,7 @@ fn open_ignores_obsolete_logs() {
     let mut old = Vec::new();
     for round in 0..4 {
         // Each open flushes the recovered writes and starts a new log.
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         let next = storage.log_range().end;
         storage.append(&entries(next..next + 10, 1)).unwrap();
         drop(storage);
@@ -177,7 +178,7 @@ fn open_ignores_obsolete_logs() {
     corrupt[20] ^= 1;
     for bytes in [bytes, &corrupt] {
         std::fs::write(path, bytes).unwrap();
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 40);
         assert!(!path.exists(), "the open kept an obsolete log");
     }
@@ -203,13 +204,13 @@ fn log_torn_in_its_first_record_opens_without_it() {
     for cut in [1, 7, 20] {
         let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         store_with_blocks_of_hard_states(live.path());
-        let storage = RaftMachineStorage::open(live.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(live.path(), unsynced()).unwrap();
         storage.append(&entries(1000..1001, TERMS)).unwrap();
         copy_live(storage.store(), live.path(), dir.path());
         let wal = wal_files(dir.path()).pop().unwrap();
         let bytes = std::fs::read(&wal).unwrap();
         std::fs::write(&wal, &bytes[..cut]).unwrap();
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 999, "cut at {cut}");
     }
 }
@@ -220,7 +221,7 @@ fn log_torn_in_its_first_record_opens_without_it() {
 fn open_refuses_every_flipped_bit_of_a_record_header() {
     let dir = tempfile::tempdir().unwrap();
     for from in [1, 6] {
-        let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         storage.append(&entries(from..from + 5, 1)).unwrap();
         storage.set_hard_state(&hard_state(from + 1, 2, 0)).unwrap();
         storage.set_hard_state(&hard_state(from + 2, 3, 0)).unwrap();
@@ -239,7 +240,7 @@ fn open_refuses_every_flipped_bit_of_a_record_header() {
         header += 7 + usize::from(u16::from_le_bytes([whole[header + 4], whole[header + 5]]));
     }
     std::fs::write(&log, &whole).unwrap();
-    let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(
         (storage.last_index().unwrap(), storage.hard_state().vote),
         (10, 3)
@@ -254,7 +255,7 @@ fn open_refuses_a_short_log_before_another() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.column_families = vec!["kv".to_owned()];
-    drop(RaftMachineStorage::open(dir.path(), options.clone()).unwrap());
+    drop(RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap());
     let mut rocks_options = rocksdb::Options::default();
     rocks_options.set_track_and_verify_wals_in_manifest(true);
     let database = database_dir(dir.path());
@@ -292,12 +293,12 @@ fn open_refuses_a_short_log_before_another() {
         (&zeroed[..], CorruptionKind::Wal),
     ] {
         std::fs::write(log, corrupt).unwrap();
-        let error = RaftMachineStorage::open(dir.path(), options.clone()).unwrap_err();
+        let error = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap_err();
         assert!(
             matches!(error, Error(Reason::Corruption { kind, .. }) if kind == expected),
             "{error}"
         );
     }
     std::fs::write(log, whole).unwrap();
-    assert!(RaftMachineStorage::open(dir.path(), options).is_ok());
+    assert!(RaftMachineStorage::open_or_create(dir.path(), options).is_ok());
 }

@@ -38,7 +38,7 @@ impl Devices {
     }
 
     fn open(&self, wal_dir: Option<&str>) -> RaftMachineStorage {
-        RaftMachineStorage::open(self.path("store"), self.options(wal_dir)).unwrap()
+        RaftMachineStorage::open_or_create(self.path("store"), self.options(wal_dir)).unwrap()
     }
 
     fn refusal(&self, wal_dir: Option<&str>) -> Error {
@@ -48,7 +48,7 @@ impl Devices {
     /// Returns the error of an open that changes nothing on any device.
     fn refusal_of(&self, store: &str, wal_dir: Option<&str>) -> Error {
         let before = files(self.dir.path());
-        let opened = RaftMachineStorage::open(self.path(store), self.options(wal_dir));
+        let opened = RaftMachineStorage::open_or_create(self.path(store), self.options(wal_dir));
         let error = opened.expect_err("the store was opened");
         assert!(files(self.dir.path()) == before, "{error}");
         error
@@ -139,7 +139,7 @@ fn missing_empty_and_foreign_devices_are_refused() {
     // The logs of another store.
     let mut options = unsynced();
     options.wal_dir = Some(wal.clone());
-    let other = RaftMachineStorage::open(devices.path("another"), options).unwrap();
+    let other = RaftMachineStorage::open_or_create(devices.path("another"), options).unwrap();
     is_refused();
     // Mounted elsewhere, the device is found.
     check(&devices.open(Some("unmounted")));
@@ -164,7 +164,8 @@ fn copy_of_the_store_cannot_use_its_logs() {
     check(&devices.open(Some("wal")));
     // A renamed store is the same.
     std::fs::rename(devices.path("store"), devices.path("renamed")).unwrap();
-    let renamed = RaftMachineStorage::open(devices.path("renamed"), devices.options(Some("wal")));
+    let renamed =
+        RaftMachineStorage::open_or_create(devices.path("renamed"), devices.options(Some("wal")));
     check(&renamed.unwrap());
     raft_rocks::tools::delete(&devices.path("renamed")).unwrap();
     assert_eq!(devices.log_dirs("wal"), [] as [PathBuf; 0]);
@@ -175,7 +176,8 @@ fn operator_can_give_the_logs_to_a_copy() {
     let devices = Devices::new();
     copy_store(&devices.path("store"), &devices.path("copy"));
     std::fs::remove_file(devices.log_dirs("wal")[0].join("owner")).unwrap();
-    let copy = RaftMachineStorage::open(devices.path("copy"), devices.options(Some("wal")));
+    let copy =
+        RaftMachineStorage::open_or_create(devices.path("copy"), devices.options(Some("wal")));
     check(&copy.unwrap());
     let error = devices.refusal(Some("wal"));
     assert!(error.to_string().contains("this is a copy"), "{error}");
@@ -232,7 +234,8 @@ fn logs_in_use_are_private_and_locked() {
     copy_store(&devices.path("store"), &devices.path("copy"));
     let original = devices.open(Some("wal"));
     std::fs::remove_file(logs.join("owner")).unwrap();
-    let copy = RaftMachineStorage::open(devices.path("copy"), devices.options(Some("wal")));
+    let copy =
+        RaftMachineStorage::open_or_create(devices.path("copy"), devices.options(Some("wal")));
     assert!(matches!(copy, Err(Error(Reason::Locked { path })) if path == *logs));
     assert!(matches!(
         Locked::take(&devices.path("copy")),
@@ -294,7 +297,7 @@ fn copies_contain_the_logs() {
     storage.store().backup(devices.path("backup")).unwrap();
     restore(&devices.path("backup"), &devices.path("restored")).unwrap();
     for name in ["copy", "restored"] {
-        check(&RaftMachineStorage::open(devices.path(name), unsynced()).unwrap());
+        check(&RaftMachineStorage::open_or_create(devices.path(name), unsynced()).unwrap());
     }
 }
 

@@ -27,7 +27,7 @@ fn options() -> StoreOptions {
 }
 
 fn open(dir: &Path) -> Result<RaftMachineStorage> {
-    RaftMachineStorage::open(dir, options())
+    RaftMachineStorage::open_or_create(dir, options())
 }
 
 /// A crashed store. Its newest log is recycled, with a few records before the remains of an older
@@ -231,7 +231,7 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
         options.recycle_wal = recycle_wal;
         options.write_queue_bytes = 64 << 10;
         options.column_families = vec!["kv".to_owned()];
-        let store = RaftStore::open(dir.path(), options).unwrap();
+        let store = RaftStore::open_or_create(dir.path(), options).unwrap();
         let (sender, observed) = std::sync::mpsc::channel();
         let submit = |group| {
             let storage = store.group(group).unwrap();
@@ -292,7 +292,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
     let mut options = options();
     options.recycle_wal = recycle_wal;
     options.column_families = vec!["kv".to_owned()];
-    let store = RaftStore::open(dir.path(), options).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     prepare(&store);
     let groups = [1, 2, 3, 4].map(|group| store.group(group).unwrap());
     let (mut newest, mut switches) = (wal_files(dir.path()).pop(), 0);
@@ -324,7 +324,7 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
     let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut options = options();
     options.column_families = vec!["kv".to_owned()];
-    let storage = RaftMachineStorage::open(live.path(), options.clone()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
     for _ in 0..200 {
         let next = storage.log_range().end;
         let entries = entries(next..next + 20, 1);
@@ -337,7 +337,7 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
     db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
         .unwrap();
     copy_live(storage.store(), live.path(), dir.path());
-    let found = RaftMachineStorage::open(dir.path(), options).unwrap();
+    let found = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     assert_eq!(found.last_index().unwrap(), storage.last_index().unwrap());
 }
 
@@ -347,7 +347,7 @@ fn recycling_can_change_between_opens() {
     for round in 0..6 {
         let mut options = options();
         options.recycle_wal = round % 2 == 0;
-        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
         for _ in 0..100 {
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
@@ -369,7 +369,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     options.memtable_bytes = 8 << 20;
     options.column_families = vec![FAMILY.to_owned()];
     let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let storage = RaftMachineStorage::open(live.path(), options.clone()).unwrap();
+    let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
     let put = |index: u64| {
         let entries = entries(index..index + 1, 1);
         let batch = storage.batch().append(&entries);
@@ -396,7 +396,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     storage.store().sync().unwrap();
     copy_live(storage.store(), live.path(), dir.path());
 
-    let refused = RaftMachineStorage::open(dir.path(), options).unwrap_err();
+    let refused = RaftMachineStorage::open_or_create(dir.path(), options).unwrap_err();
     let kind = CorruptionKind::Wal;
     assert!(
         matches!(refused, raft_rocks::Error(Reason::Corruption { kind: found, .. }) if found == kind),
@@ -411,7 +411,7 @@ fn close_leaves_one_empty_log() {
         let dir = tempfile::tempdir().unwrap();
         let options = options().with_column_families(families.iter().copied());
         for _ in 0..2 {
-            let storage = RaftMachineStorage::open(dir.path(), options.clone()).unwrap();
+            let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
             for _ in 0..200 {
                 let next = storage.log_range().end;
                 let entries = entries(next..next + 20, 1);
@@ -427,7 +427,7 @@ fn close_leaves_one_empty_log() {
             let lens: Vec<u64> = logs.map(|log| log.metadata().unwrap().len()).collect();
             assert_eq!(lens, [0]);
         }
-        let storage = RaftMachineStorage::open(dir.path(), options).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
         assert_eq!(storage.log_range(), 1..8001);
     }
 }

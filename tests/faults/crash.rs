@@ -23,7 +23,7 @@ fn open(dir: &Path) -> RaftMachineStorage {
     let mut options = StoreOptions::default();
     // So small that kills also hit flushes and log switches.
     options.memtable_bytes = 64 << 10;
-    RaftMachineStorage::open(dir, options).unwrap()
+    RaftMachineStorage::open_or_create(dir, options).unwrap()
 }
 
 fn child(dir: &Path) {

@@ -26,7 +26,7 @@ fn open(dir: &Path) -> RaftStore {
     let mut options = StoreOptions::default();
     // So small that kills also hit flushes and log switches.
     options.memtable_bytes = 64 << 10;
-    RaftStore::open(dir, options).unwrap()
+    RaftStore::open_or_create(dir, options).unwrap()
 }
 
 fn seed_of(seed: u64, group: u64) -> u64 {

@@ -141,7 +141,7 @@ fn contents(store: &RaftStore) -> Vec<Expected> {
 fn fill_until_open_is_refused(disk: &Disk, options: &StoreOptions) {
     let fill_and_open = |_| {
         disk.fill();
-        RaftStore::open(disk.store(), options.clone()).err()
+        RaftStore::open_or_create(disk.store(), options.clone()).err()
     };
     let error = (0..4).find_map(fill_and_open).expect("no open was refused");
     match &error {
@@ -155,7 +155,7 @@ fn fill_until_open_is_refused(disk: &Disk, options: &StoreOptions) {
 fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let options = sizes.options([64 << 10, 512 << 10, 1 << 20][random.usize(..3)]);
-    let open = || RaftStore::open(disk.store(), options.clone());
+    let open = || RaftStore::open_or_create(disk.store(), options.clone());
 
     let store = open().unwrap();
     assert!(reserved(disk) >= sizes.reserve_bytes());
@@ -255,7 +255,7 @@ fn reserve_takes_only_its_size_of_a_quota() {
     let check = |disk: &Disk, _| {
         let [without, with] = [0, RESERVE_BYTES].map(|bytes| {
             let options = Sizes::Small.options(64 << 10).with_reserve_bytes(bytes);
-            drop(RaftStore::open(disk.store(), options).unwrap());
+            drop(RaftStore::open_or_create(disk.store(), options).unwrap());
             assert!(reserved(disk) >= bytes);
             let free = disk.fill();
             disk.make_room(0);
@@ -272,7 +272,7 @@ fn full_disk_without_a_reserve_loses_nothing() {
     let check = |disk: &Disk, sizes: Sizes, seed| {
         let mut options = sizes.options(64 << 10);
         options.reserve_bytes = 0;
-        let store = RaftStore::open(disk.store(), options.clone()).unwrap();
+        let store = RaftStore::open_or_create(disk.store(), options.clone()).unwrap();
         assert_eq!(reserved(disk), 0);
         let filled = disk.fill();
         disk.make_room(filled - (1 << 20));
@@ -282,11 +282,11 @@ fn full_disk_without_a_reserve_loses_nothing() {
             fill_until_open_is_refused(disk, &options);
         } else {
             disk.fill();
-            let error = RaftStore::open(disk.store(), options.clone()).unwrap_err();
+            let error = RaftStore::open_or_create(disk.store(), options.clone()).unwrap_err();
             assert!(matches!(error, Error(Reason::NoSpace { .. })), "{error:?}");
         }
         disk.make_room(0);
-        let store = RaftStore::open(disk.store(), options).unwrap();
+        let store = RaftStore::open_or_create(disk.store(), options).unwrap();
         for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
             let place = group.check(&store, acknowledged, 1).unwrap().unwrap();
             assert!(place.done >= acknowledged, "group {}: lost", group.id);
@@ -304,7 +304,7 @@ fn full_disk_without_a_reserve_loses_nothing() {
 #[test]
 fn compaction_restores_the_reserve() {
     let check = |disk: &Disk, sizes: Sizes, _| {
-        let open = || RaftStore::open(disk.store(), sizes.options(64 << 10)).unwrap();
+        let open = || RaftStore::open_or_create(disk.store(), sizes.options(64 << 10)).unwrap();
         drop(open());
         disk.fill();
         let store = open();
@@ -336,7 +336,7 @@ fn nearly_full_disk_gets_no_reserve() {
     let check = |disk: &Disk, sizes: Sizes, _| {
         let filled = disk.fill();
         disk.make_room(filled - sizes.reserve_bytes());
-        let store = RaftStore::open(disk.store(), sizes.options(64 << 10)).unwrap();
+        let store = RaftStore::open_or_create(disk.store(), sizes.options(64 << 10)).unwrap();
         assert_eq!(reserved(disk), 0);
         store
             .group(0)
@@ -353,7 +353,7 @@ fn store_recovers_from_a_full_disk_of_its_logs() {
     let check = |disk: &Disk, sizes: Sizes, seed| {
         let dir = raft_rocks_testkit::scratch().unwrap();
         let options = sizes.options(1 << 20).with_wal_dir(disk.store());
-        let open = || RaftStore::open(dir.path(), options.clone()).unwrap();
+        let open = || RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
         let store = open();
         let reserve = raft_rocks::tools::wal_dir(dir.path())
             .unwrap()
@@ -394,7 +394,7 @@ fn on_long_log(mib: u64, check: impl Fn(&Disk, RaftStore)) {
 }
 
 fn open_default(disk: &Disk) -> RaftStore {
-    RaftStore::open(disk.store(), StoreOptions::default()).unwrap()
+    RaftStore::open_or_create(disk.store(), StoreOptions::default()).unwrap()
 }
 
 fn reopen_full(disk: &Disk, store: RaftStore) -> RaftStore {
@@ -560,7 +560,7 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
     run_rounds("logs", disk, |disk, _| {
         let dir = raft_rocks_testkit::scratch().unwrap();
         let options = StoreOptions::default().with_wal_dir(disk.store());
-        let open = || RaftStore::open(dir.path(), options.clone()).unwrap();
+        let open = || RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
         drop(open());
         disk.fill();
         let store = open();
@@ -605,7 +605,7 @@ fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
     run_rounds("large write", disk, |disk, _| {
         let mut options = StoreOptions::default();
         options.reserve_bytes += WRITE_MIB * (1 << 20);
-        let open = || RaftMachineStorage::open(disk.store(), options.clone()).unwrap();
+        let open = || RaftMachineStorage::open_or_create(disk.store(), options.clone()).unwrap();
         let storage = open();
         append_mib(&storage, 50);
         let next = storage.log_range().end;
@@ -665,9 +665,11 @@ fn reserve_returns_when_other_files_are_deleted() {
 fn tables_are_not_compacted_until_the_disk_has_room() {
     let disk = || Disk::new(FileSystem::Ext4, 128 << 20);
     run_rounds("no room", disk, |disk, _| {
-        let open = || RaftStore::open(disk.store(), Sizes::Small.options(1 << 20)).unwrap();
+        let open =
+            || RaftStore::open_or_create(disk.store(), Sizes::Small.options(1 << 20)).unwrap();
         // One table has all entries, so no drop returns any space.
-        let large = RaftStore::open(disk.store(), Sizes::Small.options(32 << 20)).unwrap();
+        let large =
+            RaftStore::open_or_create(disk.store(), Sizes::Small.options(32 << 20)).unwrap();
         append_mib(&large.group(0).unwrap(), 24);
         large.seal_segment().unwrap();
         settle(&large);
@@ -700,7 +702,7 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
                 let options = Sizes::Small
                     .options(1 << 20)
                     .with_reserve_bytes(reserve_bytes);
-                RaftStore::open(disk.store(), options)
+                RaftStore::open_or_create(disk.store(), options)
                     .unwrap()
                     .group(0)
                     .unwrap()
@@ -754,7 +756,7 @@ fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
         let options = Sizes::Small
             .options(memtable_bytes)
             .with_reserve_bytes(REWRITE_RESERVE_BYTES);
-        RaftMachineStorage::open(disk.store(), options).unwrap()
+        RaftMachineStorage::open_or_create(disk.store(), options).unwrap()
     };
     // One table has all entries, so no drop returns any space.
     let storage = open(32 << 20);
@@ -826,7 +828,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
         |disk, _| {
             let kept = (live_mib << 20) / 16 / (64 << 10);
             for _restart in 0..2 {
-                let store = RaftStore::open(disk.store(), options.clone()).unwrap();
+                let store = RaftStore::open_or_create(disk.store(), options.clone()).unwrap();
                 for id in (0..16).cycle().take(2 * 16 * kept as usize) {
                     let group = store.group(id).unwrap();
                     let index = group.log_range().end;
@@ -865,8 +867,10 @@ fn new_log_is_longer_than_its_records() {
         "length",
         || Disk::new(FileSystem::Ext4, 64 << 20),
         |disk, _| {
-            let open =
-                || RaftMachineStorage::open(disk.store(), Sizes::Small.options(4 << 20)).unwrap();
+            let open = || {
+                RaftMachineStorage::open_or_create(disk.store(), Sizes::Small.options(4 << 20))
+                    .unwrap()
+            };
             let (storage, mut lengths) = (open(), std::collections::BTreeSet::new());
             for index in 1..=50 {
                 storage

@@ -17,7 +17,7 @@ fn snapshot_of_a_disk_cannot_use_the_logs() {
     };
     let logs = scratch().unwrap();
     let options = small_files().with_wal_dir(logs.path());
-    let open = |disk: &Disk| RaftMachineStorage::open(disk.store(), options.clone());
+    let open = |disk: &Disk| RaftMachineStorage::open_or_create(disk.store(), options.clone());
     open(&disk).unwrap().append(&entries(1..6, 1)).unwrap();
     let snapshot = disk.snapshot().unwrap();
     let error = open(&snapshot).unwrap_err();

@@ -165,7 +165,7 @@ impl Setup {
         if !self.wal_dir.as_os_str().is_empty() {
             options.wal_dir = Some(self.wal_dir.clone());
         }
-        RaftStore::open(&self.store, options)
+        RaftStore::open_or_create(&self.store, options)
     }
 
     /// Returns the workload of a group after `done` writes. The control has no snapshot files,

@@ -242,7 +242,7 @@ fn commands_find_logs_on_another_device() {
     make_store(&places.store);
     let options =
         raft_rocks_testkit::small_files().with_wal_dir(places.store.with_file_name("wal"));
-    let store = RaftStore::open(&places.store, options).unwrap();
+    let store = RaftStore::open_or_create(&places.store, options).unwrap();
     store.group(7).unwrap().append(&entries(6..9, 1)).unwrap();
     store.close().unwrap();
     fs::remove_file(places.store.join("db/CURRENT")).unwrap();

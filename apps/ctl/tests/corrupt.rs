@@ -88,7 +88,7 @@ fn check(name: &str) {
 fn opens(store: &Path) -> bool {
     let copy = tempfile::tempdir().unwrap();
     common::copy_store(store, copy.path());
-    let opened = RaftStore::open(copy.path(), raft_rocks_testkit::small_files());
+    let opened = RaftStore::open_or_create(copy.path(), raft_rocks_testkit::small_files());
     opened.is_ok_and(|store| {
         store
             .groups()
@@ -408,7 +408,7 @@ fn verify_agrees_with_open_on_random_corruption() {
 fn with_corrupt_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
     let store = dir.join("store");
     let options = raft_rocks_testkit::small_files().with_column_families(["rows"]);
-    write(&RaftStore::open(&store, options).unwrap());
+    write(&RaftStore::open_or_create(&store, options).unwrap());
     drop(open(&store));
     let mut tables = common::files(&store, ".sst").into_iter();
     let table = tables.find(|table| table.metadata().unwrap().len() > 100_000);

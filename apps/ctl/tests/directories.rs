@@ -62,7 +62,7 @@ fn interrupted_restore_does_not_open_and_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let (from, to) = (dir.path().join("store"), dir.path().join("new"));
     fs::create_dir_all(to.join(".raft-rocks-partial/db")).unwrap();
-    let opened = RaftStore::open(&to, StoreOptions::default());
+    let opened = RaftStore::open_or_create(&to, StoreOptions::default());
     assert!(
         matches!(opened, Err(Error(Reason::InvalidArgument { .. }))),
         "{opened:?}"
@@ -160,7 +160,7 @@ fn foreign_directories_are_named_and_stay_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         make(&dir.path().join(place));
         let before = fingerprint(dir.path());
-        let opened = RaftStore::open(&dir, StoreOptions::default());
+        let opened = RaftStore::open_or_create(&dir, StoreOptions::default());
         let error = opened.unwrap_err().to_string();
         for part in [name, "raft-rocks-ctl import", "with_db"] {
             assert!(error.contains(part), "{error}");

@@ -167,7 +167,7 @@ fn repair_drops_writes_after_short_log() {
 fn families_flushed_apart(store: &Path) -> PathBuf {
     let mut options = StoreOptions::default();
     options.column_families = vec!["machine".to_owned()];
-    drop(RaftStore::open(store, options).unwrap());
+    drop(RaftStore::open_or_create(store, options).unwrap());
     let opened = open(store);
     opened.group(0).unwrap().append(&entries(1..11, 1)).unwrap();
     drop(opened);
@@ -236,7 +236,7 @@ fn repair_reads_recycled_logs() {
     let mut options = StoreOptions::default();
     options.memtable_bytes = 64 << 10;
     options.recycle_wal = true;
-    let opened = RaftStore::open(&store, options).unwrap();
+    let opened = RaftStore::open_or_create(&store, options).unwrap();
     let storage = opened.group(0).unwrap();
     for index in 1..401 {
         storage.append(&[entry(index, 1, vec![7; 1000])]).unwrap();

@@ -99,7 +99,7 @@ fn snapshot_file_is_named_or_copied_from_a_backup() {
 /// Moves the WAL of a store to another directory, and appends entries 6 to 8 to group 7.
 fn move_wal(store: &Path) -> PathBuf {
     let wal = store.with_file_name("wal");
-    let opened = RaftStore::open(store, small_files().with_wal_dir(&wal)).unwrap();
+    let opened = RaftStore::open_or_create(store, small_files().with_wal_dir(&wal)).unwrap();
     opened.group(7).unwrap().append(&entries(6..9, 1)).unwrap();
     // A close would flush the entries to tables.
     drop(opened);
@@ -151,7 +151,7 @@ fn undo_copy_replaces_a_store_with_a_wal_directory() {
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&undo, &store).unwrap();
     fs::write(store.join("witness"), marker).unwrap();
-    let opened = RaftStore::open(&store, small_files().with_wal_dir(wal)).unwrap();
+    let opened = RaftStore::open_or_create(&store, small_files().with_wal_dir(wal)).unwrap();
     assert_eq!(opened.group(7).unwrap().log_range(), 1..9);
 }
 

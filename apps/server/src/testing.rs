@@ -177,7 +177,8 @@ impl Cluster {
 pub fn change_value(dir: &Path, key: &str) {
     let mut options = StoreOptions::default();
     options.column_families = vec![FAMILY.to_owned()];
-    let store = RaftMachineStorage::open(dir.join("store"), store_options(options)).unwrap();
+    let store =
+        RaftMachineStorage::open_or_create(dir.join("store"), store_options(options)).unwrap();
     let database = store.store().database();
     let rows = database.scan(FAMILY, b"k".to_vec()..b"l".to_vec());
     let mut rows = rows.unwrap().map(Result::unwrap);

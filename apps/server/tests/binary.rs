@@ -532,7 +532,7 @@ fn unusable_directory_is_refused_with_its_cause() {
     fs::create_dir_all(store.join("lock")).unwrap();
     assert_eq!(refusal(dir.path()).matches("os error").count(), 1);
     fs::remove_dir(store.join("lock")).unwrap();
-    raft_rocks::RaftStore::open(&store, raft_rocks_testkit::small_files()).unwrap();
+    raft_rocks::RaftStore::open_or_create(&store, raft_rocks_testkit::small_files()).unwrap();
     assert!(refusal(&store).contains("is a store"));
     for place in ["", "db", "store", "store/db"] {
         let old = scratch();

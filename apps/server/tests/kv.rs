@@ -477,7 +477,7 @@ impl Bench {
         options.reserve_bytes = 0;
         options.memtable_bytes = 64 << 10;
         options.column_families = vec![FAMILY.to_owned()];
-        let storage = RaftMachineStorage::open(dir, store_options(options)).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir, store_options(options)).unwrap();
         let machine = Machine::open(RocksRows::new(storage.clone()).unwrap()).unwrap();
         Bench::Rocks(machine, storage)
     }

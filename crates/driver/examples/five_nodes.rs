@@ -75,7 +75,7 @@ fn prepare(
 ) -> Result<Builder<RaftMachineStorage, Sum>, Failure> {
     let address = format!("node-{id}");
     let options = store_options(StoreOptions::default().with_column_families([FAMILY]));
-    let storage = RaftMachineStorage::open(dir.join(&address), options)?;
+    let storage = RaftMachineStorage::open_or_create(dir.join(&address), options)?;
     let stored = storage.store().database().get(FAMILY, KEY)?;
     let machine = Sum {
         value: stored.map_or(Ok(0), |bytes| decode(&bytes))?,

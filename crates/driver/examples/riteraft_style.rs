@@ -60,8 +60,10 @@ fn node(
     network: &LocalNetwork,
     address: &str,
 ) -> Result<Builder<RaftMachineStorage, Map>, Failure> {
-    let store =
-        RaftMachineStorage::open(dirs.join(address), store_options(StoreOptions::default()))?;
+    let store = RaftMachineStorage::open_or_create(
+        dirs.join(address),
+        store_options(StoreOptions::default()),
+    )?;
     let host = network.host(HostOptions::new(address))?;
     Ok(host.builder(store, Map::default(), NodeOptions::default())?)
 }

@@ -52,7 +52,7 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let dir = tempfile::tempdir()?;
-//!     let store = RaftStore::open(dir.path(), store_options(StoreOptions::default()))?;
+//!     let store = RaftStore::open_or_create(dir.path(), store_options(StoreOptions::default()))?;
 //!     let host = Host::new(Arc::new(NoNetwork), HostOptions::new("first"))?;
 //!
 //!     // Only the first start creates the cluster. Further nodes would use `Origin::Join`.

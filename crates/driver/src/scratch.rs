@@ -22,7 +22,7 @@ impl Scratch {
         let mut options = StoreOptions::default();
         options.column_families = vec![MACHINE_FAMILY.to_owned()];
         options.reserve_bytes = 0;
-        let store = RaftMachineStorage::open(dir.path(), store_options(options)).unwrap();
+        let store = RaftMachineStorage::open_or_create(dir.path(), store_options(options)).unwrap();
         Scratch { store, _dir: dir }
     }
 }

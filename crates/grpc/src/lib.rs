@@ -19,7 +19,7 @@
 //! # use raft_rocks::{RaftStore, StoreOptions};
 //! # async fn start(machine: impl StateMachine) -> Result<(), Box<dyn std::error::Error>> {
 //! let (host, _port) = raft_rocks_grpc::listen(HostOptions::new("10.0.0.1:7482"), None).await?;
-//! let store = RaftStore::open("data", store_options(StoreOptions::default()))?;
+//! let store = RaftStore::open_or_create("data", store_options(StoreOptions::default()))?;
 //! let builder = host.builder(store.group(1)?, machine, NodeOptions::default())?;
 //! // Only the first start of the first node creates the cluster. Other nodes use `Origin::Join`.
 //! let is_first_start = std::env::args().any(|argument| argument == "--bootstrap");

@@ -62,7 +62,7 @@ impl Default for MemStorage {
         let dir = stored(tempfile::tempdir());
         let mut options = StoreOptions::default();
         options.reserve_bytes = 0;
-        let storage = stored(RaftMachineStorage::open(dir.path(), options));
+        let storage = stored(RaftMachineStorage::create(dir.path(), options));
         let core = MemStorageCore {
             storage,
             _dir: dir,

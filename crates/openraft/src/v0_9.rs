@@ -64,7 +64,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// # Errors
     /// As [`RaftMachineStorage::open`] and [`LogStorage::new`].
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        LogStorage::new(RaftMachineStorage::open(dir, options)?)
+        LogStorage::new(RaftMachineStorage::open_or_create(dir, options)?)
     }
 
     /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to this group.

@@ -196,7 +196,7 @@ async fn random_case(random: &mut Rng) {
     );
     faults.push(Fault::None);
 
-    let store = RaftStore::open(copy_dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(copy_dir.path(), small_files()).unwrap();
     for fault in faults {
         // The remedy for a failed copy.
         store.destroy_group(0).unwrap();

@@ -37,7 +37,7 @@ macro_rules! tests {
         #[tokio::test]
         async fn node_with_a_full_disk_starts_again_only_on_a_reopened_store() {
             let dir = scratch().unwrap();
-            let store = RaftStore::open(dir.path(), small_files()).unwrap();
+            let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
             let mut log = Log::new(store.group(0).unwrap()).unwrap();
             let clone = log.clone();
             log.blocking_append([entry(0)]).await.unwrap();
@@ -61,7 +61,7 @@ macro_rules! tests {
         #[tokio::test]
         async fn start_waits_for_submitted_writes_without_blocking_its_thread() {
             let dir = scratch().unwrap();
-            let store = RaftStore::open(dir.path(), small_files()).unwrap();
+            let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
             let mut old = Log::new(store.group(0).unwrap()).unwrap();
             let stalled = stall(&store);
             abandon(old.save_vote(&Vote::new(2, 3)));

@@ -110,7 +110,7 @@ async fn copied_log_equals_the_source() {
 #[tokio::test]
 async fn interrupted_copy_is_repeated_after_a_destruction() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let open = |id| Log::new(store.group(id).unwrap()).unwrap();
     let mut source = open(1);
     source.blocking_append(entries(1, 0..5)).await.unwrap();
@@ -234,7 +234,7 @@ async fn committed_entries_cannot_be_truncated() {
 #[tokio::test]
 async fn groups_are_independent_and_can_be_destroyed() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let open = |id| Log::new(store.group(id).unwrap()).unwrap();
     for id in 0..3 {
         let mut log = open(id);
@@ -261,7 +261,7 @@ async fn groups_are_independent_and_can_be_destroyed() {
 #[tokio::test]
 async fn store_lists_and_destroys_the_vote_with_its_group() {
     let dir = scratch().unwrap();
-    let open = || RaftStore::open(dir.path(), small_files()).unwrap();
+    let open = || RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let store = open();
     let mut log = Log::new(store.group(7).unwrap()).unwrap();
     log.save_vote(&Vote::new(1, 1)).await.unwrap();
@@ -283,7 +283,7 @@ async fn store_lists_and_destroys_the_vote_with_its_group() {
 #[tokio::test]
 async fn entries_of_another_type_are_refused() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let group = store.group(0).unwrap();
     let mut entry = raft_rocks::raft::eraftpb::Entry::default();
     (entry.index, entry.term) = (1, 1);
@@ -310,7 +310,9 @@ async fn nothing_is_acknowledged_after_a_failed_write() {
         raft_rocks::COLUMN_FAMILIES,
         false,
     );
-    let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", small_files()).unwrap();
+    let store =
+        RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", small_files())
+            .unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
     let first = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
     assert!(

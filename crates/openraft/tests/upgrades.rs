@@ -150,7 +150,7 @@ async fn undecodable_entry_is_no_corruption() {
 }
 
 fn group(dir: &Path) -> RaftMachineStorage {
-    RaftMachineStorage::open(dir, small_files()).unwrap()
+    RaftMachineStorage::open_or_create(dir, small_files()).unwrap()
 }
 
 #[tokio::test]
@@ -283,7 +283,7 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
 const FAMILY: &str = "openraft";
 
 fn old_store(dir: &Path) -> RaftStore {
-    RaftStore::open(dir, small_files().with_column_families([FAMILY])).unwrap()
+    RaftStore::open_or_create(dir, small_files().with_column_families([FAMILY])).unwrap()
 }
 
 /// Writes a vote and committed entries in postcard, as commit a7b9baf leaves them, and purges those up to `purged`.
@@ -379,7 +379,7 @@ fn group_with_records_in_the_old_family_is_refused_unchanged() {
         group.batch().put(FAMILY, key, [3, 2, 0]).write().unwrap();
     }
     drop(store);
-    let store = RaftStore::open(dir.path(), small_files()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let open = |id| LogStorage::<V1>::new(store.group(id).unwrap());
     for id in [1, 2] {
         let error = open(id).unwrap_err();

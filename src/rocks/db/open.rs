@@ -307,7 +307,10 @@ impl Db {
         let found = db.tables.format()?;
         if found.is_none() && if_missing == IfMissing::Refuse {
             let path = db.families.path().join(column_family);
-            return Err(Error(Reason::StoreMissing { path }));
+            return Err(Error(Reason::StoreMissing {
+                path,
+                call: "create_with_db",
+            }));
         }
         // Only now is the family known to have no keys of the application.
         let is_writable = foreign::check_range_deletion(&db.families.rocks, column_family)?;

@@ -7,7 +7,7 @@ use crate::format::record::ExtentRecord;
 use crate::rocks::group_map::GroupMap;
 
 /// The segment of the entries among the other raft records: those from before format 6, and those that a caller of
-/// `with_db` has appended. They are deleted and compacted like any record.
+/// `open_with_db` has appended. They are deleted and compacted like any record.
 pub(crate) const UNSEGMENTED: u64 = 0;
 
 /// The size of an extent with several entries at most. It bounds a step of a move.

@@ -19,7 +19,7 @@ pub fn run(args: &GroupsArgs) -> Result<()> {
         let dir = tempfile::tempdir_in(&args.dir)?;
         create(dir.path(), count)?;
         let start = cpu_time()?;
-        let store = RaftStore::open(dir.path(), StoreOptions::default())?;
+        let store = RaftStore::open_or_create(dir.path(), StoreOptions::default())?;
         for id in store.groups()? {
             store.group(id)?;
         }
@@ -34,7 +34,7 @@ pub fn run(args: &GroupsArgs) -> Result<()> {
 
 fn create(dir: &Path, count: u64) -> Result<()> {
     let options = StoreOptions::default().with_snapshot_inline_bytes_max(0);
-    let store = RaftStore::open(dir, options)?;
+    let store = RaftStore::open_or_create(dir, options)?;
     let mut entries = Vec::new();
     Source::new(Noise::new(1), 0).fill(&mut entries, 10, 256);
     let groups: Result<Vec<_>, _> = (1..=count).map(|id| store.group(id)).collect();

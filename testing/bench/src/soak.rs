@@ -171,7 +171,7 @@ pub fn run(args: &SoakArgs) -> Result<()> {
     fs::create_dir_all(&args.out)?;
     let dir = tempfile::tempdir_in(&args.dir)?;
     let options = StoreOptions::default().with_column_families([FAMILY]);
-    let mut store = RaftStore::open(&dir, options.clone())?;
+    let mut store = RaftStore::open_or_create(&dir, options.clone())?;
     let (mut workload, mut rounds) = (Workload::new(args), Vec::new());
     println!("seed {}", args.seed);
     for round in 1..=args.rounds {
@@ -185,7 +185,7 @@ pub fn run(args: &SoakArgs) -> Result<()> {
         // Restarts in the later rounds would hide the leaks of an open store.
         if round <= args.rounds / 3 || round == args.rounds {
             store.close()?;
-            store = RaftStore::open(&dir, options.clone())?;
+            store = RaftStore::open_or_create(&dir, options.clone())?;
         }
         let at_rest = Usage::at_rest(dir.path())?;
         workload.check_logs(&store)?;

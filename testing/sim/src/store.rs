@@ -120,7 +120,8 @@ fn poisoned() -> raft_rocks::Error {
 
 impl DurableLog {
     fn open(dir: PathBuf, options: StoreOptions) -> io::Result<Self> {
-        let storage = RaftMachineStorage::open(&dir, options.clone()).map_err(io::Error::other)?;
+        let storage =
+            RaftMachineStorage::open_or_create(&dir, options.clone()).map_err(io::Error::other)?;
         Ok(DurableLog {
             storage,
             dir,

@@ -61,11 +61,11 @@ type Synced = (Vec<u8>, PathBuf, u64);
 
 impl RaftMachineStorage {
     pub fn open(dir: &Path, options: StoreOptions) -> Result<Self> {
-        Ok(original::RaftMachineStorage::open(dir, options)?.into())
+        Ok(original::RaftMachineStorage::open_or_create(dir, options)?.into())
     }
 
-    pub fn open_existing(dir: &Path, options: StoreOptions) -> Result<Self> {
-        Ok(original::RaftMachineStorage::open_existing(dir, options)?.into())
+    pub fn open(dir: &Path, options: StoreOptions) -> Result<Self> {
+        Ok(original::RaftMachineStorage::open(dir, options)?.into())
     }
 
     /// Waits for the callback, so that a seed repeats its run. The node learns the result later.

@@ -38,7 +38,7 @@ pub fn count(storage: &RaftMachineStorage) -> u64 {
 impl Node {
     /// Opens a node. The initial nodes of a group get its voters.
     pub fn open(id: u64, dir: &Path, voters: &[u64], options: StoreOptions) -> Result<Node> {
-        let storage = RaftMachineStorage::open(dir, options)?;
+        let storage = RaftMachineStorage::open_or_create(dir, options)?;
         let fresh =
             storage.conf_state() == ConfState::default() && storage.last_index().unwrap() == 0;
         if fresh && !voters.is_empty() {

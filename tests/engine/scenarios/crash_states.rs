@@ -26,7 +26,7 @@ pub fn each(
     options.fsync = FsyncPolicy::Never;
     // Stale bytes after the end would change the length of the log.
     options.recycle_wal = false;
-    let store = RaftStore::open(live.path(), options).unwrap();
+    let store = RaftStore::open_or_create(live.path(), options).unwrap();
     before(&store);
     store.sync().unwrap();
     copy_live(&store, live.path(), old.path());

@@ -35,7 +35,7 @@ impl Options {
         options.verify = VerifyOnOpen::Full;
         // `disk_full` tests the reserve.
         options.reserve_bytes = 0;
-        RaftStore::open(root.join("store"), options)
+        RaftStore::open_or_create(root.join("store"), options)
     }
 }
 

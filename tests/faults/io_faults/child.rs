@@ -150,7 +150,7 @@ impl Job {
             // Moves the logs of an earlier task.
             options.wal_dir = Some(self.root.join("moved-logs"));
         }
-        match RaftStore::open(self.root.join("store"), options) {
+        match RaftStore::open_or_create(self.root.join("store"), options) {
             Err(e) => report.line(&format!("open-failed {} {e}", variant(&e))),
             Ok(store) => {
                 self.use_store(&store, &mut report);

@@ -239,7 +239,7 @@ impl Ran {
     pub fn check_store(&self, setup: &Setup, left: Left) -> Result<(), String> {
         let root = self.left(left);
         guarded(|| {
-            let store = RaftStore::open(root.join("store"), setup.options(&root));
+            let store = RaftStore::open_or_create(root.join("store"), setup.options(&root));
             let store = store.map_err(|e| format!("refused: {e}"))?;
             for (mut group, acknowledged) in setup.groups().into_iter().zip(self.acknowledged()) {
                 check_group(&mut group, &store, acknowledged, left)?;
@@ -284,7 +284,7 @@ pub fn contents(
 ) -> Result<Vec<Expected>, String> {
     mount_logs(root);
     guarded(|| {
-        let store = RaftStore::open(root.join("store"), setup.options(root));
+        let store = RaftStore::open_or_create(root.join("store"), setup.options(root));
         let store = store.map_err(|e| format!("refused: {e}"))?;
         let group = |id| {
             let storage = store.group(id).map_err(|e| e.to_string())?;

@@ -64,7 +64,7 @@ fn try_vote(shim: &Shim, setup: &Setup, task: Task, case: Case) -> bool {
     );
     for at in Left::ALL {
         let root = ran.left(at);
-        let store = RaftStore::open(root.join("store"), setup.options(&root)).unwrap();
+        let store = RaftStore::open_or_create(root.join("store"), setup.options(&root)).unwrap();
         let storage = store.group(0).unwrap();
         if storage.conf_state() == Default::default() {
             continue;

@@ -18,7 +18,7 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     let mut options = StoreOptions::default();
     options.snapshot_dir.clone_from(&common.snapshots);
     options.wal_dir = Some(tools::wal_dir(&args.from).context("opening the store")?);
-    let store = RaftStore::open_existing(&args.from, options).context("opening the store")?;
+    let store = RaftStore::open(&args.from, options).context("opening the store")?;
     for group in store.groups()? {
         store.group(group).context("checking the store")?;
     }
@@ -48,8 +48,8 @@ fn check_format(common: &Common, dir: &Path) -> Result<()> {
 pub fn restore(args: &CopyArgs) -> Result<Exit> {
     check_destination(&args.to)?;
     tools::restore(&args.from, &args.to).context("restoring the backup")?;
-    let store = RaftStore::open_existing(&args.to, StoreOptions::default())
-        .context("opening the new store")?;
+    let store =
+        RaftStore::open(&args.to, StoreOptions::default()).context("opening the new store")?;
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
     store.close()?;
     eprintln!(

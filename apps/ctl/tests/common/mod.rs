@@ -87,7 +87,7 @@ pub fn ctl_once<I: AsRef<OsStr>>(args: impl IntoIterator<Item = I>) -> Output {
 pub fn open(dir: &Path) -> RaftStore {
     let start = Instant::now();
     loop {
-        match RaftStore::open(dir, small_files()) {
+        match RaftStore::open_or_create(dir, small_files()) {
             Err(e) if e.is_retryable() && start.elapsed() < LOCK_TIMEOUT => thread::yield_now(),
             opened => return opened.unwrap(),
         }

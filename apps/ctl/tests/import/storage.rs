@@ -126,7 +126,7 @@ fn copy_keeps_the_states_of_a_mem_storage() -> std::result::Result<(), Box<dyn s
         });
         old.wl().compact(compacted)?;
         let (members, data) = (ConfState::from((vec![1, 2, 3], vec![])), b"state");
-        let new = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
+        let new = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default())?;
         copy(&old, &new, applied, &members, data)?;
         assert_eq!((new.first_index()?, new.last_index()?), (first, 19));
         assert_eq!((new.hard_state().vote, new.applied_index()), (2, applied));

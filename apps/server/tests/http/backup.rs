@@ -23,7 +23,7 @@ fn restored(archive: &[u8], scratch: &Path) -> RaftMachineStorage {
     tools::restore(&unpacked.join("raft-rocks-backup"), &store).unwrap();
     let mut options = StoreOptions::default();
     options.column_families = vec![FAMILY.to_owned()];
-    RaftMachineStorage::open(&store, store_options(options)).unwrap()
+    RaftMachineStorage::open_or_create(&store, store_options(options)).unwrap()
 }
 
 /// The backup has every write that was acknowledged before the request, and of concurrent writes a

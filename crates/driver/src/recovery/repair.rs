@@ -324,7 +324,7 @@ pub(super) async fn verify(site: &Site) -> Result<Option<String>> {
     let is_cancelled = move || is_awaited.has_changed().is_err();
     site.blocking(move || {
         tools::forget_cached_pages(&dir);
-        let store = RaftStore::open_existing(&dir, options)?;
+        let store = RaftStore::open(&dir, options)?;
         for group in store.groups()? {
             if is_cancelled() {
                 return Err(RecoveryError::Closed);

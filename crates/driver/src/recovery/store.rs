@@ -386,8 +386,8 @@ impl Store {
         let store = blocking(move || {
             let (dir, options) = (site.dir.clone(), store_options(site.options.store.clone()));
             let store = match (check_directory(&dir)?, site.record.get(lost_with_store)) {
-                (true, _) => RaftStore::open_existing(site.store_dir(), options)?,
-                (false, None) => RaftStore::open(site.store_dir(), options)?,
+                (true, _) => RaftStore::open(site.store_dir(), options)?,
+                (false, None) => RaftStore::open_or_create(site.store_dir(), options)?,
                 // An empty store would be in the way of a restore.
                 (false, Some(group)) => return Err(RecoveryError::OnlyReplicaLost { dir, group }),
             };

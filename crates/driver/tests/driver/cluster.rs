@@ -161,7 +161,7 @@ impl Cluster {
     }
 
     pub fn store(&self, id: u64) -> RaftMachineStorage {
-        let store = RaftStore::open(self.dir(id), self.store_options.clone());
+        let store = RaftStore::open_or_create(self.dir(id), self.store_options.clone());
         store.unwrap().group(self.group).unwrap()
     }
 

@@ -198,7 +198,7 @@ impl Hosts {
                 id,
                 (
                     host,
-                    RaftStore::open(dir.path().join(address(id)), store).unwrap(),
+                    RaftStore::open_or_create(dir.path().join(address(id)), store).unwrap(),
                 ),
             )
         };
@@ -674,7 +674,7 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
     let mut options = HostOptions::new("a");
     options.runtime = Some(runtime.handle().clone());
     let host = LocalNetwork::new(0).host(options).unwrap();
-    let store = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let store = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
     let builder = host.builder(store, Journal::default(), NodeOptions::default());
     let start = builder.unwrap().start(Origin::Bootstrap(NodeId(1)));
     let node = new().block_on(start).unwrap();
@@ -684,7 +684,7 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
         Error::RuntimeEnded
     ));
     let host = LocalNetwork::new(0).host(HostOptions::new("a")).unwrap();
-    let store = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    let store = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
     let builder = host.builder(store, Journal::default(), NodeOptions::default());
     let node = new()
         .block_on(builder.unwrap().start(Origin::Existing))

@@ -96,7 +96,8 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
     let dirs = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let network = LocalNetwork::new(0);
     let builder = |name: &str| {
-        let store = RaftMachineStorage::open(dirs.path().join(name), store_options(unsynced()));
+        let store =
+            RaftMachineStorage::open_or_create(dirs.path().join(name), store_options(unsynced()));
         let options = Options::new(name);
         let transport = network.endpoint(name);
         let builder = prepare(store.unwrap(), Generated::default(), transport, options);
@@ -169,7 +170,7 @@ async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
     let mut options = Options::new("a");
     options.log.snapshot_bytes = u64::MAX;
     let builder = || {
-        let store = RaftMachineStorage::open(&dir, store_options(unsynced())).unwrap();
+        let store = RaftMachineStorage::open_or_create(&dir, store_options(unsynced())).unwrap();
         let transport = LocalNetwork::new(0).endpoint("a");
         prepare(store, Count::default(), transport, options.clone()).unwrap()
     };

@@ -138,7 +138,7 @@ async fn query_with_last_handle_does_not_deadlock() {
     // RocksDB aborts a process that exits while a database closes.
     let (dir, options) = (cluster.dir(1), &cluster.store_options);
     until("the store is closed", async || {
-        RaftMachineStorage::open(&dir, options.clone()).ok()
+        RaftMachineStorage::open_or_create(&dir, options.clone()).ok()
     })
     .await;
 }

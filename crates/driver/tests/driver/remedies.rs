@@ -128,7 +128,7 @@ async fn store_without_the_options_of_the_driver_is_opened_again_with_them() {
     let cluster = Cluster::empty();
     let host = cluster.builder(1).host().clone();
     let start = async |options| {
-        let store = raft_rocks::RaftStore::open(cluster.dir(2), options)?;
+        let store = raft_rocks::RaftStore::open_or_create(cluster.dir(2), options)?;
         let builder = host.builder(store.group(9)?, Journal::default(), NodeOptions::default())?;
         builder.start(Origin::Bootstrap(NodeId(1))).await
     };

@@ -21,7 +21,7 @@ async fn three() -> Cluster {
 }
 
 fn destroy_group(cluster: &Cluster, id: u64) {
-    let store = RaftStore::open(cluster.dir(id), cluster.store_options.clone());
+    let store = RaftStore::open_or_create(cluster.dir(id), cluster.store_options.clone());
     store.unwrap().destroy_group(cluster.group).unwrap();
 }
 

@@ -110,7 +110,7 @@ impl Cluster {
         let mut options = raft_rocks_testkit::small_files();
         options.fsync = FsyncPolicy::Never;
         let dir = self.nodes.dir(id);
-        let store = RaftMachineStorage::open(dir, store_options(options)).unwrap();
+        let store = RaftMachineStorage::open_or_create(dir, store_options(options)).unwrap();
         let transport = GrpcTransport::new(TransportOptions::default(), self.tls(id)).unwrap();
         let transport = Arc::new(transport);
         let (mut host, mut options) = (HostOptions::new(self.address(id)), NodeOptions::default());

@@ -302,7 +302,7 @@ async fn only_member_does_not_start_without_its_store() {
     fs::rename(&store, &away).unwrap();
     assert_only_replica_lost(&mut host).await;
     assert!(!store.exists());
-    raft_rocks::RaftStore::open(&store, host.options.store.clone()).unwrap();
+    raft_rocks::RaftStore::open_or_create(&store, host.options.store.clone()).unwrap();
     assert_only_replica_lost(&mut host).await;
 
     fs::remove_dir_all(&store).unwrap();

@@ -314,8 +314,10 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
 /// Corrupts the entry that lies `distance` before the last applied one, in the closed store of this directory.
 pub fn corrupt_entry(dir: &Path, group: u64, distance: u64) {
     let dir = dir.join("store");
-    let store =
-        raft_rocks::RaftStore::open(&dir, raft_rocks_driver::store_options(Default::default()));
+    let store = raft_rocks::RaftStore::open_or_create(
+        &dir,
+        raft_rocks_driver::store_options(Default::default()),
+    );
     let index = store.unwrap().group(group).unwrap().hard_state().commit - distance;
     let corruption = Change::Put(keys::entry(group, index), b"corrupt".to_vec());
     Locked::take(&dir)

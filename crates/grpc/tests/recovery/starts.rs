@@ -180,7 +180,7 @@ async fn stop_waits_for_a_dropped_start() {
         .await
         .unwrap();
     assert!(host.status().groups.is_empty());
-    RaftStore::open(dir.path().join("store"), store_options(small_files())).unwrap();
+    RaftStore::open_or_create(dir.path().join("store"), store_options(small_files())).unwrap();
 }
 
 #[tokio::test]
@@ -260,7 +260,8 @@ async fn unchanged_groups_start_without_a_write_of_the_record() {
 #[tokio::test(flavor = "multi_thread")]
 async fn store_with_a_group_in_the_old_layout_is_refused() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open(dir.path().join("store"), store_options(small_files())).unwrap();
+    let store =
+        RaftStore::open_or_create(dir.path().join("store"), store_options(small_files())).unwrap();
     let (group, key) = (store.group(0).unwrap(), b"\0\0\0\0\0\0\0\0identity");
     let batch = group.batch().put_metadata("any", []);
     batch.put("raft-driver", key, [8, 1]).write().unwrap();

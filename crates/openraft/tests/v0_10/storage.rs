@@ -128,7 +128,9 @@ async fn callback_receives_the_error_of_a_failed_write() {
         raft_rocks::COLUMN_FAMILIES,
         false,
     );
-    let store = RaftStore::with_db(Arc::new(read_only.unwrap()), "default", small_files()).unwrap();
+    let store =
+        RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", small_files())
+            .unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
     let failed = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
     assert!(

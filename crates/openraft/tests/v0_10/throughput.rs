@@ -70,7 +70,8 @@ impl Measured {
         let dir = tempfile::tempdir().unwrap();
         let (mut cluster, mut stores) = (Cluster::default(), Vec::new());
         for id in NODES {
-            let store = RaftStore::open(dir.path().join(id.to_string()), StoreOptions::default());
+            let store =
+                RaftStore::open_or_create(dir.path().join(id.to_string()), StoreOptions::default());
             let store = store.unwrap();
             cluster
                 .start(id, wrap(Log::new(store.group(0).unwrap()).unwrap()))

@@ -18,7 +18,7 @@ openraft::declare_raft_types!(Old: R = ());
 
 /// Writes the log of a node whose leader has committed one command.
 async fn write_old_log(dir: &Path, codec: impl Codec<Entry<Old>>) {
-    let group = RaftMachineStorage::open(dir, small_files()).unwrap();
+    let group = RaftMachineStorage::open_or_create(dir, small_files()).unwrap();
     let mut log = LogStorage::<Old>::with_codec(group, codec).unwrap();
     let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
     let members = Membership::new(vec![BTreeSet::from(NODES)], None);

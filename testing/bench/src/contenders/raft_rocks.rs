@@ -33,9 +33,9 @@ impl RaftRocks {
             options.fsync = FsyncPolicy::Never;
         }
         let groups = if setup.groups == 1 {
-            vec![RaftMachineStorage::open(dir, options)?]
+            vec![RaftMachineStorage::open_or_create(dir, options)?]
         } else {
-            let store = RaftStore::open(dir, options)?;
+            let store = RaftStore::open_or_create(dir, options)?;
             let groups = (0..setup.groups).map(|id| store.group(id));
             groups.collect::<Result<_, _>>()?
         };

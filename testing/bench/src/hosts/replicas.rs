@@ -54,7 +54,7 @@ pub struct Replicas {
 
 impl Replicas {
     pub async fn open(args: &HostArgs) -> Result<Replicas> {
-        let store = RaftStore::open(&args.dir, store_options(StoreOptions::default()))?;
+        let store = RaftStore::open_or_create(&args.dir, store_options(StoreOptions::default()))?;
         let own = (1..).zip(&args.addresses).find(|(id, _)| *id == args.id);
         let (_, address) = own.context("the host has no address")?;
         let mut options = HostOptions::new(address);

@@ -68,7 +68,7 @@ pub fn crowded(run: &mut Run, scenario: &Scenario) -> Result<()> {
 /// Creates a store of `groups` and returns the busy ones.
 fn fill_crowded(run: &Run, dir: &Path, groups: u64) -> Result<Vec<RaftMachineStorage>> {
     let options = StoreOptions::default().with_fsync(FsyncPolicy::Never);
-    let store = RaftStore::open(dir, options.with_reserve_bytes(0))?;
+    let store = RaftStore::open_or_create(dir, options.with_reserve_bytes(0))?;
     let (mut entries, mut busy) = (Vec::new(), Vec::new());
     for id in (0..groups).rev() {
         let (group, mut source) = (store.group(id)?, Source::new(run.noise.clone(), id));
@@ -133,7 +133,7 @@ fn in_memory(
     let mut options = StoreOptions::default();
     options.fsync = FsyncPolicy::Never;
     options.reserve_bytes = 0;
-    let storage = RaftMachineStorage::open(dir.path(), options)?;
+    let storage = RaftMachineStorage::open_or_create(dir.path(), options)?;
     let in_memory = Memory::new();
     let mut source = Source::new(run.noise.clone(), 0).with_terms(TERM_LENGTH);
     let mut entries = Vec::new();

@@ -56,7 +56,7 @@ impl Host {
     /// corruption of files hardly ever leaves a store that can be repaired.
     pub fn corrupt_entries(&self, rng: &mut Rng) -> Result<usize> {
         let (dir, mut keys) = (self.dir.join("store"), Vec::new());
-        let store = RaftStore::open(&dir, store_options(small_files()))?;
+        let store = RaftStore::open_or_create(&dir, store_options(small_files()))?;
         for group in store.groups()? {
             let storage = store.group(group)?;
             let committed = Vec::from_iter(storage.log_range().start..storage.hard_state().commit);

@@ -173,7 +173,7 @@ impl Play {
     fn open(&mut self) -> Checked<Option<Run>> {
         let (path, options) = (self.dir.join("store"), self.options.clone());
         let Some(database) = &self.settings.database else {
-            self.store = Some(self.must("open", RaftStore::open(path, options))?);
+            self.store = Some(self.must("open", RaftStore::open_or_create(path, options))?);
             return Ok(None);
         };
         let db = match open_database(&path, database) {
@@ -181,7 +181,7 @@ impl Play {
             Err(error) => return Ok(Some(Run::Unsupported(error))),
         };
         let before = db.latest_sequence_number();
-        match RaftStore::with_db(Arc::clone(&db), LOG_FAMILY, options) {
+        match RaftStore::open_or_create_with_db(Arc::clone(&db), LOG_FAMILY, options) {
             Err(error @ Error(Reason::InvalidArgument { .. }))
                 if db.latest_sequence_number() == before =>
             {

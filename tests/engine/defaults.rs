@@ -1,0 +1,88 @@
+//! The obvious calls lose nothing: they do the right thing, or are refused.
+
+use std::sync::Arc;
+
+use raft_rocks::rocksdb::{DB, Options};
+use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result};
+use raft_rocks_testkit::{scratch, small_files};
+
+use crate::common::{entries, hard_state, snapshot};
+
+#[track_caller]
+pub fn assert_refused<T>(result: Result<T>, kind: ErrorKind, advice: &str) {
+    let error = result.map(drop).unwrap_err();
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(advice), "{error}");
+}
+
+/// After the loss of its directory, a node started on a new store and had forgotten its vote.
+#[test]
+fn open_never_creates_a_store() {
+    let root = scratch().unwrap();
+    for dir in [root.path(), &root.path().join("missing")] {
+        assert_refused(
+            RaftStore::open(dir, small_files()),
+            ErrorKind::NotFound,
+            "`create`",
+        );
+        let opened = RaftMachineStorage::open(dir, small_files());
+        assert_refused(opened, ErrorKind::NotFound, "`create`");
+    }
+    assert_eq!(root.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn create_can_be_repeated_until_a_group_has_raft_state() {
+    let writes: [fn(&RaftMachineStorage) -> Result<()>; 4] = [
+        |group| group.set_hard_state(&hard_state(3, 2, 0)),
+        |group| group.append(&entries(1..2, 1)),
+        |group| group.initialize_with_conf_state(([1], [])),
+        |group| group.apply_snapshot(&snapshot(5, 2, &[1], "state")),
+    ];
+    let state =
+        |group: RaftMachineStorage| (group.hard_state(), group.conf_state(), group.log_range());
+    for (id, write) in (0..).zip(writes) {
+        let dir = scratch().unwrap();
+        let create = || RaftMachineStorage::create(&dir, small_files());
+        create().unwrap();
+        create()
+            .unwrap()
+            .batch()
+            .put_metadata("node", "1")
+            .write()
+            .unwrap();
+        let group = create().unwrap().store().group(id).unwrap();
+        write(&group).unwrap();
+        let before = state(group);
+
+        assert_refused(create(), ErrorKind::AlreadyExists, "`open`");
+        assert_refused(
+            RaftStore::create(&dir, small_files()),
+            ErrorKind::AlreadyExists,
+            "`open`",
+        );
+        let store = RaftStore::open(&dir, small_files()).unwrap();
+        assert_eq!(state(store.group(id).unwrap()), before);
+    }
+}
+
+#[test]
+fn constructors_for_a_borrowed_database_name_each_other() {
+    let (dir, mut options) = (scratch().unwrap(), Options::default());
+    options.create_if_missing(true);
+    let db = Arc::new(DB::open_cf(&options, dir.path().join("db"), ["default"]).unwrap());
+    let open = || RaftStore::open_with_db(Arc::clone(&db), "default", small_files());
+    let create = || RaftStore::create_with_db(Arc::clone(&db), "default", small_files());
+    assert_refused(open(), ErrorKind::NotFound, "`create_with_db`");
+    assert_eq!(db.latest_sequence_number(), 0);
+    create().unwrap();
+    let vote = hard_state(3, 2, 0);
+    create()
+        .unwrap()
+        .group(4)
+        .unwrap()
+        .set_hard_state(&vote)
+        .unwrap();
+    assert_refused(create(), ErrorKind::AlreadyExists, "`open_with_db`");
+    assert_eq!(open().unwrap().group(4).unwrap().hard_state(), vote);
+}
