@@ -619,7 +619,7 @@ pub enum Reason {
     /// would never apply that change, and would count votes with the old members.
     #[error(
         "applied index {applied} skips the configuration change at {change}; pass that entry to apply_conf_change, \
-         and record the index with the result in set_conf_state"
+         and record the index with the result in set_applied_and_conf_state"
     )]
     ConfChangeSkipped {
         /// The index to be stored.

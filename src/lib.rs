@@ -75,7 +75,7 @@
 //!    `LightReady`: a node that forgets it may be elected by outdated voters. Sync the commit of a
 //!    change that you apply, or a restarted node may wait for voters that were removed.
 //! 4. **Configurations.** Record the result of `apply_conf_change` together with the applied index:
-//!    with [`Batch::set_conf_state`], or in a snapshot. The store refuses an applied index that passes a
+//!    with [`Batch::set_applied_and_conf_state`], or in a snapshot. The store refuses an applied index that passes a
 //!    configuration change without a configuration ([`ErrorKind::InvalidInput`]).
 //! 5. **Applied index.** Set `Config::applied` to [`applied_index`](RaftMachineStorage::applied_index),
 //!    and never record an index whose data a crash could lose:

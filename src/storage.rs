@@ -386,17 +386,26 @@ impl RaftMachineStorage {
         self.batch().set_hard_state(hard_state).write()
     }
 
-    /// Stores the configuration and the applied index it belongs to. An applied index that is
-    /// stored apart from the state machine's data can be ahead of it after a crash: write both in
-    /// one [`batch`](Self::batch). After a change that raft-rs or the application has rejected, pass the
-    /// unchanged configuration.
+    /// Records that the state machine has durably applied all entries up to `applied`, and the
+    /// configuration at this index. A restarted node skips these entries, so write the machine's
+    /// data in the same [`batch`](Self::batch), or sync it before. After a change that raft-rs or
+    /// the application has rejected, pass the unchanged configuration.
+    ///
+    /// A machine in memory calls only [`create_snapshot`](Self::create_snapshot), and applies the
+    /// later changes again after a restart. `MemStorage`'s method has no counterpart here:
+    ///
+    /// ```compile_fail,E0599
+    /// let _ = raft_rocks::RaftMachineStorage::set_conf_state;
+    /// ```
     ///
     /// # Errors
     /// Nothing was written after these errors:
     /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
     /// - [`ErrorKind::InvalidInput`]: the index is past the log.
-    pub fn set_conf_state(&self, conf_state: &ConfState, applied: u64) -> Result<()> {
-        self.batch().set_conf_state(conf_state, applied).write()
+    pub fn set_applied_and_conf_state(&self, applied: u64, conf_state: &ConfState) -> Result<()> {
+        self.batch()
+            .set_applied_and_conf_state(applied, conf_state)
+            .write()
     }
 
     /// Raises the stored commit to `index`, or does nothing for a lower one. A node that uses
@@ -415,7 +424,7 @@ impl RaftMachineStorage {
     /// Nothing was written after these errors:
     /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
     /// - [`ErrorKind::InvalidInput`]: the index is past the log, or it passes a configuration change, which needs
-    ///   [`set_conf_state`](Self::set_conf_state).
+    ///   [`set_applied_and_conf_state`](Self::set_applied_and_conf_state).
     pub fn set_applied(&self, index: u64) -> Result<()> {
         self.batch().set_applied(index).write()
     }

@@ -66,7 +66,9 @@ impl Machine for Elsewhere {
             self.index = last.index;
             self.save()?;
         }
-        let batch = storage.batch().set_conf_state(members, last.index);
+        let batch = storage
+            .batch()
+            .set_applied_and_conf_state(last.index, members);
         Ok(batch.write_unsynced()?)
     }
 

@@ -41,7 +41,9 @@ impl Machine for InStore {
         for name in entries.iter().filter_map(counter_of) {
             *additions.entry(name).or_default() += 1;
         }
-        let mut batch = storage.batch().set_conf_state(members, last.index);
+        let mut batch = storage
+            .batch()
+            .set_applied_and_conf_state(last.index, members);
         for (name, added) in additions {
             let stored = storage.store().database().get(FAMILY, &name)?;
             let count = stored.as_deref().map_or(Ok(0), count_in)? + added;

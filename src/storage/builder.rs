@@ -134,8 +134,9 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Stores the configuration and the applied index it belongs to.
-    pub fn set_conf_state(mut self, conf_state: &ConfState, applied: u64) -> Self {
+    /// Records the applied index and the configuration at this index, as the
+    /// [method of the storage](crate::RaftMachineStorage::set_applied_and_conf_state) does.
+    pub fn set_applied_and_conf_state(mut self, applied: u64, conf_state: &ConfState) -> Self {
         self.write.rest().conf_state = Some((Box::new(conf_state.into()), applied));
         self
     }
@@ -148,7 +149,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Records the applied index. The write fails with [`ErrorKind::InvalidInput`] if the index passes a
-    /// configuration change that no [`set_conf_state`](Batch::set_conf_state) covers.
+    /// configuration change that no [`set_applied_and_conf_state`](Batch::set_applied_and_conf_state) covers.
     pub fn set_applied(mut self, index: u64) -> Self {
         self.write.rest().applied = Some(index);
         self

@@ -80,7 +80,8 @@ fn write(dir: &Path, version: u32) {
 
     let store = open(dir, version);
     let zero = store.group(0).unwrap();
-    zero.set_conf_state(&joint_conf_state(), 6).unwrap();
+    zero.set_applied_and_conf_state(6, &joint_conf_state())
+        .unwrap();
     zero.create_snapshot(
         3,
         &ConfState::from((vec![1, 2, 3], vec![])),

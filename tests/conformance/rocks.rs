@@ -128,7 +128,9 @@ impl StoreUnderTest for Rocks {
     }
 
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Step {
-        Ok(self.storage().set_conf_state(conf_state, applied)?)
+        Ok(self
+            .storage()
+            .set_applied_and_conf_state(applied, conf_state)?)
     }
 
     fn set_applied(&mut self, applied: u64) -> Step {

@@ -81,7 +81,7 @@ fn snapshot_without_its_receiver_is_requested_from_the_producer() {
     storage.set_snapshot_producer(Some(Arc::new(producer)));
     let mut joint = ConfState::from(([1, 2], [4]));
     joint.voters_outgoing = vec![1, 5];
-    storage.set_conf_state(&joint, 7).unwrap();
+    storage.set_applied_and_conf_state(7, &joint).unwrap();
     storage.snapshot(0, 0).unwrap();
     storage.snapshot(0, 4).unwrap_err();
     assert_eq!(Vec::from_iter(requests.try_iter()), [(4, 7)]);
@@ -193,7 +193,9 @@ fn applied_index_does_not_skip_a_configuration_change() {
     let mut quick = unsynced();
     quick.verify = VerifyOnOpen::Quick;
     for options in [unsynced(), quick, unsynced()] {
-        let outdated = storage.batch().set_conf_state(&storage.conf_state(), 10);
+        let outdated = storage
+            .batch()
+            .set_applied_and_conf_state(10, &storage.conf_state());
         for refused in [storage.set_applied(11), outdated.set_applied(12).write()] {
             assert!(
                 matches!(
@@ -211,7 +213,7 @@ fn applied_index_does_not_skip_a_configuration_change() {
     let mut node = start_node(2, &storage).unwrap();
     assert_eq!(node.ready().committed_entries(), &[added]);
     let members = node.apply_conf_change(&change).unwrap();
-    storage.set_conf_state(&members, 11).unwrap();
+    storage.set_applied_and_conf_state(11, &members).unwrap();
     storage.set_applied(12).unwrap();
     assert_eq!(storage.conf_state().voters.len(), 4);
 }

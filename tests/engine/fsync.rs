@@ -55,7 +55,7 @@ fn write_is_synced_before_it_returns_under_always() {
         "a snapshot"
     );
     let voters = conf_state(&[1, 2, 3]);
-    let set = || storage.set_conf_state(&voters, 60).unwrap();
+    let set = || storage.set_applied_and_conf_state(60, &voters).unwrap();
     assert_eq!(cost(&storage, set).0, 1, "a configuration");
 }
 

@@ -354,7 +354,9 @@ fn recipe_starts_a_node_only_on_its_own_store() {
 fn recipe_adopts_an_imported_store_with_its_data() {
     let (dir, imported) = crate::contract::empty();
     imported.append(&crate::common::entries(1..13, 2)).unwrap();
-    imported.set_conf_state(&([1, 2], []).into(), 10).unwrap();
+    imported
+        .set_applied_and_conf_state(10, &([1, 2], []).into())
+        .unwrap();
     in_memory::InMemory::default()
         .restore(&imported.into())
         .unwrap_err();

@@ -131,7 +131,7 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     ];
     for conf in &invalid {
         for result in [
-            storage.set_conf_state(conf, 3),
+            storage.set_applied_and_conf_state(3, conf),
             storage.create_snapshot(3, conf, b""),
             storage.create_snapshot(1, conf, b""),
         ] {

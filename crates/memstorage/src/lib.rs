@@ -174,7 +174,10 @@ impl MemStorageCore {
     /// If the configuration is new and invalid, for instance because it has no voter or has an id twice.
     pub fn set_conf_state(&mut self, conf_state: ConfState) {
         let applied = self.storage.applied_index();
-        stored(self.storage.set_conf_state(&conf_state, applied));
+        stored(
+            self.storage
+                .set_applied_and_conf_state(applied, &conf_state),
+        );
     }
 
     /// Commits the entries up to `index`, and stores a configuration.

@@ -115,7 +115,10 @@ impl Node {
             conf_state = Some(self.raft.apply_conf_change(&change).unwrap());
         }
         let batch = match &conf_state {
-            Some(conf_state) => self.storage.batch().set_conf_state(conf_state, last.index),
+            Some(conf_state) => self
+                .storage
+                .batch()
+                .set_applied_and_conf_state(last.index, conf_state),
             None => self.storage.batch().set_applied(last.index),
         };
         counted(batch, count(&self.storage), entries)

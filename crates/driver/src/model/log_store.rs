@@ -220,7 +220,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
-        let batch = self.batch().set_conf_state(conf_state, applied);
+        let batch = self.batch().set_applied_and_conf_state(applied, conf_state);
         with_writes(batch, self, writes).write_unsynced()
     }
 

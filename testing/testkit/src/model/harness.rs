@@ -285,7 +285,7 @@ impl Play {
                 self.change(
                     id,
                     &what,
-                    |s| s.set_conf_state(&conf, applied),
+                    |s| s.set_applied_and_conf_state(applied, &conf),
                     |g| g.set_conf_state(&conf, applied),
                 )?;
             }
@@ -573,7 +573,7 @@ impl Resolved {
             batch = batch.staged_snapshot(staged);
         }
         if let Some((conf_state, applied)) = &write.conf_state {
-            batch = batch.set_conf_state(conf_state, *applied);
+            batch = batch.set_applied_and_conf_state(*applied, conf_state);
         }
         if let Some(commit) = write.commit {
             batch = batch.set_commit(commit);
