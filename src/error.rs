@@ -674,9 +674,9 @@ pub enum Reason {
         term: u64,
     },
 
-    /// A staged file belongs to another snapshot or group than the one in the batch.
+    /// A staged file belongs to another store, group or snapshot than the write.
     #[error(
-        "the staged snapshot of group {group} at index {index} does not match the snapshot in the batch; receive it again"
+        "the staged snapshot of group {group} at index {index} belongs to another store, group or snapshot; stage it again with the storage that will keep it"
     )]
     StagedSnapshotMismatch {
         /// The group it was staged for.

@@ -521,9 +521,9 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file was staged for
-    /// another group, or with another term than the log's. A refused file is deleted.
+    /// another store or group, or with another term than the log's. A refused file is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
-        staged.check_group(self.group_id())?;
+        self.group.log.check_staged(&staged)?;
         let snapshot = IncomingSnapshot::staged(staged);
         self.group.log.write_beside(Write::creating(snapshot))
     }

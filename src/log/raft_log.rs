@@ -29,7 +29,7 @@ use raft::eraftpb::{self, SnapshotMetadata};
 use crate::config::StoreOptions;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reader::{SnapshotReader, read_all};
-use crate::files::snapshot::writer::SnapshotWriter;
+use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::files::snapshot::{SnapshotDir, SnapshotId};
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::format::write_batch::EncodedBatch;
@@ -548,6 +548,11 @@ impl RaftLog {
             term,
         };
         SnapshotWriter::create(&self.shared.snapshots, id, conf_state)
+    }
+
+    /// Refuses a file that was staged for another store or group.
+    pub(crate) fn check_staged(&self, staged: &StagedSnapshot) -> Result<()> {
+        staged.check_owner(&self.shared.snapshots, self.group)
     }
 
     /// Stages snapshot data: small data in the record, other data in a file, which is durable when

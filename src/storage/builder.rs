@@ -357,7 +357,7 @@ impl<'a> Batch<'a> {
         let (index, term) = (metadata.index, metadata.term);
         let staged = self.staged.take();
         if self.payload == SnapshotPayload::Inline {
-            if staged.is_some() {
+            if staged.is_some() || SnapshotReference::from_bytes(&snapshot.data).is_ok() {
                 return Err(Error(Reason::SnapshotPayloadMismatch));
             }
             return self.log.stage_incoming(metadata, &snapshot.data);
@@ -370,7 +370,7 @@ impl<'a> Batch<'a> {
         let Some(staged) = staged else {
             return Err(Error(Reason::SnapshotNotStaged { index, term }));
         };
-        staged.check_group(self.log.group())?;
+        self.log.check_staged(&staged)?;
         if staged.reference() != reference || (reference.index, reference.term) != (index, term) {
             return Err(staged.mismatch());
         }

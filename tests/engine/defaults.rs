@@ -1,12 +1,14 @@
 //! The obvious calls lose nothing: they do the right thing, or are refused.
 
+use std::io::Write as _;
 use std::sync::Arc;
 
+use raft::Storage as _;
 use raft_rocks::rocksdb::{DB, Options};
-use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result};
+use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload};
 use raft_rocks_testkit::{scratch, small_files};
 
-use crate::common::{entries, hard_state, snapshot};
+use crate::common::{conf_state, entries, hard_state, snapshot};
 
 #[track_caller]
 pub fn assert_refused<T>(result: Result<T>, kind: ErrorKind, advice: &str) {
@@ -85,4 +87,41 @@ fn constructors_for_a_borrowed_database_name_each_other() {
         .unwrap();
     assert_refused(create(), ErrorKind::AlreadyExists, "`open_with_db`");
     assert_eq!(open().unwrap().group(4).unwrap().hard_state(), vote);
+}
+
+/// The follower stored the reference as its state, and acknowledged the snapshot.
+#[test]
+fn inline_store_refuses_a_snapshot_reference() {
+    let dir = scratch().unwrap();
+    let options = small_files().with_snapshot_payload(SnapshotPayload::Reference);
+    let leader = RaftMachineStorage::create(dir.path().join("1"), options).unwrap();
+    leader.bootstrap(([1, 2], []), b"state").unwrap();
+    let follower = RaftMachineStorage::create(dir.path().join("2"), small_files()).unwrap();
+    let applied = follower.apply_snapshot(&leader.snapshot(0, 2).unwrap());
+    assert_refused(applied, ErrorKind::InvalidInput, "snapshot_payload");
+    assert_eq!(follower.creation_id(), None);
+}
+
+/// The record named a file in the other store's directory, so the next open reported corruption.
+#[test]
+fn store_refuses_a_snapshot_that_another_store_has_staged() {
+    let dir = scratch().unwrap();
+    let options = || small_files().with_snapshot_payload(SnapshotPayload::Reference);
+    let create = |name| RaftMachineStorage::create(dir.path().join(name), options()).unwrap();
+    let [own, other] = ["1", "2"].map(create);
+    own.append(&entries(1..4, 1)).unwrap();
+    let stage = || {
+        let mut writer = other.stage_snapshot(3, 1, &conf_state(&[1])).unwrap();
+        writer.write_all(b"state").unwrap();
+        writer.finish().unwrap()
+    };
+    let received = snapshot(3, 1, &[1], stage().reference().to_bytes());
+    let batch = own
+        .batch()
+        .apply_snapshot(&received)
+        .staged_snapshot(stage());
+    for result in [batch.write(), own.create_snapshot_from(stage())] {
+        assert_refused(result, ErrorKind::InvalidInput, "another store");
+    }
+    assert_eq!(own.snapshot_metadata(), None);
 }

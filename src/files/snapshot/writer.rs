@@ -224,8 +224,8 @@ impl StagedSnapshot {
         }
     }
 
-    pub(crate) fn check_group(&self, group: u64) -> Result<()> {
-        if self.id.group == group {
+    pub(crate) fn check_owner(&self, dir: &SnapshotDir, group: u64) -> Result<()> {
+        if self.dir.path == dir.path && self.id.group == group {
             Ok(())
         } else {
             Err(self.mismatch())
