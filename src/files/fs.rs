@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Reason, Result};
@@ -126,15 +127,26 @@ pub(crate) fn list_if_present(dir: &Path) -> Result<Vec<PathBuf>> {
     }
 }
 
-/// Creates a directory and its parents durably.
+/// Durably creates a directory that only this user can read. An existing one keeps its mode, and
+/// new parents follow the umask.
 pub(crate) fn make_dir(path: &Path) -> Result<()> {
+    make_dir_with_mode(path, 0o700)
+}
+
+/// Gives an existing directory the mode of [`make_dir`].
+pub(crate) fn make_private(path: &Path) -> Result<()> {
+    let mode = fs::Permissions::from_mode(0o700);
+    fs::set_permissions(path, mode).map_err(|e| Error::io("set the mode of", path, e))
+}
+
+fn make_dir_with_mode(path: &Path, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Ok(());
     }
     if let Some(parent) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
-        make_dir(parent)?;
+        make_dir_with_mode(parent, 0o777)?;
     }
-    match fs::create_dir(path) {
+    match fs::DirBuilder::new().mode(mode).create(path) {
         Err(e) if e.kind() != ErrorKind::AlreadyExists => Err(Error::io("create", path, e)),
         _ => sync_parent(path),
     }

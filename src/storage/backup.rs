@@ -9,8 +9,8 @@ use super::RaftStore;
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::{
-    BACKUP_FILE, create_empty, create_whole, default_snapshot_dir, list, make_dir, remove_dir,
-    sync_dir,
+    BACKUP_FILE, DATABASE_DIR, create_empty, create_whole, default_snapshot_dir, list, make_dir,
+    make_private, remove_dir, sync_dir,
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
@@ -70,6 +70,8 @@ impl RaftStore {
         // Keeps the files that the copied records refer to.
         let _hold = self.inner.snapshots.hold();
         self.inner.db.checkpoint(dir, &synced)?;
+        // RocksDB has created this directory, and it may move into one that others can read.
+        make_private(&dir.join(DATABASE_DIR))?;
         let snapshots = default_snapshot_dir(dir);
         make_dir(&snapshots)?;
         copy_snapshots(self.inner.snapshots.path(), &snapshots)?;

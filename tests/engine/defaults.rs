@@ -1,6 +1,8 @@
 //! The obvious calls lose nothing: they do the right thing, or are refused.
 
+use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use raft::Storage as _;
@@ -124,4 +126,33 @@ fn store_refuses_a_snapshot_that_another_store_has_staged() {
         assert_refused(result, ErrorKind::InvalidInput, "another store");
     }
     assert_eq!(own.snapshot_metadata(), None);
+}
+
+#[test]
+fn new_data_directories_are_private_and_others_keep_their_mode() {
+    let root = scratch().unwrap();
+    let at = |name: &str| root.path().join(name);
+    let mode = |name| at(name).metadata().unwrap().permissions().mode() & 0o777;
+    for name in ["existing", "scratch", "mounted-backup"] {
+        fs::create_dir(at(name)).unwrap();
+    }
+    let by_umask = mode("existing");
+    let options = small_files()
+        .with_wal_dir(at("wals"))
+        .with_snapshot_dir(at("snapshots"));
+    let store = RaftStore::create(at("parent/store"), options).unwrap();
+    store.backup(at("backups/first")).unwrap();
+    store.backup(at("mounted-backup")).unwrap();
+    raft_rocks::tools::restore(&at("backups/first"), &at("restored")).unwrap();
+    RaftStore::create(at("existing"), small_files()).unwrap();
+    let _view = raft_rocks::tools::View::open(&at("existing"), None, &at("scratch")).unwrap();
+
+    let private = "parent/store wals snapshots backups/first mounted-backup/db restored \
+                   existing/db existing/snapshots scratch/db";
+    for name in private.split(' ') {
+        assert_eq!(mode(name), 0o700, "{name}");
+    }
+    for name in ["parent", "backups", "existing", "mounted-backup"] {
+        assert_eq!(mode(name), by_umask, "{name}");
+    }
 }

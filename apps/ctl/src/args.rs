@@ -1,8 +1,12 @@
 //! The arguments of the commands for closed stores.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
+use anyhow::Context as _;
 use clap::{Args, ValueEnum};
+use tempfile::TempDir;
 
 use crate::online::args::TlsArgs;
 
@@ -20,6 +24,17 @@ pub struct Common {
     /// Directory for temporary copies of the store's WALs
     #[arg(long, global = true, value_name = "DIR", default_value_os_t = std::env::temp_dir())]
     pub scratch: PathBuf,
+}
+
+impl Common {
+    /// Creates a temporary directory for copies of data, which only this user can read.
+    pub fn create_scratch(&self) -> anyhow::Result<TempDir> {
+        tempfile::Builder::new()
+            .prefix("raft-rocks-ctl-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(&self.scratch)
+            .with_context(|| format!("creating a directory in {}", self.scratch.display()))
+    }
 }
 
 #[derive(Args)]
@@ -106,4 +121,22 @@ pub struct SupplyArgs {
 
     #[command(flatten)]
     pub tls: TlsArgs,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Other users could read the copied WALs of a store in a private directory.
+    #[test]
+    fn scratch_directory_is_private() {
+        let common = Common {
+            json: false,
+            snapshots: None,
+            scratch: std::env::temp_dir(),
+        };
+        let scratch = common.create_scratch().unwrap();
+        let mode = scratch.path().metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o700);
+    }
 }

@@ -7,6 +7,7 @@
 //! same errors as on the store.
 
 use std::fs;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, DBRecoveryMode};
@@ -216,8 +217,13 @@ fn replicate(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Creates a private directory without a sync: the scratch directory may be readable for others.
 fn make(dir: &Path) -> Result<()> {
-    fs::create_dir_all(dir).map_err(|e| Error::io("create", dir, e))
+    let created = fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir);
+    created.map_err(|e| Error::io("create", dir, e))
 }
 
 fn find_current(path: &Path) -> Result<Current> {

@@ -37,11 +37,7 @@ impl Reading {
         common: &Common,
         open: impl FnOnce(Option<&Path>, &Path) -> raft_rocks::Result<View>,
     ) -> Result<Reading> {
-        let scratch = tempfile::Builder::new()
-            .prefix("raft-rocks-ctl-")
-            .tempdir_in(&common.scratch);
-        let scratch = scratch
-            .with_context(|| format!("creating a directory in {}", common.scratch.display()))?;
+        let scratch = common.create_scratch()?;
         Ok(Reading {
             view: open(common.snapshots.as_deref(), scratch.path())?,
             _scratch: scratch,

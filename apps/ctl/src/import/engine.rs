@@ -74,7 +74,7 @@ impl MessageExt for AnyEntry {
 
 impl RaftEngine<'_> {
     pub fn open<'a>(args: &'a EngineArgs, common: &Common) -> Result<RaftEngine<'a>> {
-        let scratch = TempDir::new_in(&common.scratch)?;
+        let scratch = common.create_scratch()?;
         let locks = files::copy(&args.paths.source, &args.files, scratch.path())?;
         let config = Config {
             dir: scratch.path().to_string_lossy().into_owned(),

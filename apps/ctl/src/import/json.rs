@@ -99,7 +99,7 @@ pub struct Json<'a> {
 impl Json<'_> {
     pub fn open<'a>(args: &'a JsonArgs, common: &Common) -> Result<Json<'a>> {
         let source = &args.paths.source;
-        let scratch = TempDir::new_in(&common.scratch)?;
+        let scratch = common.create_scratch()?;
         let mut options = rocksdb::Options::default();
         options.set_db_log_dir(scratch.path());
         ensure!(

@@ -129,13 +129,16 @@ pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a directory that only this user can read.
+/// Creates a directory that only this user can read. New parents follow the umask.
 pub(super) fn create_private(dir: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
-    let created = std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir);
+    let parents = dir.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let created = parents.and_then(|()| {
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(dir)
+    });
     created.with_context(|| format!("--dir {}: cannot create it", dir.display()))
 }
 
