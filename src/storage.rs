@@ -475,6 +475,10 @@ impl RaftMachineStorage {
     /// is the configuration at that index. An `index` at or past the applied one is recorded as applied,
     /// with its configuration. An applied entry is committed, so a lower commit index is raised to `index`.
     ///
+    /// Pass the last result of `apply_conf_change`, because [`conf_state`](Self::conf_state) can be
+    /// older. The store logs a warning if `index` passes a configuration change and the members stay
+    /// the same. It cannot refuse that call, because a rejected change looks the same.
+    ///
     /// # Errors
     /// Nothing was written after these errors:
     /// - [`ErrorKind::OutOfDate`]: the stored snapshot is newer, or `index` is compacted.
@@ -486,7 +490,22 @@ impl RaftMachineStorage {
         metadata.term = self.snapshot_term(index)?;
         metadata.set_conf_state(conf_state.clone());
         let snapshot = self.group.log.stage_incoming(&metadata, data)?;
-        self.group.log.write_beside(Write::creating(snapshot))
+        self.store_own(snapshot)
+    }
+
+    fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
+        let (log, record) = (&self.group.log, &snapshot.record);
+        log.warn_of_unchanged_members(record.index, &record.conf_state);
+        log.write_beside(Write::creating(snapshot))
+    }
+
+    /// Ends the warnings of [`create_snapshot`](Self::create_snapshot), for the drivers of this project.
+    #[doc(hidden)]
+    pub fn trust_conf_states(&self) {
+        self.group
+            .log
+            .trusts_conf_states
+            .store(true, Ordering::Relaxed);
     }
 
     /// Returns the term at the index of a new snapshot.
@@ -525,7 +544,7 @@ impl RaftMachineStorage {
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
         self.group.log.check_staged(&staged)?;
         let snapshot = IncomingSnapshot::staged(staged);
-        self.group.log.write_beside(Write::creating(snapshot))
+        self.store_own(snapshot)
     }
 
     /// Installs a snapshot received from the leader: replaces the whole log, and moves the applied
@@ -633,7 +652,8 @@ impl RaftMachineStorage {
         self.group.log.state(|state| (&state.hard_state).into())
     }
 
-    /// Returns the configuration at the applied index.
+    /// Returns the configuration at the stored [applied index](Self::applied_index). That of a running
+    /// node is newer if it has applied a change since.
     pub fn conf_state(&self) -> ConfState {
         self.group
             .log

@@ -53,6 +53,8 @@ pub(crate) struct RaftLog {
     writer: Mutex<Keys>,
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
+    /// Whether the configurations come from a driver that is known to track them.
+    pub trusts_conf_states: AtomicBool,
     /// A change holds the upgradable lock during its I/O, so that readers do not wait for the disk.
     corruption: RwLock<KnownCorruption>,
 }
@@ -267,6 +269,7 @@ impl RaftLog {
             snapshot_inline_bytes_max: options.snapshot_inline_bytes_max,
             shared,
             destroyed: AtomicBool::new(false),
+            trusts_conf_states: AtomicBool::new(false),
             corruption: RwLock::default(),
         })
     }
@@ -548,6 +551,25 @@ impl RaftLog {
             term,
         };
         SnapshotWriter::create(&self.shared.snapshots, id, conf_state)
+    }
+
+    /// Warns if `conf_state` is the stored configuration although a change lies before `applied`. The
+    /// write is not refused, because a change that raft-rs has rejected looks the same.
+    pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &record::ConfState) {
+        let passed = self.state(|state| {
+            let first = state.unapplied_changes.first().copied();
+            first.filter(|change| *change <= applied && *state.conf_state == *conf_state)
+        });
+        if let Some(change) = passed
+            && !self.trusts_conf_states.load(Ordering::Relaxed)
+        {
+            log::warn!(
+                "group {}: index {applied} is recorded with the members from before the \
+                 configuration change at {change}; unless that change had no effect, a restart \
+                 will count votes wrongly; pass the result of apply_conf_change, not conf_state()",
+                self.group
+            );
+        }
     }
 
     /// Refuses a file that was staged for another store or group.

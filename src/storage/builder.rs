@@ -137,7 +137,9 @@ impl<'a> Batch<'a> {
     /// Records the applied index and the configuration at this index, as the
     /// [method of the storage](crate::RaftMachineStorage::set_applied_and_conf_state) does.
     pub fn set_applied_and_conf_state(mut self, applied: u64, conf_state: &ConfState) -> Self {
-        self.write.rest().conf_state = Some((Box::new(conf_state.into()), applied));
+        let conf_state = conf_state.into();
+        self.log.warn_of_unchanged_members(applied, &conf_state);
+        self.write.rest().conf_state = Some((Box::new(conf_state), applied));
         self
     }
 

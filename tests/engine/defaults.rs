@@ -6,11 +6,13 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use raft::Storage as _;
+use raft::eraftpb::EntryType;
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload};
 use raft_rocks_testkit::{scratch, small_files};
 
 use crate::common::{conf_state, entries, hard_state, snapshot};
+use crate::logging::warnings;
 
 #[track_caller]
 pub fn assert_refused<T>(result: Result<T>, kind: ErrorKind, advice: &str) {
@@ -155,4 +157,28 @@ fn new_data_directories_are_private_and_others_keep_their_mode() {
     for name in ["parent", "backups", "existing", "mounted-backup"] {
         assert_eq!(mode(name), by_umask, "{name}");
     }
+}
+
+/// A voter promoted a learner, stored its former members in a snapshot, restarted, and committed alone.
+#[test]
+fn unchanged_members_after_a_configuration_change_cause_a_warning() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, small_files()).unwrap();
+    storage.bootstrap(([1], [2]), b"").unwrap();
+    let mut log = entries(2..6, 1);
+    for entry in &mut log[1..] {
+        entry.set_entry_type(EntryType::EntryConfChange);
+    }
+    storage.append(&log).unwrap();
+    let stored = storage.conf_state();
+    let lines = warnings(|| {
+        storage.create_snapshot(2, &stored, b"").unwrap();
+        storage.create_snapshot(3, &stored, b"").unwrap();
+        storage.set_applied_and_conf_state(4, &stored).unwrap();
+        storage
+            .create_snapshot(5, &conf_state(&[1, 2]), b"")
+            .unwrap();
+    });
+    assert_eq!(lines.len(), 2, "{lines:?}");
+    assert!(lines[0].contains("change at 3") && lines[1].contains("change at 4"));
 }

@@ -25,6 +25,7 @@ mod fsync;
 mod group_commit;
 mod healing;
 mod log_scripts;
+mod logging;
 mod manifest;
 mod metadata;
 #[cfg(feature = "metrics")]

@@ -220,6 +220,8 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
+        // The change of an address leaves the members as they are.
+        self.trust_conf_states();
         let batch = self.batch().set_applied_and_conf_state(applied, conf_state);
         with_writes(batch, self, writes).write_unsynced()
     }
@@ -282,6 +284,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn create_snapshot(&self, staged: StagedSnapshot) -> Result<()> {
+        self.trust_conf_states();
         self.create_snapshot_from(staged)
     }
 
