@@ -171,10 +171,23 @@ impl Error {
         self.kind() == ErrorKind::Corruption
     }
 
-    /// Returns the group whose part has made the store refuse a [`StoreBatch`](crate::StoreBatch).
+    /// Returns the group whose data is corrupt, or whose part has made the store refuse a
+    /// [`StoreBatch`](crate::StoreBatch). Corruption of a WAL or of other shared files has no group
+    /// unless a read of that group has found it.
     pub fn group(&self) -> Option<u64> {
         match self.0 {
             Reason::BatchRefused { group, .. } => Some(group),
+            Reason::Corruption { group, .. } => group,
+            _ => None,
+        }
+    }
+
+    /// Returns the index of a corrupt entry or snapshot. If several entries are affected, it is the
+    /// first one that the call could not read.
+    pub fn index(&self) -> Option<u64> {
+        match &self.0 {
+            Reason::BatchRefused { source, .. } => source.index(),
+            Reason::Corruption { index, .. } => *index,
             _ => None,
         }
     }
@@ -203,6 +216,14 @@ impl Error {
         }
     }
 
+    /// Adds the location to an error of corruption that lacks it.
+    pub(crate) fn located(mut self, in_group: u64, at: impl Into<Option<u64>>) -> Self {
+        if let Reason::Corruption { group, index, .. } = &mut self.0 {
+            (*group, *index) = (group.or(Some(in_group)), index.or(at.into()));
+        }
+        self
+    }
+
     pub(crate) fn in_batch(self, group: u64) -> Self {
         let source = Box::new(self);
         Error(Reason::BatchRefused { group, source })
@@ -228,6 +249,8 @@ impl Error {
     ) -> Self {
         Error(Reason::Corruption {
             kind,
+            group: None,
+            index: None,
             key: key.into(),
             expected: expected.into(),
             found: found.into(),
@@ -320,6 +343,10 @@ pub enum Reason {
     Corruption {
         /// The kind of corruption.
         kind: CorruptionKind,
+        /// The group whose data is affected.
+        group: Option<u64>,
+        /// The index of the entry or snapshot.
+        index: Option<u64>,
         /// The key or file, printable.
         key: String,
         /// The expected content.

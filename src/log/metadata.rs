@@ -55,6 +55,8 @@ pub(crate) fn scan(
 fn decode<'a>(group: u64, name: &[u8], bytes: &'a [u8]) -> Result<&'a [u8]> {
     record::decode_metadata(group, name, bytes).map_err(|corruption| {
         let key = keys::display(&keys::metadata(group, name));
-        corruption.at(CorruptionKind::Metadata, key)
+        corruption
+            .at(CorruptionKind::Metadata, key)
+            .located(group, None)
     })
 }

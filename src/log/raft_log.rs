@@ -243,7 +243,8 @@ impl RaftLog {
         let was_corrupt = snapshots.is_marked_corrupt(group);
         let is_quick = options.opens_quickly() && !was_corrupt && !db.health.are_logs_suspended();
         let depth = if is_quick { Depth::Quick } else { Depth::Full };
-        let state = recovery::load(&db, &snapshots, group, depth)?;
+        let state = recovery::load(&db, &snapshots, group, depth);
+        let state = state.map_err(|e| e.located(group, None))?;
         // After a failed write, RocksDB may show a state that is not on the disk, such as that of a destroyed group.
         if db.wal.check_poison().is_ok() {
             snapshots.remove_of_group(group, file_of(&state));

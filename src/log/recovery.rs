@@ -44,7 +44,7 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
         let known = match depth {
             Depth::Full => {
                 // Unlike the scan, this caches the first block, which short logs of many groups share.
-                db.tables.get(&keys::entry(group, before.last() + 1))?;
+                read_entry(db, group, before.last() + 1)?;
                 before
             }
             Depth::Quick => bisect_terms(db, group, before, applied.min(last.last_index))?,
@@ -163,9 +163,11 @@ fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
         return Ok(None);
     };
     let decoded = record::decode_meta(group, &bytes);
-    decoded
-        .map(Some)
-        .map_err(|corruption| corruption.at(CorruptionKind::StateRecord, keys::display(&key)))
+    decoded.map(Some).map_err(|corruption| {
+        corruption
+            .at(CorruptionKind::StateRecord, keys::display(&key))
+            .located(group, None)
+    })
 }
 
 fn read_required<R: MetaRecord>(db: &Db, group: u64) -> Result<R> {
@@ -314,12 +316,13 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
             }
             self.push(Err(missing))?;
         }
-        Err(past_the_end(key, self.last))
+        Err(past_the_end(key, self.last).located(self.group, found))
     }
 
     /// Adds the term of the next entry, or the corruption found there.
     fn push(&mut self, found: Result<u64>) -> Result<()> {
         let (index, previous) = (self.terms.last() + 1, self.terms.last_term());
+        let found = found.map_err(|e| e.located(self.group, index));
         let term = match (self.term_of)(index, found)? {
             Some(term) => term,
             None if index == self.last.last_index => self.last.last_term,
@@ -338,9 +341,14 @@ fn is_unreadable(error: &Error) -> bool {
     matches!(error, Error(Reason::Corruption { kind: found, .. }) if *found == kind)
 }
 
+fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
+    let read = db.tables.get(&keys::entry(group, index));
+    read.map_err(|e| e.located(group, index))
+}
+
 /// Reads the term of one entry.
 fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
-    match db.tables.get(&keys::entry(group, index))? {
+    match read_entry(db, group, index)? {
         Some(bytes) => Ok(verify_entry(group, index, &bytes)?.term),
         None => Err(missing_entry(group, index, "none")),
     }
@@ -348,8 +356,11 @@ fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
 
 fn verify_entry(group: u64, index: u64, bytes: &[u8]) -> Result<record::EntryView<'_>> {
     let key = || keys::display(&keys::entry(group, index));
-    record::view_entry(group, index, bytes)
-        .map_err(|corruption| corruption.at(CorruptionKind::Entry, key()))
+    record::view_entry(group, index, bytes).map_err(|corruption| {
+        corruption
+            .at(CorruptionKind::Entry, key())
+            .located(group, index)
+    })
 }
 
 fn past_the_end(key: &[u8], last: &LastIndex) -> Error {
@@ -370,18 +381,17 @@ fn missing_entry(group: u64, index: u64, found: &str) -> Error {
         "an entry: indexes have no gaps",
         found,
     )
+    .located(group, index)
 }
 
 fn check_term(group: u64, index: u64, term: u64, previous: u64) -> Result<()> {
     if term == 0 || term < previous {
         let key = keys::display(&keys::entry(group, index));
         let expected = format!("a term of at least {}: terms never fall", previous.max(1));
-        return Err(Error::corruption(
-            CorruptionKind::Entry,
-            key,
-            expected,
-            term.to_string(),
-        ));
+        return Err(
+            Error::corruption(CorruptionKind::Entry, key, expected, term.to_string())
+                .located(group, index),
+        );
     }
     Ok(())
 }

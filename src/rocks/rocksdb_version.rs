@@ -125,6 +125,7 @@ fn reason(error: &Error) -> String {
             key,
             expected,
             found,
+            ..
         }) => format!("{kind} at {key}: expected {expected}, found {found}"),
         Error(Reason::AcknowledgedWritesLost { synced, recovered }) => {
             format!("WAL: expected sequence numbers up to {synced}, found {recovered}")

@@ -59,7 +59,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::Rocks { op: RocksOp::Sync, source: from_rocksdb() }), UNKNOWN),
         (Error(Reason::SyncMarker { op: "write", path: path(), source: full() }), UNKNOWN),
         (Error(Reason::Poisoned { cause: "RocksDB cannot sync the WAL: I/O error".into() }), "nothing; earlier submitted writes: unknown"),
-        (Error(Reason::Corruption { kind: CorruptionKind::Entry, key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }), NOTHING),
+        (Error(Reason::Corruption { kind: CorruptionKind::Entry, group: Some(0), index: Some(17), key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }), NOTHING),
         (Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }), NOTHING),
         (Error(Reason::UnsupportedFormat { found: 2, supported: 1 }), NOTHING),
         (Error(Reason::OutdatedFormat { found: 4 }), NOTHING),

@@ -449,3 +449,30 @@ fn health_names_the_corrupt_groups_without_a_callback() {
     assert_eq!(groups, [Some(0), Some(2)]);
     assert!(!health.is_ok() && health.failure.is_none());
 }
+
+#[test]
+fn corruption_error_has_group_and_index() {
+    let dir = tempfile::tempdir().unwrap();
+    create(dir.path(), 1..5);
+    let group = RaftStore::open(&dir, unsynced()).unwrap().group(3).unwrap();
+    group
+        .create_snapshot(APPLIED, &conf_state(&[1]), &vec![7; 100_000])
+        .unwrap();
+    group.close().unwrap();
+    lose_entry(dir.path(), 1, 77);
+    for key in [keys::entry(2, 78), keys::meta(4, keys::Meta::HardState)] {
+        tamper(dir.path(), |db| db.put(key, b"no record").unwrap());
+    }
+    flip_bit(&snapshot_files(dir.path())[0], |len| len / 2);
+    // The open finds the entries under the first options, and the read under the second.
+    for options in [unsynced(), watched(unsynced()).0] {
+        let store = RaftStore::open(&dir, options).unwrap();
+        for (id, index) in (1..).zip([Some(77), Some(78), Some(APPLIED), None]) {
+            let read = store
+                .group(id)
+                .and_then(|group| group.read_entries(1..END, None));
+            let error = read.unwrap_err();
+            assert_eq!((error.group(), error.index()), (Some(id), index), "{error}");
+        }
+    }
+}

@@ -24,7 +24,7 @@ pub struct SnapshotReader {
 #[derive(Debug)]
 enum Source {
     Record(Cursor<Vec<u8>>),
-    File(ChunkReader, PathBuf),
+    File(ChunkReader, PathBuf, SnapshotId),
 }
 
 /// Gets the errors of a reader, which its user sees only as those of `io::Read`.
@@ -62,15 +62,16 @@ impl SnapshotReader {
         let opened = opened.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => corrupt(
                 &path,
+                id,
                 "the file that the snapshot record names",
                 "no file (check the option snapshot_dir first)",
             ),
             _ => Error::io("open", &path, e),
         })?;
         let source = ChunkReader::new(io::BufReader::new(opened), id, file.clone())
-            .map_err(|e| read_error(&path, &e))?;
+            .map_err(|e| read_error(&path, id, &e))?;
         Ok(SnapshotReader {
-            source: Source::File(source, path),
+            source: Source::File(source, path, id),
             reference,
             observer: None,
         })
@@ -89,11 +90,11 @@ impl SnapshotReader {
     /// Verifies up to `bytes_max` more bytes of the file, and returns their number: 0 at its end, and if the
     /// data is in the record.
     pub(crate) fn skip(&mut self, bytes_max: u64) -> Result<u64> {
-        let Source::File(chunks, path) = &mut self.source else {
+        let Source::File(chunks, path, id) = &mut self.source else {
             return Ok(0);
         };
         let copied = io::copy(&mut chunks.take(bytes_max), &mut io::sink());
-        copied.map_err(|e| read_error(path, &e))
+        copied.map_err(|e| read_error(path, *id, &e))
     }
 }
 
@@ -101,8 +102,8 @@ impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match &mut self.source {
             Source::Record(data) => data.read(out),
-            Source::File(chunks, path) => chunks.read(out).map_err(|e| {
-                let error = read_error(path, &e);
+            Source::File(chunks, path, id) => chunks.read(out).map_err(|e| {
+                let error = read_error(path, *id, &e);
                 if let Some(Observer(observe)) = &self.observer {
                     observe(&error);
                 }
@@ -126,7 +127,7 @@ pub(crate) fn read_all(
         .read_to_end(&mut data)
         .map_err(|e| {
             e.downcast()
-                .unwrap_or_else(|e| read_error(&dir.file_path(file), &e))
+                .unwrap_or_else(|e| Error::io("read", &dir.file_path(file), e))
         })?;
     Ok(data)
 }
@@ -148,10 +149,10 @@ pub(crate) fn verify(
     Ok(())
 }
 
-fn read_error(path: &Path, e: &io::Error) -> Error {
+fn read_error(path: &Path, id: SnapshotId, e: &io::Error) -> Error {
     match e.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-            corrupt(path, "the written data", &e.to_string())
+            corrupt(path, id, "the written data", &e.to_string())
         }
         kind => {
             let source = e
@@ -162,9 +163,10 @@ fn read_error(path: &Path, e: &io::Error) -> Error {
     }
 }
 
-fn corrupt(path: &Path, expected: &str, found: &str) -> Error {
+fn corrupt(path: &Path, id: SnapshotId, expected: &str, found: &str) -> Error {
     let path = path.display().to_string();
     Error::corruption(CorruptionKind::SnapshotFile, path, expected, found)
+        .located(id.group, id.index)
 }
 
 /// Reads a file chunk by chunk.

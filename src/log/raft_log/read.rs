@@ -25,25 +25,26 @@ impl RaftLog {
     }
 
     pub(super) fn read(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Fetched> {
-        if let Some(fetched) = self.try_fetch(low, high, max_size)? {
+        if let Ok(fetched) = self.try_fetch(low, high, max_size)? {
             return Ok(fetched);
         }
         // Either a concurrent write changed the log, or the disk is corrupt: exclude writes.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
         match self.try_fetch(low, high, max_size)? {
-            Some(fetched) => Ok(fetched),
-            None => {
+            Ok(fetched) => Ok(fetched),
+            Err(index) => {
                 // A write that has failed may have deleted them.
                 self.db.wal.check_poison()?;
-                let key = keys::display(&keys::entry(self.group, low));
+                let key = keys::display(&keys::entry(self.group, index));
                 let expected = format!("the entries {low}..{high} with the terms they had");
                 Err(Error::corruption(
                     CorruptionKind::Group,
                     key,
                     expected,
                     "other entries, or none",
-                ))
+                )
+                .located(self.group, index))
             }
         }
     }
@@ -96,28 +97,37 @@ impl RaftLog {
         })
     }
 
-    /// Returns `None` if the entries on disk do not match the bounds and terms in memory.
-    fn try_fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Option<Fetched>> {
+    /// The inner error is the first index at which the disk does not match the bounds and terms in memory.
+    fn try_fetch(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: Option<u64>,
+    ) -> Result<std::result::Result<Fetched, u64>> {
         let mut fetched = Fetched::new(low, high, max_size);
         // The cache may shrink between two rounds, but each round reads further.
         loop {
             let cold = self.with_range(low, high, |memory| {
                 let terms = &memory.state.terms;
-                let fits = fetched
+                match fetched
                     .entries
                     .iter()
-                    .all(|e| terms.term(e.index) == Some(e.term));
-                fits.then(|| fetched.take_cached(&memory.cache))
+                    .find(|e| terms.term(e.index) != Some(e.term))
+                {
+                    Some(entry) => Err(entry.index),
+                    None => Ok(fetched.take_cached(&memory.cache)),
+                }
             })?;
-            let Some(cold) = cold else { return Ok(None) };
-            if cold.is_empty() {
-                return Ok(Some(fetched));
-            }
+            let cold = match cold {
+                Ok(cold) if !cold.is_empty() => cold,
+                ended => return Ok(ended.map(|_| fetched)),
+            };
             fetched.is_from_memory = false;
             let end = cold.end;
-            self.read_cold(cold, &mut fetched)?;
+            let read = self.read_cold(cold, &mut fetched);
+            read.map_err(|e| e.located(self.group, fetched.next))?;
             if !fetched.full && fetched.next < end {
-                return Ok(None);
+                return Ok(Err(fetched.next));
             }
         }
     }

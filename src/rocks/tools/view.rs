@@ -293,11 +293,15 @@ fn with_paths_of(dir: &Path, error: Error, scratch: &Path) -> Error {
     match error {
         Error(Reason::Corruption {
             kind,
+            group,
+            index,
             key,
             expected,
             found,
         }) => Error(Reason::Corruption {
             kind,
+            group,
+            index,
             key: replace(key),
             expected: replace(expected),
             found: replace(found),

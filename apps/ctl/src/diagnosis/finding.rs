@@ -122,6 +122,7 @@ impl Finding {
                 key,
                 expected,
                 found,
+                ..
             }) => (format!("{kind}, {key}"), expected.clone(), found.clone()),
             Error(Reason::AcknowledgedWritesLost { synced, recovered }) => (
                 "WAL".to_owned(),
