@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup nemesis-program demo test check book openapi fuzz sim nemesis sharded corruption damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo serverdemo test check book openapi fuzz sim nemesis sharded corruption damage crash soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -55,7 +55,12 @@ setup: ## Installs missing packages (Debian, Ubuntu), or names them
 nemesis-program: setup
 	@$(STAGE) "build" cargo build --workspace $(FEATURES) --bin raft-rocks-nemesis --test shim
 
-demo: nemesis-program ## Runs three servers under load with crashes, partitions and a joining node, and checks the history
+# The same holds here: cargo compiles only the engine and the demo, but with the features of `test`.
+demo: setup ## Runs three processes on DurableNode under load, with kills and a joining node, and checks their data
+	@$(STAGE) "build" cargo build --workspace $(FEATURES) --bin raft-rocks-demo --bin replicated-map --test demo
+	@$(STAGE) "demo: a replicated map under load and kills" $(CARGO_TARGET_DIR)/debug/raft-rocks-demo
+
+serverdemo: nemesis-program ## Runs three servers under load with crashes, partitions and a joining node, and checks the history
 	@$(STAGE) "demo: a cluster under load and kills" $(NEMESIS_PROGRAM) demo $(DEMO)
 
 test: setup ## Runs the tests of every crate once
@@ -93,7 +98,7 @@ sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--see
 	@$(STAGE) "simulation" cargo run --release $(LOCKED) --package raft-rocks-sim -- $(or $(SIM),--seeds 10000)
 	@$(STAGE) "simulation on the durable store" cargo run --release $(LOCKED) --package raft-rocks-sim -- --seeds 50 --durable /dev/shm
 	@$(STAGE) "every kind of event occurs" env RAFT_ROCKS_SIM_SEEDS=1000 $(CAMPAIGN) --test seeds rules_of_raft
-	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) --test engine recipes_survive -- --nocapture
+	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) --test engine nodes_survive -- --nocapture
 	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
 		$(CAMPAIGN) --test conformance --test group_commit_model
 

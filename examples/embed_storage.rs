@@ -1,23 +1,23 @@
-//! A minimal node with durable storage: it opens a store, passes it to `RawNode`, and writes each
-//! `Ready` before it applies entries or sends responses.
+//! A plain `RawNode` with blocking writes, and with its data in the store. It writes each `Ready`
+//! before it applies entries. `embed_async.rs` adds snapshots and configuration changes.
 //!
-//! `cargo run --example embed_storage [DIRECTORY]`; the default is a temporary directory.
+//! `cargo run --example embed_storage` starts a group of one twice.
 
 use std::error::Error;
 
-use raft_rocks::raft::eraftpb::{ConfState, Entry};
+use raft_rocks::raft::eraftpb::Entry;
 use raft_rocks::raft::{Config, RawNode};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    let scratch = tempfile::tempdir()?;
-    let dir = std::env::args_os()
-        .nth(1)
-        .map_or(scratch.path().join("node-1"), Into::into);
-    println!(
-        "the last value is {:?}",
-        propose_one(dir.as_ref(), "hello, disk")?
-    );
+    let dir = tempfile::tempdir()?;
+    // Each initial member does this once, with the same arguments. A node that joins starts empty.
+    RaftMachineStorage::create(&dir, StoreOptions::default())?.bootstrap(([1], []), b"")?;
+    for value in ["one", "two"] {
+        let last = propose_one(dir.path(), value)?;
+        println!("the last value is {last:?}");
+        assert_eq!(last.as_deref(), Some(value));
+    }
     Ok(())
 }
 
@@ -27,11 +27,7 @@ fn propose_one(dir: &std::path::Path, value: &str) -> Result<Option<String>, Box
     // data and the applied index.
     let mut options = StoreOptions::default();
     options.column_families = vec!["values".to_owned()];
-    let storage = RaftMachineStorage::open_or_create(dir, options)?;
-    if storage.conf_state() == ConfState::default() {
-        // Only on the first start, and with the same arguments on each initial member. A node that joins starts empty.
-        storage.bootstrap((vec![1], vec![]), b"")?;
-    }
+    let storage = RaftMachineStorage::open(dir, options)?;
 
     // Not the commit index: raft must return the committed entries that are not applied yet.
     let config = Config {
@@ -80,11 +76,7 @@ fn apply(storage: &RaftMachineStorage, entries: &[Entry]) -> raft_rocks::Result<
     batch.write()
 }
 
-#[cfg(test)]
 #[test]
 fn each_start_applies_its_value() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    assert_eq!(propose_one(dir.path(), "one")?.as_deref(), Some("one"));
-    assert_eq!(propose_one(dir.path(), "two")?.as_deref(), Some("two"));
-    Ok(())
+    main()
 }

@@ -43,7 +43,8 @@ pub enum ErrorKind {
     OutOfDate,
     /// The store or group already has Raft state, such as a log or a configuration.
     AlreadyExists,
-    /// The store, the directory of its WAL, or the staged file of a snapshot does not exist.
+    /// The store, the directory of its WAL, or the staged file of a snapshot does not exist. Or a
+    /// `DurableNode` does not find its records in the store.
     NotFound,
     /// Another process or handle has the store open.
     Locked,
@@ -55,12 +56,17 @@ pub enum ErrorKind {
     Io,
     /// RocksDB has failed to open, read, write or sync, or the store's files were deleted. Whether a failed write is
     /// on the disk is unknown, so the store is then *poisoned*: it refuses all later writes with this kind. Stop the
-    /// node, drop all handles, and open the store again.
+    /// node, drop all handles, and open the store again. A `DurableNode` also returns this kind if its
+    /// state machine has failed, and after it has stopped.
     Failed,
     /// Stored data is corrupt, or acknowledged writes are lost. The store has to be repaired or replaced.
     Corruption,
     /// This version cannot read the store, because another version of the crate or of RocksDB has written it.
     Unsupported,
+    /// A `DurableNode` accepts proposals only while it leads.
+    NotLeader,
+    /// The leading `DurableNode` cannot accept this proposal at the moment.
+    Busy,
 }
 
 impl fmt::Display for Error {
@@ -92,6 +98,12 @@ fn io_remedy(error: &std::io::Error) -> &'static str {
     }
 }
 
+fn leader_remedy(leader: Option<u64>) -> String {
+    leader.map_or("try again after the election".into(), |id| {
+        format!("send the request to node {id}")
+    })
+}
+
 impl Error {
     /// Returns the kind of the error.
     pub fn kind(&self) -> ErrorKind {
@@ -105,26 +117,31 @@ impl Error {
                 ErrorKind::Io
             }
             Reason::Locked { .. } => ErrorKind::Locked,
+            Reason::NotLeader { .. } => ErrorKind::NotLeader,
+            Reason::LeaderBusy { .. } => ErrorKind::Busy,
             Reason::NoSpace { .. } | Reason::NoSpaceForEntries { .. } => ErrorKind::StorageFull,
             Reason::StoreMissing { .. }
+            | Reason::WrongStart { exists: false, .. }
             | Reason::WalDirMissing { .. }
             | Reason::SnapshotNotStaged { .. } => ErrorKind::NotFound,
-            Reason::SyncMarker { .. } | Reason::Rocks { .. } | Reason::Poisoned { .. } => {
-                ErrorKind::Failed
-            }
+            Reason::SyncMarker { .. }
+            | Reason::Rocks { .. }
+            | Reason::Poisoned { .. }
+            | Reason::Machine { .. }
+            | Reason::NodeStopped { .. } => ErrorKind::Failed,
             Reason::UnsupportedFormat { .. }
             | Reason::OutdatedFormat { .. }
             | Reason::UnsupportedRocksDb { .. } => ErrorKind::Unsupported,
-            Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. } => {
-                ErrorKind::Corruption
-            }
+            Reason::Corruption { .. }
+            | Reason::AcknowledgedWritesLost { .. }
+            | Reason::NodeLostEntries { .. } => ErrorKind::Corruption,
             Reason::Compacted { .. }
             | Reason::AppliedOutOfDate { .. }
             | Reason::SnapshotOutOfDate { .. }
             | Reason::GroupDestroyed { .. } => ErrorKind::OutOfDate,
-            Reason::AlreadyInitialized { .. } | Reason::StoreExists { .. } => {
-                ErrorKind::AlreadyExists
-            }
+            Reason::AlreadyInitialized { .. }
+            | Reason::StoreExists { .. }
+            | Reason::WrongStart { exists: true, .. } => ErrorKind::AlreadyExists,
             Reason::InvalidArgument { .. }
             | Reason::ForeignDirectory { .. }
             | Reason::UnrestoredBackup { .. }
@@ -152,10 +169,13 @@ impl Error {
     }
 
     /// Returns whether the same call can succeed later without repairing or reopening the store. These are the kinds
-    /// `Io`, `Locked`, `NotFound` and `StorageFull`.
+    /// `Busy`, `Io`, `Locked`, `NotFound`, `NotLeader` and `StorageFull`.
     pub fn is_retryable(&self) -> bool {
-        use ErrorKind::{Io, Locked, NotFound, StorageFull};
-        matches!(self.kind(), Io | Locked | NotFound | StorageFull)
+        use ErrorKind::{Busy, Io, Locked, NotFound, NotLeader, StorageFull};
+        matches!(
+            self.kind(),
+            Busy | Io | Locked | NotFound | NotLeader | StorageFull
+        )
     }
 
     /// Returns whether the node must stop acknowledging and voting with this store, because the state on disk is
@@ -227,6 +247,11 @@ impl Error {
     pub(crate) fn in_batch(self, group: u64) -> Self {
         let source = Box::new(self);
         Error(Reason::BatchRefused { group, source })
+    }
+
+    pub(crate) fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
+        let reason = reason.into();
+        Error(Reason::InvalidArgument { field, reason })
     }
 
     pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {
@@ -780,6 +805,63 @@ pub enum Reason {
     GroupDestroyed {
         /// The group.
         group: u64,
+    },
+
+    /// The constructor of a `DurableNode` does not match the contents of its store.
+    #[error("the store {advice}")]
+    WrongStart {
+        /// The contents, and the right constructor.
+        advice: &'static str,
+        /// Whether the store holds more than the constructor expects.
+        exists: bool,
+    },
+
+    /// A node that does not lead got a proposal.
+    #[error("this node is not the leader; {}", leader_remedy(*leader))]
+    NotLeader {
+        /// The leader, if the node knows one.
+        leader: Option<u64>,
+    },
+
+    /// The leader has refused a proposal that it may accept later.
+    #[error("the leader is busy: {cause}; try again after the next tick")]
+    LeaderBusy {
+        /// The obstacle.
+        cause: &'static str,
+    },
+
+    /// The state machine of a `DurableNode` has returned an error.
+    #[error(
+        "the state machine cannot {op} at index {index}: {cause}; remove the cause, and start the node again"
+    )]
+    Machine {
+        /// The operation, as a verb.
+        op: &'static str,
+        /// The index of the command or snapshot.
+        index: u64,
+        /// The text of the machine's error.
+        cause: String,
+    },
+
+    /// The leader has an acknowledgement of entries that the store lacks.
+    #[error(
+        "node {id} has acknowledged entry {commit}, but its log ends at {last}: the store is new, an older copy, \
+         or that of another group; correct the path and the addresses, or replace the node under a new id"
+    )]
+    NodeLostEntries {
+        /// The node.
+        id: u64,
+        /// The last index of its log.
+        last: u64,
+        /// The commit index in the leader's heartbeat.
+        commit: u64,
+    },
+
+    /// A `DurableNode` was called after a failure.
+    #[error("the node has stopped, so drop it; the cause was: {cause}")]
+    NodeStopped {
+        /// The first failure.
+        cause: String,
     },
 
     /// A part of a [`StoreBatch`](crate::StoreBatch) is invalid, so no part was written. The error has the kind

@@ -6,61 +6,58 @@
 //! more for the file of a snapshot above [`StoreOptions::snapshot_inline_bytes_max`].
 //! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
-//! If you use `MemStorage` today, start with [Coming from MemStorage].
+//! [`DurableNode`] runs a `RawNode` on this storage for your [`StateMachine`]. To keep your own
+//! loop instead, read the [obligations](#obligations-of-the-caller) and [Coming from MemStorage].
 //!
 //! # Example
 //!
 //! ```
-//! use raft::{Config, RawNode};
-//! use raft_rocks::{RaftMachineStorage, StoreOptions};
+//! use raft_rocks::raft::Config;
+//! use raft_rocks::{Context, DurableNode, MachineResult, Outcome, RaftMachineStorage, StateMachine};
 //!
-//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let dir = tempfile::tempdir()?;
-//! # let creates_the_group = true;
-//! // Once, on a command of the operator, and with the same voters and data on each initial member.
-//! if creates_the_group {
-//!     let storage = RaftMachineStorage::create(dir.path(), StoreOptions::default())?;
-//!     storage.bootstrap((vec![1], vec![]), b"")?;
+//! #[derive(Default)]
+//! struct Text(Vec<u8>);
+//!
+//! impl StateMachine for Text {
+//!     type Output = usize;
+//!
+//!     fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<usize> {
+//!         self.0.extend(command);
+//!         Ok(self.0.len())
+//!     }
+//!     fn snapshot(&self, _: &Context) -> MachineResult<Vec<u8>> {
+//!         Ok(self.0.clone())
+//!     }
+//!     fn restore(&mut self, snapshot: &[u8], _: &mut Context) -> MachineResult<()> {
+//!         self.0 = snapshot.to_vec();
+//!         Ok(())
+//!     }
 //! }
-//! let storage = RaftMachineStorage::open(dir.path(), StoreOptions::default())?;
-//! let mut config = Config::new(1);
-//! config.applied = storage.applied_index();
-//! let logger = slog::Logger::root(slog::Discard, slog::o!());
-//! let mut node = RawNode::new(&config, storage.clone(), &logger)?;
-//! node.campaign()?;
 //!
-//! // The state machine is in memory, so after a restart raft applies all entries again. For a
-//! // durable one, see obligation 5.
-//! let mut applied = Vec::new();
-//! # let mut proposed = false;
-//! # while applied.len() < 2 {
-//! # if node.raft.state == raft::StateRole::Leader && !proposed {
-//! #     proposed = true;
-//! node.propose(vec![], b"command".to_vec())?;
-//! # }
-//! // For each Ready, in this order:
-//! # while node.has_ready() {
-//! let mut ready = node.ready();
-//! storage.write_ready(&ready)?; //                     one write, one sync if required
-//! send(ready.take_messages()); //                      obligation 1 says when it may come earlier
-//! send(ready.take_persisted_messages()); //            never before the write
-//! applied.extend(ready.take_committed_entries());
-//! let mut light = node.advance(ready);
-//! send(light.take_messages());
-//! applied.extend(light.take_committed_entries());
-//! node.advance_apply();
-//! # }
-//! # }
-//! # assert_eq!(&applied[1].data[..], b"command");
-//! # fn send(_: Vec<raft::eraftpb::Message>) {}
-//! # Ok(())
-//! # }
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = tempfile::tempdir()?;
+//!     let send = |_message| {}; // A group of one has no peers.
+//!
+//!     let storage = RaftMachineStorage::create(&dir, Default::default())?;
+//!     let mut node = DurableNode::bootstrap(storage, Config::new(1), Text::default(), &[1])?;
+//!     let request = node.propose("hello")?;
+//!     assert_eq!(node.handle_readies(send)?, [(request, Outcome::Applied(5))]);
+//!     drop(node);
+//!
+//!     let storage = RaftMachineStorage::open(&dir, Default::default())?;
+//!     let mut node = DurableNode::restart(storage, Config::new(1), Text::default())?;
+//!     let request = node.read();
+//!     assert_eq!(node.handle_readies(send)?, [(request, Outcome::Readable)]);
+//!     println!("after the restart: {}", String::from_utf8_lossy(&node.machine().0));
+//!     Ok(())
+//! }
 //! ```
 //!
 //! # Obligations of the caller
 //!
-//! These obligations follow from rules that raft-rs relies on; [Testing] lists the rules. The
-//! [recipes] are tested code that meets all of them.
+//! [`DurableNode`] meets these obligations, and the loop around a plain `RawNode` has to meet them
+//! itself. `examples/embed_storage.rs` and `examples/embed_async.rs` show such loops. The
+//! obligations follow from rules that raft-rs relies on; [Testing] lists the rules.
 //!
 //! 1. **Order.** Send a Ready's `messages` at any time, but those of a sole voter only after the write:
 //!    it leads before its term is durable. Send the Ready's `persisted_messages` and call
@@ -79,13 +76,14 @@
 //!    configuration change without a configuration ([`ErrorKind::InvalidInput`]).
 //! 5. **Applied index.** Set `Config::applied` to [`applied_index`](RaftMachineStorage::applied_index),
 //!    and never record an index whose data a crash could lose:
-//!    - [Data in this store](recipes#data-in-the-store): write data and index in one
+//!    - Data in this store: write data and index in one
 //!      [`batch`](RaftMachineStorage::batch).
-//!    - [Data elsewhere](recipes#data-elsewhere): sync the data together with its index, and then record
+//!    - Data elsewhere: sync the data together with its index, and then record
 //!      index and configuration here. After a restart the data can be ahead, and raft-rs returns these
 //!      entries again: skip their commands, but apply their configuration changes.
-//!    - [Data in memory](recipes#data-in-memory): only
+//!    - Data in memory: only
 //!      [`create_snapshot`](RaftMachineStorage::create_snapshot) may record index and configuration.
+//!      Start the node at the index of the stored snapshot.
 //! 6. **Snapshots.** Create a snapshot with the index of its data and the configuration *at that
 //!    index*. After a Ready with a snapshot, restore the state machine from it before applying
 //!    later entries. At start, restore the stored snapshot if its index equals the applied index,
@@ -154,8 +152,9 @@ pub mod metrics;
 #[cfg(not(feature = "metrics"))]
 #[path = "metrics/off.rs"]
 mod metrics;
-#[cfg(all(doc, not(doctest)))]
-pub mod recipes;
+// The forks change the API of `RawNode`, and have their own drivers.
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+mod node;
 mod rocks;
 mod storage;
 mod thread;
@@ -175,6 +174,12 @@ pub use config::{
 };
 pub use error::{Error, ErrorKind, Result};
 pub use memory::{MemoryBudget, MemoryUsage};
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+pub use node::{
+    DurableNode,
+    machine::{Context, DataLocation, MachineResult, StateMachine},
+    requests::{Outcome, RequestId},
+};
 pub use raft;
 pub use rocksdb;
 pub use storage::corruption::Health;
@@ -189,6 +194,8 @@ pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, Snapsh
 pub mod internal {
     pub use crate::config::STATE_COLUMN_FAMILY;
     pub use crate::error::{CorruptionKind, ForeignKind, Reason, RocksOp};
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub use crate::node::logger::raft_logger;
     pub use crate::rocks::db::health::scrub::ScrubPosition;
     pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
 }
@@ -197,5 +204,6 @@ pub mod internal {
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/guide/engine.md")]
+#[doc = include_str!("../docs/guide/raw-node.md")]
 #[doc = include_str!("../docs/guide/migration.md")]
 struct Pages;

@@ -138,6 +138,10 @@ impl RaftStore {
         Ok(RaftMachineStorage { group, store })
     }
 
+    pub(crate) fn options(&self) -> &StoreOptions {
+        &self.inner.options
+    }
+
     /// Returns the ids of the stored groups, ascending.
     ///
     /// # Errors
@@ -291,6 +295,11 @@ impl RaftMachineStorage {
         self.group.log.group()
     }
 
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn log(&self) -> &RaftLog {
+        &self.group.log
+    }
+
     /// Returns the store of this group.
     pub fn store(&self) -> &RaftStore {
         &self.store
@@ -324,7 +333,7 @@ impl RaftMachineStorage {
     /// let (persisted, reports) = mpsc::channel();
     /// node.campaign()?;
     /// let mut ready = node.ready();
-    /// // (examples/recipes/pipeline.rs also sends the other messages, and applies entries)
+    /// // (examples/embed_async.rs also sends the other messages, and applies entries)
     /// let number = ready.number();
     /// let messages = ready.take_persisted_messages();
     /// storage.submit_ready(&ready, move |result| {
@@ -354,7 +363,7 @@ impl RaftMachineStorage {
     /// Starts one atomic write of several parts.
     #[inline]
     pub fn batch(&self) -> Batch<'_> {
-        let payload = self.store.inner.options.snapshot_payload;
+        let payload = self.store.options().snapshot_payload;
         Batch::new(&self.group.log, payload, &self.group.has_producer)
     }
 

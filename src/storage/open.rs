@@ -240,10 +240,7 @@ fn open_group_zero(
              call group({other})",
             dir.display()
         );
-        return Err(Error(Reason::InvalidArgument {
-            field: "dir",
-            reason,
-        }));
+        return Err(Error::invalid("dir", reason));
     }
     Ok(storage)
 }
@@ -296,8 +293,7 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
              the files if their store no longer exists",
             dir.display()
         );
-        let field = "snapshot_dir";
-        return Err(Error(Reason::InvalidArgument { field, reason }));
+        return Err(Error::invalid("snapshot_dir", reason));
     }
     let snapshots = SnapshotDir::open(dir)?;
     // A full disk must not prevent the open.

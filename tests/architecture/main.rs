@@ -20,7 +20,7 @@ use serde_json::Value;
 /// module and from lower ones.
 const LEVELS: [&str; 12] = [
     "metrics", "memory", "error", "thread", "config", "format", "files", "rocks", "log", "storage",
-    "tools", "recipes",
+    "node", "tools",
 ];
 
 /// The same for the driver and the server.

@@ -93,6 +93,12 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::AlreadyInitialized { group: 1 }), NOTHING),
         (Error(Reason::GroupDestroyed { group: 1 }), NOTHING),
         (Error(Reason::UnrestoredBackup { path: "backups/monday".into() }), NOTHING),
+        (Error(Reason::WrongStart { advice: "has this node already; use DurableNode::restart", exists: true }), NOTHING),
+        (Error(Reason::NotLeader { leader: Some(2) }), NOTHING),
+        (Error(Reason::LeaderBusy { cause: "an election or an earlier configuration change is incomplete" }), NOTHING),
+        (Error(Reason::Machine { op: "apply the command", index: 9, cause: text("permission denied") }), "the entry or snapshot, but no change of the machine's call"),
+        (Error(Reason::NodeLostEntries { id: 2, last: 0, commit: 9 }), NOTHING),
+        (Error(Reason::NodeStopped { cause: text("the first error") }), NOTHING),
         (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),
     ]
 }

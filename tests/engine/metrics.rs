@@ -217,7 +217,7 @@ fn poisoning(recorded: &Recorded) {
     let taken = recorded.take();
     assert_eq!(counter(&taken, "raft_rocks_poisonings_total"), 1);
     assert_eq!(counter(&taken, "raft_rocks_appended_entries_total"), 0);
-    assert_eq!(histogram(&taken, "raft_rocks_batch_writes"), []);
+    assert_eq!(histogram(&taken, "raft_rocks_batch_writes"), [0.0; 0]);
 }
 
 fn memory(recorded: &Recorded) {

@@ -1,4 +1,5 @@
-//! Random clusters of plain `RawNode`s that run the files of `examples/recipes` on real stores.
+//! Random clusters of `DurableNode`s on real stores. A quarter of the nodes begin as the plain
+//! `RawNode` of `examples/embed_async.rs`.
 //!
 //! Nodes join, leave, are cut off, fill their disks, and stop between any two calls. [`History`]
 //! checks each event. After the faults, the group has to commit a command and apply it on all members.
@@ -7,22 +8,11 @@
 
 mod history;
 mod member;
-mod support;
+mod probe;
+mod running;
 
-#[path = "../../examples/recipes/elsewhere.rs"]
-mod elsewhere;
-#[path = "../../examples/recipes/in_memory.rs"]
-mod in_memory;
-#[path = "../../examples/recipes/in_store.rs"]
-mod in_store;
-#[path = "../../examples/recipes/machine.rs"]
-mod machine;
-#[path = "../../examples/recipes/node.rs"]
-mod node;
-#[path = "../../examples/recipes/pipeline.rs"]
-mod pipeline;
-#[path = "../../examples/recipes/start.rs"]
-mod start;
+#[path = "../../examples/embed_async.rs"]
+mod embed_async;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,13 +21,13 @@ use std::rc::Rc;
 use fastrand::Rng;
 use raft::StateRole;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeV2, ConfState, MessageType};
+use raft::eraftpb::{ConfState, MessageType};
 use raft_rocks::StoreOptions;
 use raft_rocks_testkit::environment::var;
-use raft_rocks_testkit::{scratch, small_files};
+use raft_rocks_testkit::small_files;
 
+use crate::counters::FAMILY;
 use history::{History, is_change};
-use machine::Machine;
 use member::{ELECTION_TICKS, Member, Shared};
 
 const FAULT_TICKS: usize = 150;
@@ -69,7 +59,7 @@ impl Cluster {
             _ => small_files(),
         };
         let shared = Shared {
-            options: options.with_column_families([in_store::FAMILY]),
+            options: options.with_column_families([FAMILY]),
             kept_entries: rng.choice([0, 2, 8, 10_000]).unwrap(),
             history: Rc::new(RefCell::new(History::new(&initial_members))),
             network: RefCell::default(),
@@ -116,8 +106,9 @@ impl Cluster {
     fn any_leader(&mut self) -> Option<&mut Member> {
         let leads = |member: &&mut Member| {
             member
-                .node()
-                .is_some_and(|node| node.raw.raft.state == StateRole::Leader)
+                .running
+                .as_ref()
+                .is_some_and(|node| node.raw().raft.state == StateRole::Leader)
         };
         self.rng
             .choice(Vec::from_iter(self.members.values_mut().filter(leads)))
@@ -129,7 +120,7 @@ impl Cluster {
 
     fn propose(&mut self, command: Vec<u8>) {
         if let Some(leader) = self.any_leader() {
-            leader.input(|node| drop(node.raw.propose(vec![], command)));
+            leader.input(|node| node.propose(command));
         }
     }
 
@@ -137,32 +128,26 @@ impl Cluster {
     fn change_members(&mut self) {
         let mut changes = Vec::new();
         for _ in 0..self.rng.choice([1, 1, 2]).unwrap() {
-            let mut change = ConfChangeSingle::default();
-            change.node_id = self
+            let id = self
                 .rng
                 .u64(1..=NODES_MAX.min(self.members.len() as u64 + 1));
-            let kinds = [AddNode, AddNode, AddLearnerNode, RemoveNode];
-            change.set_change_type(self.rng.choice(kinds).unwrap());
-            if !self.members.contains_key(&change.node_id) {
-                self.create(change.node_id, None);
+            let members = self.configuration();
+            let is_member = members.voters.contains(&id) || members.learners.contains(&id);
+            let add = if is_member { AddNode } else { AddLearnerNode };
+            let actions = [add, add, AddNode, AddLearnerNode, RemoveNode];
+            changes.push((self.rng.choice(actions).unwrap(), id));
+            if !self.members.contains_key(&id) {
+                self.create(id, None);
             }
-            changes.push(change);
         }
-        let Some(leader) = self.any_leader() else {
-            return;
-        };
-        if let [single] = &changes[..] {
-            let mut change = ConfChange::default();
-            (change.node_id, change.change_type) = (single.node_id, single.change_type);
-            leader.input(|node| drop(node.raw.propose_conf_change(vec![], change)));
-        } else {
-            let mut change = ConfChangeV2::default();
-            change.set_changes(changes.into());
-            leader.input(|node| drop(node.raw.propose_conf_change(vec![], change)));
+        if let Some(leader) = self.any_leader() {
+            leader.input(|node| node.change_members(&changes));
         }
     }
 
     fn disturb(&mut self) {
+        let committed = self.shared.history.borrow().committed();
+        self.any_member().input(|node| node.read(committed));
         match self.rng.u32(..200) {
             0..70 => {
                 let name = self.rng.u8(b'a'..b'd');
@@ -181,7 +166,8 @@ impl Cluster {
             146 => self.any_member().crash(),
             147..151 => {
                 let to = self.rng.u64(1..=NODES_MAX);
-                self.any_member().input(|node| node.raw.transfer_leader(to));
+                self.any_member()
+                    .input(|node| node.raw_mut().transfer_leader(to));
             }
             _ => {}
         }
@@ -225,9 +211,9 @@ impl Cluster {
             member.stops_after = Some(self.rng.u32(..10));
         }
         if !received.is_empty() {
-            member.input(|node| received.into_iter().for_each(|m| drop(node.raw.step(m))));
+            member.input(|node| received.into_iter().for_each(|m| node.step(m)));
         }
-        member.end_writes(writes);
+        member.handle_readies(writes);
     }
 
     fn tick(&mut self) {
@@ -242,7 +228,7 @@ impl Cluster {
         turns.into_iter().for_each(|id| self.deliver(id));
     }
 
-    /// Ends the faults, and waits until every member has applied a new command.
+    /// Ends the faults, and waits until every member has applied a new command and ended its requests.
     fn recover(&mut self) {
         (self.has_faults, self.cut_off) = (false, BTreeSet::new());
         self.members.values_mut().for_each(Member::end_faults);
@@ -257,8 +243,10 @@ impl Cluster {
                 continue;
             };
             let members = self.configuration();
-            let has_applied =
-                |id| self.members[id].node().unwrap().raw.raft.raft_log.applied >= last;
+            let has_applied = |id| {
+                let node = self.members[id].running.as_ref().unwrap();
+                node.raw().raft.raft_log.applied >= last && !node.has_requests()
+            };
             if members.voters_outgoing.is_empty()
                 && members
                     .voters
@@ -269,8 +257,8 @@ impl Cluster {
                 return;
             }
         }
-        for node in self.members.values().flat_map(Member::node) {
-            let raft = &node.raw.raft;
+        for node in self.members.values().flat_map(|member| &member.running) {
+            let raft = &node.raw().raft;
             let (members, log) = (raft.prs().conf().to_conf_state(), raft.raft_log.to_string());
             eprintln!(
                 "{}: {:?} in term {}, {log}, {members:?}",
@@ -300,7 +288,7 @@ fn run(seed: u64) -> BTreeMap<&'static str, u64> {
 }
 
 #[test]
-fn recipes_survive_random_faults() {
+fn nodes_survive_random_faults() {
     let first: u64 = var("RAFT_ROCKS_SEED").unwrap_or(0);
     let seeds: Vec<u64> = match var::<u64>("RAFT_ROCKS_CLUSTER_SEEDS") {
         Some(count) => (0..count)
@@ -326,57 +314,7 @@ fn recipes_survive_random_faults() {
     );
     assert!(failed.is_empty(), "seeds {failed:?}");
     assert!(
-        count < 30 || totals.len() == 10,
+        count < 30 || totals.len() == 16,
         "a kind of event is missing"
     );
-}
-
-#[test]
-fn recipe_starts_a_node_only_on_its_own_store() {
-    let root = scratch().unwrap();
-    let dir = root.path().join("store");
-    let opens = |id| start::open(&dir, small_files(), id).is_ok();
-    start::create(&dir, small_files(), 0, None).unwrap_err();
-    start::create(&dir, small_files(), 9, Some(&[1, 2, 3])).unwrap_err();
-    assert!(!opens(1) && !dir.exists());
-    start::create(&dir, small_files(), 1, None).unwrap();
-    start::create(&dir, small_files(), 2, None).unwrap_err();
-    assert!(opens(1) && !opens(2));
-
-    let restored = root.path().join("restored");
-    raft_rocks::tools::restore(&dir, &restored).unwrap();
-    assert!(start::open(&restored, small_files(), 1).is_err());
-    start::adopt(&restored, small_files(), 1, b"").unwrap_err();
-}
-
-/// The recipes advised to create the store again, and then started without the applied data.
-#[test]
-fn recipe_adopts_an_imported_store_with_its_data() {
-    let (dir, imported) = crate::contract::empty();
-    imported.append(&crate::common::entries(1..13, 2)).unwrap();
-    imported
-        .set_applied_and_conf_state(10, &([1, 2], []).into())
-        .unwrap();
-    in_memory::InMemory::default()
-        .restore(&imported.into())
-        .unwrap_err();
-
-    let options = || small_files().with_column_families([in_store::FAMILY]);
-    let error = start::create(dir.path(), options(), 1, None).unwrap_err();
-    assert!(error.to_string().contains("adopt"), "{error}");
-    start::adopt(dir.path(), options(), 1, b"x 10").unwrap();
-    let storage = start::open(dir.path(), options(), 1).unwrap();
-    assert_eq!(storage.log_range(), 2..13);
-    let machines: [&mut dyn Machine; 3] = [
-        &mut in_memory::InMemory::default(),
-        &mut in_store::InStore,
-        &mut elsewhere::Elsewhere::open(dir.path().join("data")).unwrap(),
-    ];
-    for machine in machines {
-        machine.restore(&storage).unwrap();
-        assert_eq!(
-            machine.read(&storage).unwrap(),
-            (10, [("x".into(), 10)].into())
-        );
-    }
 }

@@ -20,7 +20,7 @@ fn with_family(name: &str) -> StoreOptions {
 fn groups_are_independent_and_listed() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
-    assert_eq!(store.groups().unwrap(), []);
+    assert_eq!(store.groups().unwrap(), [0_u64; 0]);
     for (nth, id) in GROUPS.into_iter().enumerate() {
         let group = store.group(id).unwrap();
         assert_eq!(group.last_index().unwrap(), 0, "group {id} is not empty");
@@ -63,7 +63,7 @@ fn unwritten_group_is_not_stored() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     store.group(7).unwrap().append(&[]).unwrap();
-    assert_eq!(store.groups().unwrap(), []);
+    assert_eq!(store.groups().unwrap(), [0_u64; 0]);
 }
 
 #[test]

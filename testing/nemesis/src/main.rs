@@ -1,4 +1,4 @@
-//! `raft-rocks-nemesis`: runs clusters under faults (`make nemesis`, `make demo`).
+//! `raft-rocks-nemesis`: runs clusters under faults (`make nemesis`, `make serverdemo`).
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -1,26 +1,35 @@
 //! The events that all nodes have to agree with.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
 use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
-use raft_rocks::RaftMessage;
+use raft_rocks::{Outcome, RaftMachineStorage, RaftMessage};
 
-use super::machine::{Counters, Machine, counter_of};
-use super::node::Node;
-use super::support::{RaftMachineStorage, Result};
+use crate::counters::Counters;
+
+#[derive(Debug)]
+pub enum Request {
+    Proposal {
+        index: u64,
+        term: u64,
+    },
+    /// `committed` is the last entry that any node knew to be committed at the start of the read.
+    Read {
+        committed: u64,
+    },
+}
 
 /// Invariants, each checked with every event:
-/// 1. All nodes apply the same entry at an index.
+/// 1. All nodes commit the same entry at an index.
 /// 2. The data and the configuration of a node are those of all entries up to its applied index.
 /// 3. A term has one leader, and a node votes once in it.
 /// 4. A node sends only durable terms and acknowledgements, and still has them after any stop.
 /// 5. A starting node knows the commit of each configuration change but the last. Otherwise its
 ///    majority need not overlap that of the others (`findings/raft-lost-commit.sh`). It also knows that of
 ///    each change that it has applied, because removed nodes may be gone.
+/// 6. An outcome is true, and a read sees all entries that were committed before it began.
 pub struct History {
     pub entries: BTreeMap<u64, Entry>,
     /// The configurations, by the index from which they are in force.
@@ -68,7 +77,12 @@ impl History {
         self.configurations.range(..=index).next_back().unwrap().1
     }
 
-    fn on_applied(&mut self, entry: &Entry) {
+    pub fn committed(&self) -> u64 {
+        self.entries.last_key_value().map_or(1, |(index, _)| *index)
+    }
+
+    pub fn on_committed(&mut self, entry: &Entry) {
+        assert!(entry.index <= self.committed() + 1, "the history has a gap");
         if let Some(known) = self.entries.insert(entry.index, entry.clone()) {
             assert!(known == *entry, "two entries at index {}", entry.index);
             return;
@@ -87,12 +101,7 @@ impl History {
             .extend(changed.map(|members| (entry.index, sorted(members))));
     }
 
-    pub fn on_sent(
-        &mut self,
-        id: u64,
-        message: &Message,
-        storage: &raft_rocks::RaftMachineStorage,
-    ) {
+    pub fn on_sent(&mut self, id: u64, message: &Message, storage: &RaftMachineStorage) {
         let (term, mut index) = (message.term, 0);
         let mut vote = |candidate| {
             let first = *self.votes.entry((id, term)).or_insert(candidate);
@@ -115,7 +124,7 @@ impl History {
         *promise = (term, index).max(*promise);
     }
 
-    pub fn check_start(&self, id: u64, storage: &raft_rocks::RaftMachineStorage) {
+    pub fn check_start(&self, id: u64, storage: &RaftMachineStorage) {
         let (state, end) = (storage.hard_state(), storage.log_range().end);
         let (stored, promise) = ((state.term, end - 1), self.promises.get(&id));
         assert!(
@@ -132,8 +141,8 @@ impl History {
         assert!(changes <= 1, "node {id} has {changes} uncommitted changes");
     }
 
-    pub fn check_role(&mut self, node: &Node) {
-        let raft = &node.raw.raft;
+    pub fn check_role(&mut self, node: &RawNode<RaftMachineStorage>) {
+        let raft = &node.raft;
         if raft.state == StateRole::Leader
             && raft.raft_log.term(raft.raft_log.persisted) == Ok(raft.term)
         {
@@ -142,8 +151,12 @@ impl History {
         }
     }
 
-    pub fn check_state(&mut self, node: &Node) {
-        let (raft, storage) = (&node.raw.raft, node.raw.store());
+    pub fn check_state(
+        &mut self,
+        node: &RawNode<RaftMachineStorage>,
+        (index, counters): (u64, Counters),
+    ) {
+        let (raft, storage) = (&node.raft, node.store());
         let (id, applied) = (raft.id, raft.raft_log.applied);
         let (change, _) = self.configurations.range(..=applied).next_back().unwrap();
         self.applied_changes.insert(id, *change);
@@ -157,43 +170,51 @@ impl History {
                 "members of node {id} at {index}"
             );
         }
-        let (index, counters) = node.machine.read(storage).unwrap();
-        let mut expected = Counters::new();
-        for name in self
-            .entries
-            .range(..=index)
-            .flat_map(|(_, e)| counter_of(e))
-        {
-            *expected.entry(name).or_default() += 1;
-        }
         assert!(
-            index >= applied && counters == expected,
+            counters == self.counters_at(index),
             "data of node {id} at {index}, with {applied} applied"
         );
     }
-}
 
-/// A machine that reports its entries.
-pub struct Observed(pub Box<dyn Machine>, pub Rc<RefCell<History>>);
-
-impl Machine for Observed {
-    fn restore(&mut self, storage: &RaftMachineStorage) -> Result<()> {
-        self.0.restore(storage)
-    }
-
-    fn apply(
-        &mut self,
-        storage: &RaftMachineStorage,
-        entries: &[Entry],
-        members: &ConfState,
-    ) -> Result<()> {
-        for entry in entries {
-            self.1.borrow_mut().on_applied(entry);
+    fn counters_at(&self, index: u64) -> Counters {
+        let mut counters = Counters::new();
+        for (_, entry) in self.entries.range(..=index) {
+            if !is_change(entry) && !entry.data.is_empty() {
+                *counters
+                    .entry(str::from_utf8(&entry.data).unwrap().into())
+                    .or_default() += 1;
+            }
         }
-        self.0.apply(storage, entries, members)
+        counters
     }
 
-    fn read(&self, storage: &RaftMachineStorage) -> Result<(u64, Counters)> {
-        self.0.read(storage)
+    /// Checks an outcome on a node whose data is at `applied`, and returns the name of its kind.
+    pub fn check_outcome(
+        &self,
+        request: &Request,
+        outcome: &Outcome<(u64, u64)>,
+        applied: u64,
+    ) -> &'static str {
+        use Request::{Proposal, Read};
+        let (is_true, kind) = match (request, outcome) {
+            (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
+            (Read { .. }, Outcome::Dropped) => (true, "dropped reads"),
+            (Proposal { index, term }, Outcome::Applied(output)) => {
+                let entry = &self.entries[index];
+                let count = self.counters_at(*index)[str::from_utf8(&entry.data).unwrap()];
+                (entry.term == *term && *output == (*index, count), "results")
+            }
+            (Proposal { index, term }, Outcome::MembersChanged) => (
+                self.entries[index].term == *term && self.configurations.contains_key(index),
+                "results",
+            ),
+            (Proposal { index, term }, Outcome::Dropped) => {
+                (self.entries[index].term != *term, "dropped proposals")
+            }
+            (Proposal { .. }, Outcome::Unknown) => (true, "unknown outcomes"),
+            _ => (false, ""),
+        };
+        assert!(is_true, "{request:?} ends as {outcome:?} at {applied}");
+        kind
     }
 }

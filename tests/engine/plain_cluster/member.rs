@@ -3,27 +3,22 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::channel;
 
 use fastrand::Rng;
 use raft::Config;
 use raft::eraftpb::Message;
-use raft_rocks::StoreOptions;
+use raft_rocks::{DurableNode, RaftMachineStorage, StoreOptions};
 use raft_rocks_testkit::{fail_wal_writes, scratch};
 use tempfile::TempDir;
 
-use super::elsewhere::Elsewhere;
-use super::history::{History, Observed};
-use super::in_memory::InMemory;
-use super::in_store::InStore;
-use super::machine::Machine;
-use super::node::Node;
-use super::pipeline::{Pipeline, Written};
-use super::start;
-use super::support::{RaftMachineStorage, Result, stop_point, stoppable};
+use super::embed_async::{self, Result};
+use super::history::History;
+use super::probe::Probe;
+use super::running::Running;
 use crate::common::{copy_live, wal_files};
+use crate::counters::{Machine, PLACES, Place};
 
 pub const ELECTION_TICKS: usize = 6;
 
@@ -42,23 +37,21 @@ impl Shared {
     }
 }
 
-struct Running {
-    node: Node,
-    pipeline: Option<Pipeline>,
-    written: (Sender<Written>, Receiver<Written>),
-    checked_index: Option<u64>,
-}
-
 pub struct Member {
     id: u64,
+    /// `None` for a node that joins.
+    initial_members: Option<Vec<u64>>,
     shared: Rc<Shared>,
     rng: Rng,
-    open_machine: fn(PathBuf) -> Box<dyn Machine>,
-    running: Option<Running>,
+    /// Whether the node runs the asynchronous example. A later start may adopt its store.
+    is_plain: bool,
+    place: Place,
+    pub running: Option<Running>,
+    checked_index: Option<u64>,
     /// The store, which can outlive its node.
-    storage: Option<RaftMachineStorage>,
+    probe: Option<Rc<Probe>>,
     is_disk_full: bool,
-    /// The number of calls after which the node stops.
+    /// The number of stop points after which the node stops.
     pub stops_after: Option<u32>,
     root: TempDir,
 }
@@ -71,33 +64,31 @@ impl Member {
         mut rng: Rng,
     ) -> Self {
         let root = scratch().unwrap();
-        let dir = root.path().join("store");
-        let create = || start::create(&dir, shared.options.clone(), id, initial_members).unwrap();
+        let create = || {
+            RaftMachineStorage::create(root.path().join("store"), shared.options.clone()).unwrap()
+        };
         if rng.u8(..16) == 0 {
-            stoppable(&mut Some(rng.u32(..3)), create);
+            create();
             shared.count("repeated creations");
         }
-        create();
-        let open_machine: fn(PathBuf) -> Box<dyn Machine> = match rng.u8(..3) {
-            0 => |_| Box::new(InMemory::default()),
-            1 => |_| Box::new(InStore),
-            _ => |file| Box::new(Elsewhere::open(file).unwrap()),
-        };
+        let (storage, is_plain) = (create(), rng.u8(..4) == 0);
+        if let Some(voters) = initial_members.filter(|_| is_plain) {
+            storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
+        }
         Member {
             id,
-            shared,
-            rng,
-            open_machine,
+            initial_members: initial_members.map(Vec::from),
+            is_plain,
+            place: rng.choice(PLACES).unwrap(),
             running: None,
-            storage: None,
+            checked_index: None,
+            probe: Some(Probe::new(storage, Rc::clone(&shared.history))),
             is_disk_full: false,
             stops_after: None,
+            shared,
+            rng,
             root,
         }
-    }
-
-    pub fn node(&self) -> Option<&Node> {
-        self.running.as_ref().map(|running| &running.node)
     }
 
     /// Starts a stopped node. It uses the open store if there is one, even after a failed write.
@@ -105,40 +96,29 @@ impl Member {
         if self.running.is_some() {
             return;
         }
-        let (id, shared, dir) = (self.id, Rc::clone(&self.shared), self.root.path());
-        let open = || start::open(&dir.join("store"), shared.options.clone(), id).unwrap();
-        let storage = self.storage.get_or_insert_with(open).clone();
-        let machine = (self.open_machine)(dir.join("data"));
-        let machine = Box::new(Observed(machine, Rc::clone(&shared.history)));
-        let real = storage.real.clone();
-        let send = Box::new(move |message| {
-            stop_point();
-            shared.history.borrow_mut().on_sent(id, &message, &real);
-            shared.network.borrow_mut().push(message);
-        });
+        let (id, dir) = (self.id, self.root.path().join("store"));
+        let probe = Rc::clone(self.probe.get_or_insert_with(|| {
+            let storage = RaftMachineStorage::open(dir, self.shared.options.clone());
+            Probe::new(storage.unwrap(), Rc::clone(&self.shared.history))
+        }));
         let config = Config {
             election_tick: ELECTION_TICKS,
-            pre_vote: true,
-            check_quorum: true,
             max_size_per_msg: self.rng.choice([0, 1 << 20]).unwrap(),
             max_committed_size_per_ready: self.rng.choice([1, u64::MAX]).unwrap(),
             ..Config::new(id)
         };
-        match stoppable(&mut self.stops_after, || {
-            Node::start(config, storage, machine, send)
-        }) {
-            Some(Ok(mut node)) => {
+        self.is_plain &= self.rng.u8(..8) != 0;
+        let mut points = self.stops_after;
+        let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
+        self.stops_after = points;
+        drop(probe);
+        match started {
+            Some(Ok(running)) => {
                 self.shared
                     .history
                     .borrow()
-                    .check_start(id, node.raw.store());
-                node.kept_entries = self.shared.kept_entries;
-                self.running = Some(Running {
-                    node,
-                    pipeline: self.rng.bool().then(Pipeline::default),
-                    written: channel(),
-                    checked_index: None,
-                });
+                    .check_start(id, running.raw().store());
+                (self.running, self.checked_index) = (Some(running), None);
             }
             Some(Err(error)) => {
                 assert!(self.is_disk_full, "node {id} does not start: {error}");
@@ -149,60 +129,79 @@ impl Member {
         }
     }
 
+    fn start_on(&self, probe: &Rc<Probe>, config: Config) -> Result<Running> {
+        let storage = probe.storage.clone();
+        if self.is_plain {
+            let (sender, written) = channel();
+            let node = embed_async::Node::start(config, storage, sender)?;
+            return Ok(Running::Plain(node.into(), written, [].into()));
+        }
+        let mut machine = Machine::open(self.place, self.root.path().join("data"));
+        let probe = Rc::clone(probe);
+        machine.on_change = Box::new(move |index| probe.stop_point(index));
+        let node = if storage.metadata("node-id")?.is_some() {
+            DurableNode::restart(storage, config, machine)
+        } else if storage.hard_state().term > 0 {
+            let state = storage
+                .open_snapshot()?
+                .map(std::io::read_to_string)
+                .transpose()?;
+            self.shared.count("adoptions");
+            DurableNode::adopt(
+                storage,
+                config,
+                machine,
+                state.unwrap_or_default().as_bytes(),
+            )
+        } else if let Some(voters) = &self.initial_members {
+            DurableNode::bootstrap(storage, config, machine, voters)
+        } else {
+            DurableNode::join(storage, config, machine)
+        };
+        Ok(Running::Durable(node?.into(), BTreeMap::new()))
+    }
+
     /// Passes inputs to a running node, and handles its Readies.
-    pub fn input(&mut self, inputs: impl FnOnce(&mut Node)) {
-        self.run(|running| {
-            inputs(&mut running.node);
-            Ok(())
-        });
+    pub fn input(&mut self, inputs: impl FnOnce(&mut Running)) {
+        self.running.as_mut().map(inputs);
+        self.handle_readies(0);
     }
 
     pub fn tick(&mut self) {
         // raft-rs draws the timeout without a seed.
         let timeout = self.rng.usize(ELECTION_TICKS..2 * ELECTION_TICKS);
-        self.run(|Running { node, pipeline, .. }| {
-            node.raw.raft.set_randomized_election_timeout(timeout);
-            match pipeline {
-                Some(pipeline) => pipeline.tick(node),
-                None => drop(node.raw.tick()),
-            }
-            Ok(())
+        self.input(|node| {
+            node.raw_mut().raft.set_randomized_election_timeout(timeout);
+            node.tick();
         });
     }
 
-    /// Notifies the node of the end of at most `count` submitted writes.
-    pub fn end_writes(&mut self, count: usize) {
-        let all = self.running.iter().flat_map(|r| r.written.1.try_iter());
-        for written in Vec::from_iter(all.take(count)) {
-            self.run(|r| {
-                r.pipeline
-                    .as_mut()
-                    .unwrap()
-                    .on_written(&mut r.node, written)
-            });
-        }
-    }
-
-    fn run(&mut self, inputs: impl FnOnce(&mut Running) -> Result<()>) {
-        let Some(running) = &mut self.running else {
+    /// A plain node first learns of the end of at most `writes` submitted writes.
+    pub fn handle_readies(&mut self, writes: usize) {
+        let (Some(running), Some(probe), shared) = (&mut self.running, &self.probe, &self.shared)
+        else {
             return;
         };
-        let result = stoppable(&mut self.stops_after, || {
-            inputs(running)?;
-            let sender = running.written.0.clone();
-            let notify = move |written| sender.send(written).unwrap();
-            match &mut running.pipeline {
-                Some(pipeline) => pipeline.submit_readies(&mut running.node, notify),
-                None => running.node.handle_readies(),
-            }
-        });
-        match result {
-            Some(Ok(())) => {
-                let mut history = self.shared.history.borrow_mut();
-                history.check_role(&running.node);
-                let applied = running.node.raw.raft.raft_log.applied;
-                if running.checked_index.replace(applied) != Some(applied) {
-                    history.check_state(&running.node);
+        let send = |message| {
+            probe.stop_point(0);
+            shared
+                .history
+                .borrow_mut()
+                .on_sent(self.id, &message, &probe.storage);
+            shared.network.borrow_mut().push(message);
+        };
+        let handle = || running.handle_readies(probe, writes, shared.kept_entries, send);
+        match probe.stoppable(&mut self.stops_after, handle) {
+            Some(Ok(ended)) => {
+                let applied = running.raw().raft.raft_log.applied;
+                probe.stop_point(applied);
+                let mut history = shared.history.borrow_mut();
+                history.check_role(running.raw());
+                if self.checked_index.replace(applied) != Some(applied) {
+                    history.check_state(running.raw(), running.data());
+                }
+                for (request, outcome) in ended {
+                    shared.count(history.check_outcome(&request, &outcome, applied));
                 }
             }
             Some(Err(error)) => {
@@ -221,8 +220,8 @@ impl Member {
 
     /// Makes all writes fail until the store is opened again.
     pub fn fill_disk(&mut self) {
-        if let Some(storage) = self.storage.as_ref().filter(|_| !self.is_disk_full) {
-            fail_wal_writes(storage.store()).unwrap();
+        if let Some(probe) = self.probe.as_ref().filter(|_| !self.is_disk_full) {
+            fail_wal_writes(probe.storage.store()).unwrap();
             self.is_disk_full = true;
         }
     }
@@ -236,7 +235,7 @@ impl Member {
     }
 
     fn close(&mut self) {
-        (self.running, self.storage, self.is_disk_full) = (None, None, false);
+        (self.running, self.probe, self.is_disk_full) = (None, None, false);
     }
 
     /// Ends the node alone, which is cheap, or its process or machine.
@@ -251,12 +250,12 @@ impl Member {
 
     /// Replaces the directory by its state after a kill, or after a power cut that loses unsynced writes.
     pub fn crash(&mut self) {
-        let Some(storage) = self.storage.take() else {
+        let Some(probe) = self.probe.take() else {
             return;
         };
         let [dir, image] = ["store", "image"].map(|name| self.root.path().join(name));
-        copy_live(storage.store(), &dir, &image);
-        let ((synced_wal, synced), wal) = (storage.synced(), wal_files(&image).pop().unwrap());
+        copy_live(probe.storage.store(), &dir, &image);
+        let ((synced_wal, synced), wal) = (probe.synced(), wal_files(&image).pop().unwrap());
         let len = wal.metadata().unwrap().len();
         if synced_wal.file_name() == wal.file_name() && synced < len && self.rng.u8(..4) != 0 {
             let wal = File::options().write(true).open(wal).unwrap();
@@ -265,7 +264,7 @@ impl Member {
         } else {
             self.shared.count("kills");
         }
-        drop(storage);
+        drop(probe);
         self.close();
         fs::remove_dir_all(&dir).unwrap();
         fs::rename(image, dir).unwrap();

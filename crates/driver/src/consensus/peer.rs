@@ -29,12 +29,12 @@ use prost::Message as _;
 use raft::eraftpb::{ConfState, Message, MessageType, SnapshotMetadata};
 use raft::{GetEntriesContext, RawNode, StateRole};
 use raft_rocks::internal::EntryId;
+use raft_rocks::internal::raft_logger;
 
 pub use self::options::PeerOptions;
 pub use self::output::{Committed, Consistency, PeerProgress, RaftStatus, SnapshotOutcome};
 pub(crate) use self::output::{OnDurable, Output};
 use self::state::{Compaction, Flow, Follower, Priorities};
-use super::logger::logger;
 use super::reads::Reads;
 use crate::model::{
     CommandContext, Error, Load, LogStore, Membership, RaftId, RequestError, Result,
@@ -137,7 +137,10 @@ impl<S: LogStore> Peer<S> {
         store: S,
         (applied, membership): (u64, Membership),
     ) -> Result<Self> {
-        let (config, logger) = (options.raft_config(id, applied), logger(store.group_id()));
+        let (config, logger) = (
+            options.raft_config(id, applied),
+            raft_logger(store.group_id()),
+        );
         let initial = store.initial_state()?;
         let mut peer = Peer {
             raw: RawNode::new(&config, store, &logger)?,

@@ -1,0 +1,386 @@
+//! [`DurableNode`], the thin node driver. This file has its inputs and the order of a Ready.
+
+pub(crate) mod logger;
+pub(crate) mod machine;
+pub(crate) mod requests;
+mod start;
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use raft::eraftpb::{
+    ConfChange, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
+    Message, MessageType,
+};
+use raft::{Changer, INVALID_ID, RawNode, SnapshotStatus, StateRole};
+
+use self::machine::{Applier, StateMachine};
+use self::requests::{Outcome, RequestId, Requests};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Reason, Result};
+use crate::format::messages::RaftMessage;
+use crate::storage::RaftMachineStorage;
+
+/// One member of a Raft group: a [`RawNode`], its storage and a [`StateMachine`].
+///
+/// The node meets all [obligations of the caller](crate#obligations-of-the-caller). It has no
+/// threads, clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
+/// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which does
+/// all I/O. The [crate's example](crate#example) shows these calls.
+///
+/// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join) or
+/// [`adopt`](Self::adopt). Each later one is [`restart`](Self::restart).
+///
+/// The transport may lose, repeat and reorder messages. It must connect only nodes of one group,
+/// because Raft's messages do not name their group. A snapshot is one message, and the node does
+/// nothing else while it creates or restores one.
+///
+/// Invariants:
+/// 1. A term, a vote or an acknowledgement leaves the node only when it is durable.
+/// 2. The stored configuration is the one at the stored applied index, and a restart can bring the
+///    machine to that index.
+/// 3. The commit of a configuration change is durable before the node acts on the change.
+/// 4. After an error in `handle_readies`, the node sends, writes and acknowledges nothing.
+pub struct DurableNode<M: StateMachine> {
+    raw: RawNode<RaftMachineStorage>,
+    applier: Applier<M>,
+    requests: Requests<M::Output>,
+    /// The configuration after the applied entries. The stored one can be older.
+    members: ConfState,
+    kept_entries: u64,
+    /// Set by the store when a follower needs a newer snapshot, as each new node does.
+    needs_snapshot: Arc<AtomicBool>,
+    /// The cause of the stop (invariant 4).
+    failure: Option<String>,
+}
+
+impl<M: StateMachine> DurableNode<M> {
+    /// Advances the node's clock. Call it at a fixed interval, such as 100 ms; the timeouts in
+    /// [`raft::Config`] count these calls.
+    pub fn tick(&mut self) {
+        self.raw.tick();
+        self.requests.tick();
+    }
+
+    /// Takes a message from another node. Outdated messages are ignored without an error.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`]: the message is for another node. This node is not affected.
+    /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
+    ///   its store lacks. The node has stopped; replace it under a new id.
+    pub fn step(&mut self, mut message: Message) -> Result<()> {
+        let raft = &self.raw.raft;
+        let (id, last) = (raft.id, raft.raft_log.last_index());
+        if message.to != id {
+            let to = message.to;
+            let reason = format!("it is for node {to}, not for node {id}; correct the addresses");
+            return Err(Error::invalid("message", reason));
+        }
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
+                let commit = message.commit;
+                let error = Error(Reason::NodeLostEntries { id, last, commit });
+                self.failure = Some(error.to_string());
+                return Err(error);
+            }
+            // `change_members` makes no empty node a voter, so the id may be that of a lost store.
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                if self.members.voters.is_empty() =>
+            {
+                return Ok(());
+            }
+            // raft-rs would panic.
+            MessageType::MsgPropose | MessageType::MsgReadIndex if message.entries.is_empty() => {
+                return Ok(());
+            }
+            MessageType::MsgReadIndex if raft.state == StateRole::Leader => {
+                self.requests.tag_question(&mut message);
+            }
+            _ => {}
+        }
+        // raft-rs refuses the responses of removed nodes, which are no fault of the caller.
+        drop(self.raw.step(message));
+        Ok(())
+    }
+
+    /// Proposes a command on the leader. The group applies it at most once, and the request ends
+    /// as [`Outcome::Applied`], [`Outcome::Dropped`] or [`Outcome::Unknown`].
+    ///
+    /// # Errors
+    /// Nothing was proposed after these errors:
+    /// - [`ErrorKind::NotLeader`]: send the command to the [`leader`](Self::leader).
+    /// - [`ErrorKind::Busy`]: the leader is handing over, or has reached `max_uncommitted_size`.
+    /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader.
+    /// - [`ErrorKind::Failed`]: the node has stopped.
+    pub fn propose(&mut self, command: impl Into<Vec<u8>>) -> Result<RequestId> {
+        let command = command.into();
+        if command.is_empty() {
+            let reason = "it is empty; pass at least one byte";
+            return Err(Error::invalid("command", reason));
+        }
+        self.check_leads()?;
+        self.append(|raw| raw.propose(Vec::new(), command))
+    }
+
+    /// Proposes a configuration change on the leader; each pair is an action and a node id. The
+    /// request ends as [`Outcome::MembersChanged`], [`Outcome::Dropped`] or [`Outcome::Unknown`].
+    ///
+    /// To add a node, let it [`join`](Self::join), and propose `AddLearnerNode` and then `AddNode`.
+    /// Several pairs pass through a joint configuration, which the leader ends by itself. Keep a
+    /// removed node running until the others have applied its removal: they may need its vote.
+    ///
+    /// # Errors
+    /// As [`propose`](Self::propose), and:
+    /// - [`ErrorKind::Busy`]: an earlier change is incomplete, or a new voter has no state yet.
+    /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a new voter is not a learner,
+    ///   or no voter would remain.
+    pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
+        self.check_leads()?;
+        let raft = &self.raw.raft;
+        let busy = |cause| Err(Error(Reason::LeaderBusy { cause }));
+        let invalid = |reason: &str| Err(Error::invalid("changes", reason));
+        if raft.has_pending_conf() || !self.members.voters_outgoing.is_empty() {
+            return busy("an election or an earlier configuration change is incomplete");
+        }
+        let mut change = ConfChangeV2::default();
+        for &(action, id) in changes {
+            match (action, raft.prs().get(id).map(|progress| progress.matched)) {
+                _ if id == INVALID_ID => return invalid("one has the id 0; ids start at 1"),
+                (ConfChangeType::AddNode, None) => {
+                    return invalid("a new voter is not a member; propose AddLearnerNode first");
+                }
+                (ConfChangeType::AddNode, Some(0)) => {
+                    return busy("a new voter has not acknowledged the leader's log yet");
+                }
+                _ => {}
+            }
+            let mut single = ConfChangeSingle::default();
+            single.node_id = id;
+            single.set_change_type(action);
+            change.changes.push(single);
+        }
+        let trial = Changer::new(raft.prs()).enter_joint(true, &change.changes);
+        if changes.is_empty() || trial.is_err() {
+            return invalid("they are empty or remove all voters; keep at least one voter");
+        }
+        self.append(|raw| raw.propose_conf_change(Vec::new(), change))
+    }
+
+    /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or
+    /// [`Outcome::Dropped`]. Reads write nothing, and share their round of messages to a majority.
+    pub fn read(&mut self) -> RequestId {
+        self.requests.add_read()
+    }
+
+    /// Writes, sends and applies the results of all inputs, and returns the requests that have
+    /// ended. The inputs since the last call share one sync. `send` should queue or drop each
+    /// message without blocking.
+    ///
+    /// # Errors
+    /// The errors of the store, and [`ErrorKind::Failed`] if the machine has failed. After any of
+    /// them the node has stopped, and the outcomes of its requests are unknown. Drop the node and
+    /// all handles of its store, remove the cause, and [`restart`](Self::restart) it.
+    pub fn handle_readies(
+        &mut self,
+        mut send: impl FnMut(Message),
+    ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
+        self.check_running()?;
+        let handled = self.handle_all(&mut send);
+        handled.inspect_err(|error| self.failure = Some(error.to_string()))?;
+        Ok(self.requests.take_ended(self.raw.raft.raft_log.applied))
+    }
+
+    /// Returns the state machine. It can lag behind the group; see [`read`](Self::read).
+    pub fn machine(&self) -> &M {
+        &self.applier.machine
+    }
+
+    /// Returns the id of the leader, if this node knows one.
+    pub fn leader(&self) -> Option<u64> {
+        Some(self.raw.raft.leader_id).filter(|id| *id != INVALID_ID)
+    }
+
+    /// Returns the configuration after the applied entries. A joining node has an empty one until
+    /// it receives its first snapshot.
+    pub fn members(&self) -> &ConfState {
+        &self.members
+    }
+
+    /// Returns the storage, for reads and backups. Only the node may change its log and states.
+    pub fn storage(&self) -> &RaftMachineStorage {
+        self.raw.store()
+    }
+
+    /// Returns the `RawNode`, for example for its `status`.
+    pub fn raw(&self) -> &RawNode<RaftMachineStorage> {
+        &self.raw
+    }
+
+    /// Returns the `RawNode` for further inputs, such as `campaign`, `transfer_leader` and
+    /// `report_unreachable`. Leave its messages, configuration changes and Readies to this node.
+    pub fn raw_mut(&mut self) -> &mut RawNode<RaftMachineStorage> {
+        &mut self.raw
+    }
+
+    /// Sets the number of applied entries that a compaction leaves for slow followers; the default
+    /// is 10,000. The node compacts its log when it has more than twice as many.
+    pub fn set_kept_entries(&mut self, count: u64) {
+        self.kept_entries = count;
+    }
+
+    fn check_running(&self) -> Result<()> {
+        let failure = self.failure.clone();
+        failure.map_or(Ok(()), |cause| Err(Error(Reason::NodeStopped { cause })))
+    }
+
+    /// raft-rs would forward the proposal of a follower, and apply it once per copy of the message.
+    fn check_leads(&self) -> Result<()> {
+        self.check_running()?;
+        if self.raw.raft.state != StateRole::Leader {
+            let leader = self.leader();
+            return Err(Error(Reason::NotLeader { leader }));
+        }
+        Ok(())
+    }
+
+    fn append(
+        &mut self,
+        propose: impl FnOnce(&mut RawNode<RaftMachineStorage>) -> raft::Result<()>,
+    ) -> Result<RequestId> {
+        let pending_change = self.raw.raft.pending_conf_index;
+        if propose(&mut self.raw).is_err() {
+            // raft-rs 0.7 counts a dropped change as pending, and would accept no further one.
+            self.raw.raft.pending_conf_index = pending_change;
+            let cause = "it is handing over, or has too many uncommitted entries";
+            return Err(Error(Reason::LeaderBusy { cause }));
+        }
+        let (index, term) = (self.raw.raft.raft_log.last_index(), self.raw.raft.term);
+        Ok(self.requests.add_proposal(index, term))
+    }
+
+    fn handle_all(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
+        loop {
+            // raft-rs drops the question until the leader has committed an entry of its term.
+            if self.raw.raft.commit_to_current_term()
+                && let Some(question) = self.requests.next_question()
+            {
+                self.raw.read_index(question);
+            }
+            if !self.raw.has_ready() {
+                return self.snapshot_and_compact();
+            }
+            self.handle_ready(send)?;
+        }
+    }
+
+    /// Handles one Ready. Raft's safety depends on the order of these steps.
+    fn handle_ready(&mut self, transport: &mut impl FnMut(Message)) -> Result<()> {
+        let mut snapshot_receivers = Vec::new();
+        let mut send = |mut message: Message| {
+            match message.get_msg_type() {
+                MessageType::MsgSnapshot => snapshot_receivers.push(message.to),
+                MessageType::MsgReadIndexResp => requests::untag_answer(&mut message),
+                _ => {}
+            }
+            transport(message);
+        };
+        let mut ready = self.raw.ready();
+        let storage = self.raw.store();
+        // 1. A leader sends its entries before it writes them, so that all nodes sync at the same
+        //    time. A sole voter leads before its term is durable, and has to wait.
+        if storage.hard_state().term == self.raw.raft.term {
+            ready.take_messages().into_iter().for_each(&mut send);
+        }
+        // 2. One atomic write makes snapshot, entries and vote durable.
+        storage.write_ready(&ready)?;
+        log::trace!("node {} wrote Ready {}", self.raw.raft.id, ready.number());
+        if !ready.snapshot().is_empty() {
+            self.members = storage.conf_state();
+            self.applier.restore(storage)?;
+        }
+        // 3. Only now may the node acknowledge them. The write may also commit more entries.
+        let mut messages = ready.take_messages();
+        messages.extend(ready.take_persisted_messages());
+        let mut committed = ready.take_committed_entries();
+        self.requests.confirm_reads(ready.read_states());
+        let mut light = self.raw.advance_append(ready);
+        messages.extend(light.take_messages());
+        committed.extend(light.take_committed_entries());
+        messages.into_iter().for_each(send);
+        // 4. raft-rs accepts inputs again. It repeats a lost snapshot only after a report.
+        for id in snapshot_receivers {
+            self.raw.report_snapshot(id, SnapshotStatus::Finish);
+        }
+        for entry in &committed {
+            self.apply(entry)?;
+        }
+        self.raw.advance_apply();
+        Ok(())
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<()> {
+        let mut outcome = Outcome::Dropped;
+        if let Some(members) = apply_change(&mut self.raw, entry) {
+            // After a restart with the former members, their majority may be gone.
+            let batch = self.raw.store().batch().set_commit(entry.index);
+            batch.must_sync().write()?;
+            // raft-rs 0.7 does not end the term of a removed or demoted leader.
+            let raft = &mut self.raw.raft;
+            if raft.state != StateRole::Follower && !raft.promotable() {
+                raft.become_follower(raft.term, INVALID_ID);
+            }
+            log::debug!("node {} has the members {members:?}", raft.id);
+            (self.members, outcome) = (members, Outcome::MembersChanged);
+        }
+        let output = self.applier.apply(self.raw.store(), entry, &self.members)?;
+        let outcome = output.map_or(outcome, Outcome::Applied);
+        self.requests.end_proposals(entry, outcome);
+        Ok(())
+    }
+
+    fn snapshot_and_compact(&mut self) -> Result<()> {
+        let (storage, applied) = (self.raw.store(), self.raw.raft.raft_log.applied);
+        // The configuration of data that is ahead of the applied entries is not known yet.
+        if applied == 0 || self.applier.index > applied {
+            return Ok(());
+        }
+        if self.needs_snapshot.swap(false, Ordering::Relaxed) {
+            self.applier.create_snapshot(storage, &self.members)?;
+        }
+        let first = storage.log_range().start;
+        // An imported log can begin at index 1. A joining node would then get entries in place of
+        // the snapshot that names the members.
+        if first == 1 || applied + 1 - first > self.kept_entries.saturating_mul(2) {
+            self.applier.record_applied(storage, &self.members)?;
+            let to = (applied + 1).saturating_sub(self.kept_entries).max(2);
+            log::debug!("node {} compacts its log to {to}", self.raw.raft.id);
+            storage.compact(to)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the new configuration if the entry is a valid change. All nodes refuse the same ones.
+fn apply_change(raw: &mut RawNode<RaftMachineStorage>, entry: &Entry) -> Option<ConfState> {
+    let data = &entry.data;
+    match entry.get_entry_type() {
+        EntryType::EntryNormal => return None,
+        EntryType::EntryConfChange => raw.apply_conf_change(&ConfChange::from_bytes(data).ok()?),
+        EntryType::EntryConfChangeV2 => {
+            raw.apply_conf_change(&ConfChangeV2::from_bytes(data).ok()?)
+        }
+    }
+    .ok()
+}
+
+impl<M: StateMachine> fmt::Debug for DurableNode<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DurableNode")
+            .field("id", &self.raw.raft.id)
+            .field("role", &self.raw.raft.state)
+            .field("storage", self.storage())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,53 @@
+//! The responses to writes, each of which appends a distinct number to one list.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::ParseIntError;
+
+/// A write that is in neither field has an unknown outcome, and may be in the list once.
+#[derive(Clone, Default)]
+pub struct Ledger {
+    /// The acknowledged writes with their positions in the list, from 1 on.
+    pub positions: BTreeMap<u64, usize>,
+    pub refused: BTreeSet<u64>,
+}
+
+impl Ledger {
+    /// Counts the faults in the lists of all nodes.
+    pub fn check(&self, lists: &[String]) -> Result<[(&'static str, usize); 3], ParseIntError> {
+        let (mut lost, mut twice, mut refused) = (0, 0, 0);
+        for list in lists {
+            let list: Vec<u64> = list
+                .split_whitespace()
+                .map(str::parse)
+                .collect::<Result<_, _>>()?;
+            let distinct = BTreeSet::from_iter(list.iter().copied());
+            let acknowledged = self.positions.iter();
+            lost += acknowledged
+                .filter(|(value, at)| list.get(at.wrapping_sub(1)) != Some(value))
+                .count();
+            twice += list.len() - distinct.len();
+            refused += distinct.intersection(&self.refused).count();
+        }
+        Ok([
+            ("acknowledged writes lost", lost),
+            ("writes applied twice", twice),
+            ("refused writes applied", refused),
+        ])
+    }
+}
+
+#[test]
+fn check_finds_each_kind_of_fault() {
+    let (positions, refused) = ([(7, 1), (8, 2)].into(), [9].into());
+    let ledger = Ledger { positions, refused };
+    let counts = |list: &str| {
+        ledger
+            .check(&[list.into()])
+            .unwrap()
+            .map(|(_, count)| count)
+    };
+    assert_eq!(
+        ["7 8 5", "7 5", "7 8 5 5", "7 8 9"].map(counts),
+        [[0, 0, 0], [1, 0, 0], [0, 1, 0], [0, 0, 1]]
+    );
+}

@@ -1,0 +1,426 @@
+//! The starts, refusals and outcomes of `DurableNode`. `plain_cluster` tests it with random faults.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
+use raft::eraftpb::{Message, MessageType};
+use raft::{Config, ReadOnlyOption};
+use raft_rocks::ErrorKind::{
+    AlreadyExists, Busy, Corruption, Failed, InvalidInput, NotFound, NotLeader,
+};
+use raft_rocks::{
+    DurableNode, Outcome, RaftMachineStorage, RequestId, SnapshotPayload, StoreOptions,
+};
+use raft_rocks_testkit::{fail_wal_writes, scratch, small_files};
+use tempfile::TempDir;
+
+use crate::common::{entry, hard_state};
+use crate::counters::{FAMILY, Machine, PLACES, Place};
+use crate::defaults::assert_refused;
+use crate::logging::warnings;
+
+type Node = DurableNode<Machine>;
+
+fn options() -> StoreOptions {
+    small_files().with_column_families([FAMILY])
+}
+
+struct Cluster {
+    nodes: BTreeMap<u64, Node>,
+    outcomes: BTreeMap<RequestId, Outcome<(u64, u64)>>,
+    /// The nodes that neither send nor receive.
+    isolated: Vec<u64>,
+    delivered: Vec<Message>,
+    place: Place,
+    root: TempDir,
+}
+
+impl Cluster {
+    /// Starts the nodes from 1 to `voters`, and makes the first one the leader.
+    fn new(voters: u64, place: Place) -> Self {
+        let (nodes, outcomes, isolated, delivered) = Default::default();
+        let root = scratch().unwrap();
+        let mut cluster = Cluster {
+            nodes,
+            outcomes,
+            isolated,
+            delivered,
+            place,
+            root,
+        };
+        let voters = Vec::from_iter(1..=voters);
+        for id in &voters {
+            cluster
+                .start(*id, |s, c, m| Node::bootstrap(s, c, m, &voters))
+                .unwrap();
+        }
+        if let Some(first) = cluster.nodes.get_mut(&1) {
+            first.raw_mut().campaign().unwrap();
+        }
+        cluster.settle();
+        cluster
+    }
+
+    fn storage(&self, id: u64) -> RaftMachineStorage {
+        RaftMachineStorage::open_or_create(self.root.path().join(id.to_string()), options())
+            .unwrap()
+    }
+
+    fn start(
+        &mut self,
+        id: u64,
+        start: impl FnOnce(RaftMachineStorage, Config, Machine) -> raft_rocks::Result<Node>,
+    ) -> raft_rocks::Result<()> {
+        self.nodes.remove(&id);
+        let machine = Machine::open(self.place, self.root.path().join(format!("data-{id}")));
+        let storage = self.storage(id);
+        let sequence = || storage.store().raw_database().latest_sequence_number();
+        let before = sequence();
+        let started = start(storage.clone(), Config::new(id), machine);
+        let node =
+            started.inspect_err(|e| assert_eq!(sequence(), before, "written before: {e}"))?;
+        self.nodes.insert(id, node);
+        Ok(())
+    }
+
+    fn lose_store(&mut self, id: u64) {
+        self.nodes.remove(&id);
+        fs::remove_dir_all(self.root.path().join(id.to_string())).unwrap();
+    }
+
+    fn node(&mut self, id: u64) -> &mut Node {
+        self.nodes.get_mut(&id).unwrap()
+    }
+
+    fn count(&self, id: u64) -> u64 {
+        let node = &self.nodes[&id];
+        node.machine()
+            .read(&node.storage().store().database())
+            .values()
+            .sum()
+    }
+
+    fn settle(&mut self) {
+        loop {
+            let mut sent = Vec::new();
+            for node in self.nodes.values_mut() {
+                self.outcomes
+                    .extend(node.handle_readies(|m| sent.push(m)).unwrap());
+            }
+            let is_connected = |id| self.nodes.contains_key(&id) && !self.isolated.contains(&id);
+            sent.retain(|m| is_connected(m.from) && is_connected(m.to));
+            if sent.is_empty() {
+                return;
+            }
+            self.delivered.extend(sent.clone());
+            sent.into_iter()
+                .for_each(|m| self.node(m.to).step(m).unwrap());
+        }
+    }
+
+    fn tick(&mut self, ids: &[u64], ticks: usize) {
+        for id in ids.repeat(ticks) {
+            self.node(id).tick();
+            self.settle();
+        }
+    }
+
+    fn propose(&mut self, id: u64) -> RequestId {
+        let request = self.node(id).propose("x").unwrap();
+        self.settle();
+        request
+    }
+
+    fn change(&mut self, action: ConfChangeType, id: u64) {
+        let request = self.node(1).change_members(&[(action, id)]).unwrap();
+        self.tick(&[1], 10);
+        assert_eq!(self.outcomes[&request], Outcome::MembersChanged);
+    }
+
+    /// Lets the other two of three nodes elect a leader while node 1 is paused, and returns it.
+    fn replace_leader(&mut self) -> u64 {
+        self.isolated = vec![1];
+        self.tick(&[2, 3], 100);
+        self.node(2).leader().unwrap()
+    }
+}
+
+#[test]
+fn wrong_start_names_the_right_one() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    let bootstrap = |s, c, m| Node::bootstrap(s, c, m, &[1, 3]);
+    let adopt = |s, c, m| Node::adopt(s, c, m, b"{}");
+    assert_refused(cluster.start(1, bootstrap), AlreadyExists, "::restart");
+    assert_refused(cluster.start(1, Node::join), AlreadyExists, "::restart");
+    assert_refused(cluster.start(1, adopt), AlreadyExists, "::restart");
+    assert_refused(cluster.start(2, Node::restart), NotFound, "::join");
+    assert_refused(cluster.start(2, adopt), NotFound, "::bootstrap");
+    assert_refused(cluster.start(2, bootstrap), InvalidInput, "::join");
+    cluster
+        .storage(3)
+        .set_hard_state(&hard_state(2, 1, 0))
+        .unwrap();
+    assert_refused(cluster.start(3, bootstrap), AlreadyExists, "::adopt");
+    assert_refused(cluster.start(3, Node::join), AlreadyExists, "::adopt");
+    assert_refused(cluster.start(3, Node::restart), NotFound, "::adopt");
+}
+
+#[test]
+fn node_starts_only_on_its_own_store() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    let as_other = |s, _, m| Node::restart(s, Config::new(2), m);
+    assert_refused(
+        cluster.start(1, as_other),
+        InvalidInput,
+        "belongs to node 1",
+    );
+    let root = cluster.root.path();
+    raft_rocks::tools::restore(&root.join("1"), &root.join("2")).unwrap();
+    let restart = |s, _, m| Node::restart(s, Config::new(1), m);
+    let adopt = |s, _, m| Node::adopt(s, Config::new(1), m, b"{}");
+    assert_refused(cluster.start(2, restart), InvalidInput, "restored copy");
+    assert_refused(cluster.start(2, adopt), InvalidInput, "restored copy");
+}
+
+#[test]
+fn start_refuses_invalid_and_unsafe_options() {
+    let mut cluster = Cluster::new(0, Place::Memory);
+    let mut configs = [0, 1, 1, 1].map(Config::new);
+    (configs[1].priority, configs[2].batch_append) = (1, true);
+    (configs[3].read_only_option, configs[3].check_quorum) = (ReadOnlyOption::LeaseBased, true);
+    for (config, name) in configs
+        .into_iter()
+        .zip(["node id", "priority", "batch", "read_only"])
+    {
+        assert_refused(
+            cluster.start(1, |s, _, m| Node::join(s, config, m)),
+            InvalidInput,
+            name,
+        );
+    }
+    let options = options().with_snapshot_payload(SnapshotPayload::Reference);
+    let storage = RaftMachineStorage::create(cluster.root.path().join("2"), options).unwrap();
+    let started = cluster.start(1, |_, c, m| Node::join(storage, c, m));
+    assert_refused(started, InvalidInput, "snapshot_payload");
+}
+
+#[test]
+fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
+    let mut cluster = Cluster::new(1, Place::File);
+    cluster.node(1).set_kept_entries(0);
+    cluster.propose(1);
+    let root = cluster.root.path();
+    fs::rename(root.join("data-1"), root.join("data-2")).unwrap();
+    assert_refused(cluster.start(1, Node::restart), InvalidInput, "no snapshot");
+    assert_refused(
+        cluster.start(2, Node::join),
+        InvalidInput,
+        "the log ends at 0",
+    );
+}
+
+#[test]
+fn adopted_store_keeps_its_data_and_can_add_a_node() {
+    for (place, applied) in PLACES
+        .into_iter()
+        .flat_map(|place| [(place, 0), (place, 10)])
+    {
+        let mut cluster = Cluster::new(0, place);
+        let (imported, log) = (
+            cluster.storage(1),
+            Vec::from_iter((1..13).map(|i| entry(i, 2, "x"))),
+        );
+        let batch = imported
+            .batch()
+            .append(&log)
+            .set_hard_state(&hard_state(2, 1, 11));
+        batch
+            .set_applied_and_conf_state(applied, &([1], []).into())
+            .write()
+            .unwrap();
+        drop(imported);
+        if applied > 0 {
+            assert_refused(
+                cluster.start(1, |s, c, m| Node::adopt(s, c, m, b"")),
+                Failed,
+                "restore",
+            );
+        }
+        let state = format!(r#"{{"x":{applied}}}"#);
+        cluster
+            .start(1, |s, c, m| Node::adopt(s, c, m, state.as_bytes()))
+            .unwrap();
+        cluster.start(1, Node::restart).unwrap();
+        cluster.start(2, Node::join).unwrap();
+        cluster.settle();
+        cluster.change(AddLearnerNode, 2);
+        assert_eq!([1, 2].map(|id| cluster.count(id)), [12; 2], "{place:?}");
+    }
+}
+
+/// A plain node that passed the stored configuration to its snapshot committed alone after a restart.
+#[test]
+fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
+    for (place, kept) in PLACES
+        .into_iter()
+        .flat_map(|place| [(place, 0), (place, 100)])
+    {
+        let mut cluster = Cluster::new(1, place);
+        cluster.node(1).set_kept_entries(kept);
+        cluster.start(2, Node::join).unwrap();
+        let lines = warnings(|| {
+            // The last change leaves the members as they are.
+            for action in [AddLearnerNode, AddNode, AddNode] {
+                cluster.propose(1);
+                cluster.change(action, 2);
+            }
+        });
+        assert_eq!(lines, [""; 0]);
+        assert_eq!(cluster.node(1).storage().log_range().is_empty(), kept == 0);
+        cluster.isolated = vec![1];
+        cluster.start(1, Node::restart).unwrap();
+        cluster.tick(&[1], 100);
+        assert_refused(cluster.node(1).propose("x"), NotLeader, "election");
+        assert_eq!(cluster.count(1), 3, "{place:?}");
+    }
+}
+
+#[test]
+fn default_node_compacts_its_log() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    for _ in 0..20_000 {
+        cluster.node(1).propose("x").unwrap();
+    }
+    cluster.settle();
+    cluster.start(1, Node::restart).unwrap();
+    assert_eq!(cluster.node(1).storage().log_range().count(), 10_000);
+    assert_eq!(cluster.count(1), 20_000);
+}
+
+#[test]
+fn invalid_requests_are_refused_before_they_reach_the_log() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    cluster.change(AddLearnerNode, 3);
+    assert_refused(cluster.node(2).propose("x"), NotLeader, "node 1");
+    let leader = cluster.node(1);
+    assert_refused(leader.propose(""), InvalidInput, "empty");
+    assert_refused(leader.step(Message::default()), InvalidInput, "addresses");
+    for (changes, kind, advice) in [
+        (&[][..], InvalidInput, "empty"),
+        (&[(AddLearnerNode, 0)], InvalidInput, "id 0"),
+        (&[(AddNode, 4)], InvalidInput, "AddLearnerNode"),
+        (&[(AddNode, 3)], Busy, "acknowledged"),
+        (
+            &[(RemoveNode, 1), (AddLearnerNode, 2)],
+            InvalidInput,
+            "one voter",
+        ),
+    ] {
+        assert_refused(leader.change_members(changes), kind, advice);
+    }
+    assert!(!leader.raw().has_ready());
+    leader.change_members(&[(RemoveNode, 3)]).unwrap();
+    assert_refused(leader.change_members(&[(RemoveNode, 2)]), Busy, "earlier");
+}
+
+#[test]
+fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    let config = Config {
+        max_uncommitted_size: 1,
+        ..Config::new(1)
+    };
+    cluster
+        .start(1, |s, _, m| Node::restart(s, config, m))
+        .unwrap();
+    cluster.settle();
+    cluster.node(1).propose("x").unwrap();
+    assert_refused(
+        cluster.node(1).change_members(&[(AddLearnerNode, 2)]),
+        Busy,
+        "uncommitted",
+    );
+    cluster.settle();
+    cluster.change(AddLearnerNode, 2);
+}
+
+#[test]
+fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    let leader = cluster.replace_leader();
+    let requests = [leader, 1, 1, 1].map(|id| cluster.propose(id));
+    cluster.isolated.clear();
+    cluster.tick(&[leader, 1], 80);
+    let expected = [
+        Outcome::Applied((4, 1)),
+        Outcome::Dropped,
+        Outcome::Dropped,
+        Outcome::Unknown,
+    ];
+    assert_eq!(requests.map(|id| cluster.outcomes[&id].clone()), expected);
+}
+
+/// raft-rs takes the responses for a follower's question as those for a later copy of it, and then
+/// confirms all reads that have begun in between.
+#[test]
+fn repeated_messages_confirm_no_later_read() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.delivered.clear();
+    let first = cluster.node(2).read();
+    cluster.settle();
+    assert_eq!(cluster.outcomes[&first], Outcome::Readable);
+    let copies = cluster.delivered.clone();
+    // The answer also reaches a later start of the follower, whose numbers begin again.
+    cluster.isolated = vec![1, 2];
+    cluster.start(2, Node::restart).unwrap();
+    let reads = [1, 2].map(|id| cluster.node(id).read());
+    cluster.settle();
+    for copy in copies {
+        cluster.node(copy.to).step(copy).unwrap();
+    }
+    cluster.tick(&[1, 2], 80);
+    for read in reads {
+        assert_eq!(cluster.outcomes[&read], Outcome::Dropped);
+    }
+}
+
+#[test]
+fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.isolated = vec![3];
+    cluster.propose(1);
+    cluster.lose_store(2);
+    cluster.start(2, Node::join).unwrap();
+    cluster.isolated = vec![1];
+    cluster.tick(&[2, 3], 100);
+    assert_eq!(cluster.node(3).leader(), None);
+
+    let mut sent = Vec::new();
+    cluster.node(1).raw_mut().ping();
+    cluster.node(1).handle_readies(|m| sent.push(m)).unwrap();
+    sent.retain(|m| m.to == 2 && m.get_msg_type() == MessageType::MsgHeartbeat);
+    assert_refused(cluster.node(2).step(sent.remove(0)), Corruption, "new id");
+    assert_refused(cluster.node(2).handle_readies(drop), Failed, "new id");
+}
+
+#[test]
+fn sole_voter_sends_nothing_if_its_term_is_not_durable() {
+    let mut cluster = Cluster::new(1, Place::Store);
+    cluster.change(AddLearnerNode, 2);
+    cluster.start(1, Node::restart).unwrap();
+    let node = cluster.node(1);
+    fail_wal_writes(node.storage().store()).unwrap();
+    assert_refused(node.handle_readies(|m| panic!("sent {m:?}")), Failed, "");
+}
+
+#[test]
+fn node_stays_stopped_after_a_failure_of_its_machine() {
+    let mut cluster = Cluster::new(1, Place::Store);
+    let node = cluster.node(1);
+    node.propose([0xff]).unwrap();
+    assert_refused(node.handle_readies(drop), Failed, "at index 3");
+    assert_refused(node.propose("x"), Failed, "has stopped");
+    assert_refused(node.handle_readies(drop), Failed, "has stopped");
+    assert_eq!(node.storage().applied_index(), 2);
+}

@@ -1,0 +1,149 @@
+//! The two kinds of running nodes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::mpsc::Receiver;
+
+use raft::RawNode;
+use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
+use raft_rocks::{DurableNode, ErrorKind, Outcome, RaftMachineStorage, RequestId};
+
+use super::embed_async::{self, Result, Written};
+use super::history::Request;
+use super::probe::Probe;
+use crate::counters::{Counters, Machine};
+
+type Ended = Vec<(Request, Outcome<(u64, u64)>)>;
+
+pub enum Running {
+    /// A `DurableNode` with its pending requests.
+    Durable(Box<DurableNode<Machine>>, BTreeMap<RequestId, Request>),
+    /// The node of the asynchronous example, with the ended writes that it does not know of yet.
+    Plain(Box<embed_async::Node>, Receiver<Written>, VecDeque<Written>),
+}
+
+use Running::{Durable, Plain};
+
+impl Running {
+    pub fn raw(&self) -> &RawNode<RaftMachineStorage> {
+        match self {
+            Durable(node, _) => node.raw(),
+            Plain(node, ..) => &node.raw,
+        }
+    }
+
+    pub fn raw_mut(&mut self) -> &mut RawNode<RaftMachineStorage> {
+        match self {
+            Durable(node, _) => node.raw_mut(),
+            Plain(node, ..) => &mut node.raw,
+        }
+    }
+
+    /// Returns the index of the data, and the data.
+    pub fn data(&self) -> (u64, Counters) {
+        let applied = self.raw().raft.raft_log.applied;
+        match self {
+            Durable(node, _) => {
+                let (machine, store) = (node.machine(), node.storage().store());
+                (machine.index.max(applied), machine.read(&store.database()))
+            }
+            Plain(node, ..) => (applied, node.counters.clone()),
+        }
+    }
+
+    pub fn has_requests(&self) -> bool {
+        matches!(self, Durable(_, requests) if !requests.is_empty())
+    }
+
+    pub fn tick(&mut self) {
+        match self {
+            Durable(node, _) => node.tick(),
+            Plain(node, ..) => node.tick(),
+        }
+    }
+
+    pub fn step(&mut self, message: Message) {
+        match self {
+            Durable(node, _) => node.step(message).unwrap(),
+            // raft-rs alone confirms reads wrongly if the network repeats messages.
+            Plain(..) if message.get_msg_type() == MessageType::MsgReadIndex => {}
+            Plain(node, ..) => drop(node.raw.step(message)),
+        }
+    }
+
+    pub fn propose(&mut self, command: Vec<u8>) {
+        match self {
+            Durable(node, requests) => requests.extend(proposal(node.propose(command), node)),
+            Plain(node, ..) => drop(node.raw.propose(vec![], command)),
+        }
+    }
+
+    /// A plain node proposes only the first change, in the older format.
+    pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) {
+        match self {
+            Durable(node, requests) => {
+                requests.extend(proposal(node.change_members(changes), node))
+            }
+            Plain(node, ..) => {
+                let ((action, id), mut change) = (changes[0], ConfChange::default());
+                change.node_id = id;
+                change.set_change_type(action);
+                let has_state = node.raw.raft.prs().get(id).is_some_and(|it| it.matched > 0);
+                if has_state || action != ConfChangeType::AddNode {
+                    drop(node.raw.propose_conf_change(vec![], change));
+                }
+            }
+        }
+    }
+
+    pub fn read(&mut self, committed: u64) {
+        if let Durable(node, requests) = self {
+            requests.insert(node.read(), Request::Read { committed });
+        }
+    }
+
+    /// Handles all Readies. A plain node first learns of the end of at most `writes` writes.
+    pub fn handle_readies(
+        &mut self,
+        probe: &Probe,
+        writes: usize,
+        kept_entries: u64,
+        send: impl Fn(Message),
+    ) -> Result<Ended> {
+        match self {
+            Durable(node, requests) => {
+                node.set_kept_entries(kept_entries);
+                let ended = node.handle_readies(send)?.into_iter();
+                Ok(ended
+                    .map(|(id, outcome)| (requests.remove(&id).unwrap(), outcome))
+                    .collect())
+            }
+            Plain(node, channel, ended) => {
+                for written in ended.drain(..writes.min(ended.len())) {
+                    node.on_written(written)?.into_iter().for_each(&send);
+                }
+                while node.raw.has_ready() {
+                    let messages = node.submit_ready();
+                    // The test waits for each write, so that a seed repeats its run.
+                    ended.extend(channel.iter().take(node.pending_writes - ended.len()));
+                    let messages = messages?;
+                    probe.stop_point(node.raw.raft.raft_log.applied);
+                    messages.into_iter().for_each(&send);
+                }
+                node.snapshot_and_compact(kept_entries)?;
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+fn proposal(
+    result: raft_rocks::Result<RequestId>,
+    node: &DurableNode<Machine>,
+) -> Option<(RequestId, Request)> {
+    let raft = &node.raw().raft;
+    let (index, term) = (raft.raft_log.last_index(), raft.term);
+    match result {
+        Err(e) if matches!(e.kind(), ErrorKind::Busy | ErrorKind::InvalidInput) => None,
+        result => Some((result.unwrap(), Request::Proposal { index, term })),
+    }
+}
