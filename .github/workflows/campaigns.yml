@@ -26,6 +26,7 @@ jobs:
           - make soak
           - make fuzz FUZZ_SECONDS=600
           - scripts/check-targets
+          - scripts/newest-dependencies
           - scripts/rocksdb-version 0.23.0
           - scripts/rocksdb-version 0.24.0
           - scripts/rocksdb-version 0.25.0

@@ -9,7 +9,7 @@
 //! | openraft | Cargo feature | storage | tested with |
 //! |---|---|---|---|
 //! | 0.9 | `openraft-0-9` (default) | [`LogStorage`] | 0.9.26 |
-//! | 0.10 | `openraft-0-10` | `v0_10::LogStorage` | 0.10.0-alpha.37 |
+//! | 0.10 | `openraft-0-10` | `v0_10::LogStorage` | 0.10.2 |
 //!
 //! The features can be combined. Both storages share their code and format, so this page applies to both.
 //!

@@ -6,8 +6,7 @@
 //! raft-rocks-openraft = { version = "0.1", default-features = false, features = ["openraft-0-10", "protobuf-codec"] }
 //! ```
 //!
-//! Cargo accepts 0.10.0-alpha.37 and all later versions of 0.10. The tests run on 0.10.0-alpha.37. This module
-//! was not compiled against 0.10.2; a comparison of the sources shows no change in the items that it uses.
+//! Cargo accepts 0.10.2, on which the tests run, and all later versions of 0.10.
 //!
 //! # Example
 //!

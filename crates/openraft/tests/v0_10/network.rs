@@ -9,8 +9,7 @@ use openraft_0_10::base::{BoxFuture, BoxStream};
 use openraft_0_10::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft_0_10::network::RPCOption;
 use openraft_0_10::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft_0_10::type_config::alias::{SnapshotOf, VoteOf};
 use openraft_0_10::{BasicNode, Raft, RaftNetworkFactory, RaftNetworkV2};
@@ -65,7 +64,7 @@ impl RaftNetworkV2<Types> for Connection {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> Response<AppendEntriesResponse<Types>> {
+    ) -> Response<AppendResult<Types>> {
         self.node()?.append_entries(request).await.map_err(failed)
     }
 
@@ -74,7 +73,7 @@ impl RaftNetworkV2<Types> for Connection {
         &'s mut self,
         requests: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Response<BoxStream<'s, Response<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, Response<BoxStream<'s, Response<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {

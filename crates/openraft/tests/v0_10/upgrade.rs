@@ -43,7 +43,8 @@ fn cluster_continues_with_the_logs_of_0_9() {
         write_old_log(&dir_of(3), Postcard).await;
         assert!(open(&dir_of(3)).convert_entries().unwrap());
         let mut cluster = Cluster::default();
-        for id in NODES {
+        // The restarted leader campaigns only once, so its voters must already run.
+        for id in [2, 3, 1] {
             cluster.start(id, open(&dir_of(id))).await;
         }
         let history = cluster.replicate("new command").await;
