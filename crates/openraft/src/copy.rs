@@ -23,20 +23,38 @@ pub(crate) struct Source<T: Types> {
     pub vote: Option<T::Vote>,
 }
 
+impl<T: Types> Source<T> {
+    /// Returns the bounds as openraft defines them: the last log id is at least the purged one.
+    /// Some storages report their last stored entry instead, or none, after a snapshot.
+    fn log_bounds(&self) -> Bounds<T::LogId> {
+        let Bounds { purged, last } = &self.bounds;
+        let is_purged = last.as_ref().map(T::index) < purged.as_ref().map(T::index);
+        Bounds {
+            purged: purged.clone(),
+            last: if is_purged { purged } else { last }.clone(),
+        }
+    }
+}
+
 impl<T: Types> GroupLog<T> {
-    /// Moves the start of an empty log to that of the source, and returns the ranges to copy.
-    pub(crate) async fn begin_copy(&self, source: &Source<T>) -> Result<Vec<Range<u64>>> {
+    /// Marks an empty log as an incomplete copy. This precedes the first read of the source, so
+    /// that a refused source leaves no empty log on which its node could start.
+    pub(crate) async fn begin_copy(&self) -> Result<()> {
         if self.bounds()?.last.is_some() || self.vote()?.is_some() {
             let group = self.group_id();
             return Err(Error(Reason::AlreadyInitialized { group }));
         }
+        submit(self.batch().put_metadata(COPYING, []).must_sync()).await
+    }
+
+    /// Moves the start of the log to that of the source, and returns the ranges to copy.
+    pub(crate) async fn copy_log_start(&self, source: &Source<T>) -> Result<Vec<Range<u64>>> {
         let after = |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id).saturating_add(1));
-        let end = after(&source.bounds.last);
+        let end = after(&source.log_bounds().last);
         // A node votes before it receives entries, but it writes entry 0 itself.
         if source.vote.is_none() && end > 1 {
             return Err(corrupt("it has entries, but no vote"));
         }
-        submit(self.batch().put_metadata(COPYING, [])).await?;
         if let Some(purged) = &source.bounds.purged {
             self.purge(purged).await?;
         }
@@ -74,7 +92,7 @@ impl<T: Types> GroupLog<T> {
                 reason: "it has changed during the copy; stop its node, delete this storage and repeat the copy".into(),
             }));
         }
-        if self.bounds()? != source.bounds {
+        if self.bounds()? != source.log_bounds() {
             return Err(corrupt(
                 "its last entry has another log id than its log state",
             ));

@@ -183,9 +183,10 @@ impl<C: SupportedConfig> LogStorage<C> {
     /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
     /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> io::Result<()> {
+        to_io(self.log.begin_copy().await)?;
         let before = read_source(other).await?;
         let mut reader = other.get_log_reader().await;
-        for range in to_io(self.log.begin_copy(&before).await)? {
+        for range in to_io(self.log.copy_log_start(&before).await)? {
             let entries = reader.try_get_log_entries(range.clone()).await?;
             to_io(self.log.copy_entries(range, entries).await)?;
         }

@@ -113,9 +113,10 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
     /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
+        self.log.begin_copy().await.map_err(write_error::<C>)?;
         let before = read_source(other).await?;
         let mut reader = other.get_log_reader().await;
-        let ranges = self.log.begin_copy(&before).await;
+        let ranges = self.log.copy_log_start(&before).await;
         for range in ranges.map_err(write_error::<C>)? {
             let entries = reader.try_get_log_entries(range.clone()).await?;
             let copied = self.log.copy_entries(range, entries).await;

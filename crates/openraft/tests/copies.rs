@@ -114,6 +114,7 @@ enum Fault {
 /// Reads a log with a fault. Like other storages, it returns a committed log id that is purged.
 struct Source {
     log: Log,
+    last: Option<LogId<u64>>,
     committed: Option<LogId<u64>>,
     fault: Fault,
     votes: u64,
@@ -134,7 +135,9 @@ impl RaftLogStorage<TypeConfig> for Source {
     type LogReader = Source;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>> {
-        self.log.get_log_state().await
+        let mut state = self.log.get_log_state().await?;
+        state.last_log_id = self.last;
+        Ok(state)
     }
 
     async fn get_log_reader(&mut self) -> Source {
@@ -202,6 +205,7 @@ async fn random_case(random: &mut Rng) {
         store.destroy_group(0).unwrap();
         let mut source = Source {
             log: log.get_log_reader().await,
+            last: model.last(),
             committed: model.committed,
             fault,
             votes: 0,
@@ -213,9 +217,7 @@ async fn random_case(random: &mut Rng) {
             fault == Fault::None,
             "{fault:?}: {copied:?}"
         );
-        // A source without a vote is refused before the first write.
-        let is_incomplete = ![Fault::None, Fault::LostVote].contains(&fault);
-        assert_eq!(open().is_err(), is_incomplete, "{fault:?}");
+        assert_eq!(open().is_ok(), copied.is_ok(), "{fault:?}");
     }
     drop(store);
     model
@@ -232,4 +234,37 @@ async fn copy_of_random_log_equals_the_model() {
         random_case(&mut Rng::with_seed(seed)).await;
     }
     println!("openraft: {seeds} seeds from {first}, 0 violations");
+}
+
+/// After a snapshot, hiqlite-wal 0.15.1 reports its last stored entry, if it has any.
+#[tokio::test]
+async fn copy_accepts_last_log_id_before_the_purged_one() {
+    let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
+    let dir = scratch().unwrap();
+    let store = RaftStore::create(dir.path(), small_files()).unwrap();
+    let open = |group| Log::new(store.group(group).unwrap()).unwrap();
+    let (mut model, mut log) = (Model::default(), open(0));
+    model.vote = Vote::new_committed(1, 1);
+    log.save_vote(&model.vote).await.unwrap();
+    model.purge(&mut log, id(20)).await;
+    let source = |last, committed, fault| Source {
+        log: log.clone(),
+        last,
+        committed: Some(id(committed)),
+        fault,
+        votes: 0,
+    };
+
+    for (group, last) in [(1, None), (2, Some(id(7)))] {
+        let mut intact = source(last, 20, Fault::None);
+        open(group).copy_from(&mut intact).await.unwrap();
+        model.assert_equals(&mut open(group)).await;
+    }
+    let mut lacks_vote = source(None, 20, Fault::LostVote);
+    open(3).copy_from(&mut lacks_vote).await.unwrap_err();
+    let mut lacks_committed_entry = source(None, 21, Fault::None);
+    open(4)
+        .copy_from(&mut lacks_committed_entry)
+        .await
+        .unwrap_err();
 }
