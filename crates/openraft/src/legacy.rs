@@ -34,10 +34,13 @@ use crate::v0_9::StorageResult;
 /// # ) -> Result<(), Box<dyn Error>> {
 /// // Instead of `let (log, machine) = Adaptor::new(store);`
 /// let mut machine = LegacyStorage(store);
-/// let mut log = LogStorage::open("data/raft", StoreOptions::default())?;
-/// if migrates {
+/// let log = if migrates {
+///     let mut log = LogStorage::create("data/raft", StoreOptions::default())?;
 ///     log.copy_from(&mut machine).await?;
-/// }
+///     log
+/// } else {
+///     LogStorage::open("data/raft", StoreOptions::default())?
+/// };
 /// let raft = Raft::new(id, config, network, log, machine).await?;
 /// # Ok(())
 /// # }
@@ -46,7 +49,9 @@ use crate::v0_9::StorageResult;
 /// The old log and vote are outdated once the node has started. Never copy them a second time, and do not read
 /// them in the methods of the state machine. Syncs of the log no longer cover the state machine, so it must make
 /// its snapshots durable by itself.
-#[derive(Debug)]
+///
+/// A clone of the adapter wraps a clone of `S`. Unlike `Adaptor`, it adds no shared lock.
+#[derive(Clone, Debug)]
 pub struct LegacyStorage<S>(pub S);
 
 impl<C: RaftTypeConfig, S: RaftStorage<C>> RaftStateMachine<C> for LegacyStorage<S> {

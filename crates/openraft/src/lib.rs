@@ -32,6 +32,7 @@
 //!
 //! async fn start<N, M>(
 //!     id: u64,
+//!     is_first_start: bool, // from the operator, never from a missing directory
 //!     network: N,
 //!     machine: M,
 //! ) -> Result<Raft<TypeConfig>, Box<dyn std::error::Error>>
@@ -39,7 +40,11 @@
 //!     N: RaftNetworkFactory<TypeConfig>,
 //!     M: RaftStateMachine<TypeConfig>,
 //! {
-//!     let log = LogStorage::open("data/raft", StoreOptions::default())?;
+//!     let log = if is_first_start {
+//!         LogStorage::create("data/raft", StoreOptions::default())?
+//!     } else {
+//!         LogStorage::open("data/raft", StoreOptions::default())?
+//!     };
 //!     let config = Arc::new(Config::default().validate()?);
 //!     Ok(Raft::new(id, config, network, log, machine).await?)
 //! }

@@ -23,13 +23,17 @@
 
 use std::future::Future;
 use std::ops::{Range, RangeBounds};
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_channel::oneshot;
 use parking_lot::RwLock;
 use raft_rocks::internal::Reason;
 use raft_rocks::raft::eraftpb::{Entry, Snapshot};
-use raft_rocks::{Batch, Error, RaftMachineStorage, Result, SnapshotProducer, SnapshotRequest};
+use raft_rocks::{
+    Batch, Error, RaftMachineStorage, RaftStore, Result, SnapshotProducer, SnapshotRequest,
+    StoreOptions,
+};
 
 use crate::codec::{Codec, check_name};
 use crate::conversion::{convert_entries, warn_of_postcard};
@@ -102,6 +106,10 @@ impl<T: Types> GroupLog<T> {
 
     pub(crate) fn batch(&self) -> Batch<'_> {
         self.group.batch()
+    }
+
+    pub(crate) fn store(&self) -> &RaftStore {
+        self.group.store()
     }
 
     pub(crate) fn group_id(&self) -> u64 {
@@ -284,6 +292,20 @@ impl<T: Types> GroupLog<T> {
             .truncate(index.saturating_add(1));
         Ok(submit(batch))
     }
+}
+
+/// Creates the store of a new node, and returns its only group.
+pub(crate) fn create_group(dir: &Path, options: StoreOptions) -> Result<RaftMachineStorage> {
+    let group = RaftMachineStorage::create(dir, options)?;
+    // The vote is metadata, which the engine does not count as Raft state.
+    if group.metadata(VOTE)?.is_some() {
+        return Err(Error(Reason::StoreExists {
+            path: dir.to_owned(),
+            group: group.group_id(),
+            call: "open",
+        }));
+    }
+    Ok(group)
 }
 
 /// Refuses a group whose records are in the column family of early builds: its node could vote twice in a term.

@@ -24,6 +24,7 @@
 //!
 //! async fn start<N, M>(
 //!     id: u64,
+//!     is_first_start: bool, // from the operator, never from a missing directory
 //!     network: N,
 //!     machine: M,
 //! ) -> Result<Raft<TypeConfig, M>, Box<dyn std::error::Error>>
@@ -32,7 +33,11 @@
 //!     N::Network: NetSnapshot<TypeConfig, SnapshotData = M::SnapshotData>,
 //!     M: RaftStateMachine<TypeConfig>,
 //! {
-//!     let log = LogStorage::open("data/raft", StoreOptions::default())?;
+//!     let log = if is_first_start {
+//!         LogStorage::create("data/raft", StoreOptions::default())?
+//!     } else {
+//!         LogStorage::open("data/raft", StoreOptions::default())?
+//!     };
 //!     let config = Arc::new(Config::default().validate()?);
 //!     Ok(Raft::new(id, config, network, log, machine).await?)
 //! }
@@ -64,11 +69,11 @@ use openraft_0_10::{NodeId, OptionalSend, RaftTypeConfig};
 use raft_rocks::Error;
 #[cfg(doc)]
 use raft_rocks::ErrorKind;
-use raft_rocks::{RaftMachineStorage, Result, StoreOptions};
+use raft_rocks::{RaftMachineStorage, RaftStore, Result, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
 use crate::copy::Source;
-use crate::log_storage::{Bounds, GroupLog};
+use crate::log_storage::{Bounds, GroupLog, create_group};
 use crate::types::Types;
 
 /// The leader id within a log id, from which the storage takes the term of an entry.
@@ -142,13 +147,35 @@ pub struct LogStorage<C: SupportedConfig> {
 }
 
 impl<C: SupportedConfig> LogStorage<C> {
-    /// Opens the store in `dir`, or creates it, for a node with one group. The store is closed when
-    /// the last handle is dropped, which can be shortly after
+    /// Opens the store in `dir` for a node with one group. It never creates a store, because the
+    /// node could then vote a second time after the loss of its directory.
+    ///
+    /// The store is closed when the last handle is dropped, which can be shortly after
     /// [`Raft::shutdown`](openraft_0_10::Raft::shutdown).
     ///
     /// # Errors
-    /// As [`RaftMachineStorage::open`] and [`LogStorage::new`].
+    /// [`ErrorKind::NotFound`]: `dir` has no store; nothing was created.
+    /// Otherwise as [`RaftMachineStorage::open`] and [`LogStorage::new`].
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        LogStorage::new(RaftMachineStorage::open(dir, options)?)
+    }
+
+    /// Creates the store of a new node in `dir`. The call can be repeated until the node has stored
+    /// a vote, an entry or a purged log id.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]: the store has one of these; call [`open`](Self::open).
+    /// Otherwise as [`RaftMachineStorage::create`] and [`LogStorage::new`].
+    pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        LogStorage::new(create_group(dir.as_ref(), options)?)
+    }
+
+    /// Opens the store in `dir`, or creates it if there is none. This is for tests and caches: a
+    /// node that starts this way after the loss of its directory forgets its vote.
+    ///
+    /// # Errors
+    /// As [`RaftMachineStorage::open_or_create`] and [`LogStorage::new`].
+    pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         LogStorage::new(RaftMachineStorage::open_or_create(dir, options)?)
     }
 
@@ -192,6 +219,11 @@ impl<C: SupportedConfig> LogStorage<C> {
         }
         let after = read_source(other).await?;
         to_io(self.log.finish_copy(&before, &after).await)
+    }
+
+    /// Returns the store of this log, for example for its health, its disk usage or a backup.
+    pub fn store(&self) -> &RaftStore {
+        self.log.store()
     }
 
     /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, and returns whether none

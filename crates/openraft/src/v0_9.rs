@@ -13,11 +13,11 @@ use openraft::{
 };
 #[cfg(doc)]
 use raft_rocks::ErrorKind;
-use raft_rocks::{Error, RaftMachineStorage, Result, StoreOptions};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
 use crate::copy::Source;
-use crate::log_storage::{Bounds, GroupLog};
+use crate::log_storage::{Bounds, GroupLog, create_group};
 use crate::types::Types;
 
 pub(crate) type StorageResult<C, T> =
@@ -57,13 +57,35 @@ pub struct LogStorage<C: RaftTypeConfig> {
 }
 
 impl<C: RaftTypeConfig> LogStorage<C> {
-    /// Opens the store in `dir`, or creates it, for a node with one group. The store is closed when
-    /// the last handle is dropped, which can be shortly after
+    /// Opens the store in `dir` for a node with one group. It never creates a store, because the
+    /// node could then vote a second time after the loss of its directory.
+    ///
+    /// The store is closed when the last handle is dropped, which can be shortly after
     /// [`Raft::shutdown`](openraft::Raft::shutdown).
     ///
     /// # Errors
-    /// As [`RaftMachineStorage::open`] and [`LogStorage::new`].
+    /// [`ErrorKind::NotFound`]: `dir` has no store; nothing was created.
+    /// Otherwise as [`RaftMachineStorage::open`] and [`LogStorage::new`].
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        LogStorage::new(RaftMachineStorage::open(dir, options)?)
+    }
+
+    /// Creates the store of a new node in `dir`. The call can be repeated until the node has stored
+    /// a vote, an entry or a purged log id.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]: the store has one of these; call [`open`](Self::open).
+    /// Otherwise as [`RaftMachineStorage::create`] and [`LogStorage::new`].
+    pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
+        LogStorage::new(create_group(dir.as_ref(), options)?)
+    }
+
+    /// Opens the store in `dir`, or creates it if there is none. This is for tests and caches: a
+    /// node that starts this way after the loss of its directory forgets its vote.
+    ///
+    /// # Errors
+    /// As [`RaftMachineStorage::open_or_create`] and [`LogStorage::new`].
+    pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         LogStorage::new(RaftMachineStorage::open_or_create(dir, options)?)
     }
 
@@ -88,6 +110,11 @@ impl<C: RaftTypeConfig> LogStorage<C> {
             log: GroupLog::open(group, codec)?,
             unchanged_since: None,
         })
+    }
+
+    /// Returns the store of this log, for example for its health, its disk usage or a backup.
+    pub fn store(&self) -> &RaftStore {
+        self.log.store()
     }
 
     /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, in one blocking write.

@@ -177,13 +177,13 @@ async fn random_case(random: &mut Rng) {
     let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
     let mut model = Model::default();
     for _ in 0..random.u8(1..3) {
-        let mut log = Log::open(dir.path(), small_files()).unwrap();
+        let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
         model.elect(&mut log, random).await;
         for _ in 0..random.u8(..20) {
             model.step(&mut log, random).await;
         }
     }
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     let mut faults = vec![Fault::Running];
     let some = [model.entries.first(), random.choice(&model.entries)];
     faults.extend(
@@ -221,7 +221,7 @@ async fn random_case(random: &mut Rng) {
     }
     drop(store);
     model
-        .assert_equals(&mut Log::open(copy_dir.path(), small_files()).unwrap())
+        .assert_equals(&mut Log::open_or_create(copy_dir.path(), small_files()).unwrap())
         .await;
 }
 

@@ -40,7 +40,7 @@ struct Old {
 impl Old {
     fn new(dir: &TempDir) -> Old {
         Old {
-            log: Log::open(dir.path().join("old"), small_files()).unwrap(),
+            log: Log::create(dir.path().join("old"), small_files()).unwrap(),
             machine: Machine::default(),
         }
     }
@@ -136,8 +136,8 @@ struct Stores;
 impl StoreBuilder<TypeConfig, Legacy, Legacy, TempDir> for Stores {
     async fn build(&self) -> Result<(TempDir, Legacy, Legacy)> {
         let dir = scratch().unwrap();
-        let old = Old::new(&dir);
-        Ok((dir, LegacyStorage(old.clone()), LegacyStorage(old)))
+        let legacy = LegacyStorage(Old::new(&dir));
+        Ok((dir, legacy.clone(), legacy))
     }
 }
 
@@ -172,7 +172,7 @@ async fn node_of_the_old_trait_continues_with_a_copy_of_its_log() {
     old.machine = Machine::default();
 
     let mut machine = legacy(&old);
-    let mut log = Log::open(dir.path().join("new"), small_files()).unwrap();
+    let mut log = Log::create(dir.path().join("new"), small_files()).unwrap();
     log.copy_from(&mut machine).await.unwrap();
     assert_eq!(log.read_vote().await, old.read_vote().await);
     put(log, machine, "after").await;

@@ -53,7 +53,7 @@ macro_rules! tests {
             );
 
             drop((log, store));
-            let mut log = Log::open(dir.path(), small_files()).unwrap();
+            let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
             assert_eq!(start(log.clone()).await, Ok((None, Some(0))));
             log.blocking_append([entry(1)]).await.unwrap();
         }

@@ -12,7 +12,7 @@ use openraft::{
 };
 use raft_rocks_openraft::LogStorage;
 use raft_rocks_openraft::raft_rocks::rocksdb::{DB, Options};
-use raft_rocks_openraft::raft_rocks::{self, RaftStore};
+use raft_rocks_openraft::raft_rocks::{self, ErrorKind, RaftStore};
 use raft_rocks_testkit::{scratch, small_files};
 
 #[path = "../examples/three_nodes/machine.rs"]
@@ -44,7 +44,7 @@ async fn reader_sees_entries_of_one_leader_during_truncations() {
     let dir = scratch().unwrap();
     // Without a cache, all reads come from the disk.
     let options = small_files().with_entry_cache_bytes(0);
-    let mut log = Log::open(dir.path(), options).unwrap();
+    let mut log = Log::open_or_create(dir.path(), options).unwrap();
     log.blocking_append(entries(0, 0..300)).await.unwrap();
     let mut reader = log.get_log_reader().await;
     let writer = thread::spawn(move || {
@@ -67,7 +67,7 @@ async fn reader_sees_entries_of_one_leader_during_truncations() {
 #[tokio::test]
 async fn messages_are_limited_in_size_but_not_empty() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     let mut large = entries(1, 0..6);
     for entry in &mut large {
         let (key, value) = (String::new(), "x".repeat(700_000));
@@ -85,8 +85,8 @@ async fn messages_are_limited_in_size_but_not_empty() {
 #[tokio::test]
 async fn copied_log_equals_the_source() {
     let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
-    let mut source = Log::open(dir.path(), small_files()).unwrap();
-    let mut copy = Log::open(copy_dir.path(), small_files()).unwrap();
+    let mut source = Log::open_or_create(dir.path(), small_files()).unwrap();
+    let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
     source.blocking_append(entries(1, 0..2500)).await.unwrap();
     source.purge(log_id(1, 9)).await.unwrap();
     source.save_committed(Some(log_id(1, 2400))).await.unwrap();
@@ -98,7 +98,7 @@ async fn copied_log_equals_the_source() {
         "{refused}"
     );
     drop(copy);
-    let mut copy = Log::open(copy_dir.path(), small_files()).unwrap();
+    let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
     let state = source.get_log_state().await.unwrap();
     assert_eq!(copy.get_log_state().await.unwrap(), state);
     let all = source.try_get_log_entries(..).await.unwrap();
@@ -131,7 +131,7 @@ async fn interrupted_copy_is_repeated_after_a_destruction() {
 async fn purged_and_empty_logs_can_be_copied() {
     for purged in [None, Some(9)] {
         let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
-        let mut source = Log::open(dir.path(), small_files()).unwrap();
+        let mut source = Log::open_or_create(dir.path(), small_files()).unwrap();
         if let Some(last) = purged {
             source
                 .blocking_append(entries(1, 0..last + 1))
@@ -140,7 +140,7 @@ async fn purged_and_empty_logs_can_be_copied() {
             source.purge(log_id(1, last)).await.unwrap();
             source.save_vote(&Vote::new(1, 1)).await.unwrap();
         }
-        let mut copy = Log::open(copy_dir.path(), small_files()).unwrap();
+        let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
         copy.copy_from(&mut source).await.unwrap();
         let state = copy.get_log_state().await.unwrap();
         assert_eq!(state.last_log_id, purged.map(|last| log_id(1, last)));
@@ -155,7 +155,7 @@ async fn purged_and_empty_logs_can_be_copied() {
 #[tokio::test]
 async fn message_does_not_begin_after_purged_entries() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     log.blocking_append(entries(1, 0..5)).await.unwrap();
     log.purge(log_id(1, 2)).await.unwrap();
     assert_eq!(log.limited_get_log_entries(2, 5).await.unwrap(), []);
@@ -167,7 +167,7 @@ async fn message_does_not_begin_after_purged_entries() {
 #[tokio::test]
 async fn reader_of_a_former_leader_sends_no_entries_of_the_next_one() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     log.blocking_append(entries(1, 0..5)).await.unwrap();
     let mut former = log.get_log_reader().await;
     let read = former.limited_get_log_entries(0, 3).await.unwrap();
@@ -184,7 +184,7 @@ async fn reader_of_a_former_leader_sends_no_entries_of_the_next_one() {
 #[tokio::test]
 async fn purge_replaces_a_log_of_a_later_leader() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     log.blocking_append(entries(9, 0..5)).await.unwrap();
     log.purge(log_id(3, 10)).await.unwrap();
     let state = log.get_log_state().await.unwrap();
@@ -198,7 +198,7 @@ async fn purge_replaces_a_log_of_a_later_leader() {
 #[tokio::test]
 async fn another_leader_of_the_same_term_replaces_the_tail() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     log.blocking_append(entries(1, 0..9)).await.unwrap();
     log.blocking_append(entries(2, 0..7)).await.unwrap();
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries(2, 0..7));
@@ -209,7 +209,7 @@ async fn another_leader_of_the_same_term_replaces_the_tail() {
 #[tokio::test]
 async fn append_refuses_a_gap_and_changes_nothing() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     log.blocking_append(entries(1, 0..3)).await.unwrap();
     let refused = log.blocking_append(entries(1, 4..5)).await.unwrap_err();
     assert!(refused.to_string().contains("log gap"), "{refused}");
@@ -223,7 +223,7 @@ async fn append_refuses_a_gap_and_changes_nothing() {
 #[tokio::test]
 async fn committed_entries_cannot_be_truncated() {
     let dir = scratch().unwrap();
-    let mut log = Log::open(dir.path(), small_files()).unwrap();
+    let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     log.blocking_append(entries(1, 0..5)).await.unwrap();
     log.save_committed(Some(log_id(1, 2))).await.unwrap();
     log.truncate(log_id(1, 2)).await.unwrap_err();
@@ -301,7 +301,7 @@ async fn entries_of_another_type_are_refused() {
 #[tokio::test]
 async fn nothing_is_acknowledged_after_a_failed_write() {
     let dir = scratch().unwrap();
-    drop(Log::open(dir.path(), small_files()).unwrap());
+    drop(Log::open_or_create(dir.path(), small_files()).unwrap());
     // All writes to a read-only database fail, as on a broken disk.
     let path = dir.path().join("db");
     let read_only = DB::open_cf_for_read_only(
@@ -327,5 +327,41 @@ async fn nothing_is_acknowledged_after_a_failed_write() {
     ];
     for error in refused {
         assert!(error.to_string().contains("refuses writes"), "{error}");
+    }
+}
+
+#[test]
+fn open_never_creates_a_store() {
+    let dir = scratch().unwrap();
+    let missing = dir.path().join("missing");
+    let refused = Log::open(&missing, small_files()).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::NotFound, "{refused}");
+    assert!(!missing.exists());
+}
+
+#[tokio::test]
+async fn create_can_be_repeated_until_the_store_has_raft_state() {
+    for state in ["vote", "entry", "purged log id"] {
+        let dir = scratch().unwrap();
+        let create = || Log::create(dir.path(), small_files());
+        create().unwrap();
+        let mut log = create().unwrap();
+        match state {
+            "vote" => log.save_vote(&Vote::new(1, 1)).await.unwrap(),
+            "entry" => log.blocking_append(entries(1, 0..1)).await.unwrap(),
+            _ => log.purge(log_id(1, 0)).await.unwrap(),
+        }
+        let stored = (
+            log.read_vote().await.unwrap(),
+            log.get_log_state().await.unwrap(),
+        );
+        assert_eq!(log.store().groups().unwrap(), [0]);
+        drop(log);
+
+        let refused = create().expect_err(state);
+        assert_eq!(refused.kind(), ErrorKind::AlreadyExists, "{refused}");
+        let mut log = Log::open(dir.path(), small_files()).unwrap();
+        assert_eq!(log.read_vote().await.unwrap(), stored.0);
+        assert_eq!(log.get_log_state().await.unwrap(), stored.1);
     }
 }

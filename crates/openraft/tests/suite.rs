@@ -26,7 +26,8 @@ fn new_dir() -> Result<TempDir> {
 }
 
 fn open(dir: &TempDir) -> Result<LogStorage<TypeConfig>> {
-    LogStorage::open(dir.path(), small_files()).map_err(|e| StorageIOError::read(&e).into())
+    LogStorage::open_or_create(dir.path(), small_files())
+        .map_err(|e| StorageIOError::read(&e).into())
 }
 
 /// Builds a new store for each test.

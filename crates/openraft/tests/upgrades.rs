@@ -81,7 +81,7 @@ fn entries<C: RaftTypeConfig<NodeId = u64>>(
 }
 
 fn open<C: RaftTypeConfig>(dir: &Path) -> LogStorage<C> {
-    LogStorage::open(dir, small_files()).unwrap()
+    LogStorage::open_or_create(dir, small_files()).unwrap()
 }
 
 async fn read<C: RaftTypeConfig>(dir: &Path) -> Vec<C::Entry> {

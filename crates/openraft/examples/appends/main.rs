@@ -17,7 +17,7 @@ async fn main() {
     let scratch = tempfile::tempdir().unwrap();
     let dir = std::env::args_os().nth(1);
     let dir = dir.map_or(scratch.path().join("log"), Into::into);
-    let log = LogStorage::<TypeConfig>::open(dir, StoreOptions::default()).unwrap();
+    let log = LogStorage::<TypeConfig>::create(dir, StoreOptions::default()).unwrap();
     measure::measure(|index| {
         let mut log = log.clone();
         let entry = Entry {

@@ -1,8 +1,8 @@
 //! Three openraft nodes in one process, each with a durable log. The state machines are in memory,
 //! and a restart rebuilds them from the logs.
 //!
-//! `cargo run -p raft-rocks-openraft --example three_nodes [DIRECTORY]`; the default is a temporary
-//! directory.
+//! `cargo run -p raft-rocks-openraft --example three_nodes [NEW_DIRECTORY]`; the default is a
+//! temporary directory.
 
 mod machine;
 mod network;
@@ -25,28 +25,37 @@ const TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 type Failure = Box<dyn Error + Send + Sync>;
 type Pairs = BTreeMap<String, String>;
 
+/// The operator decides this. A missing directory proves nothing: its node may have voted.
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    First,
+    Later,
+}
+
 fn main() -> Result<(), Failure> {
     let scratch = tempfile::tempdir()?;
     let dir = std::env::args_os()
         .nth(1)
         .map_or(scratch.path().to_owned(), Into::into);
-    println!("first start:  {:?}", replicate(&dir, "color", "green")?);
-    println!("second start: {:?}", replicate(&dir, "shape", "round")?);
+    let pairs = replicate(&dir, Start::First, "color", "green")?;
+    println!("first start:  {pairs:?}");
+    let pairs = replicate(&dir, Start::Later, "shape", "round")?;
+    println!("second start: {pairs:?}");
     Ok(())
 }
 
 /// Starts the nodes, sets a value, and stops them. Returns the pairs of each node.
-fn replicate(dir: &Path, key: &str, value: &str) -> Result<Vec<Pairs>, Failure> {
+fn replicate(dir: &Path, start: Start, key: &str, value: &str) -> Result<Vec<Pairs>, Failure> {
     let put = Put {
         key: key.to_owned(),
         value: value.to_owned(),
     };
     // openraft's tasks hold the stores open. They end with the runtime.
     let runtime = tokio::runtime::Runtime::new()?;
-    runtime.block_on(run(dir, put))
+    runtime.block_on(run(dir, start, put))
 }
 
-async fn run(dir: &Path, put: Put) -> Result<Vec<Pairs>, Failure> {
+async fn run(dir: &Path, start: Start, put: Put) -> Result<Vec<Pairs>, Failure> {
     let config = Config {
         // A snapshot in memory would be lost, and the purged entries with it.
         snapshot_policy: SnapshotPolicy::Never,
@@ -57,7 +66,11 @@ async fn run(dir: &Path, put: Put) -> Result<Vec<Pairs>, Failure> {
     let mut nodes = BTreeMap::new();
     let mut machines = Vec::new();
     for id in NODES {
-        let log = LogStorage::open(dir.join(id.to_string()), StoreOptions::default())?;
+        let dir = dir.join(id.to_string());
+        let log = match start {
+            Start::First => LogStorage::create(dir, StoreOptions::default())?,
+            Start::Later => LogStorage::open(dir, StoreOptions::default())?,
+        };
         let machine = Machine::default();
         let config = Arc::clone(&config);
         let node = Raft::new(id, config, network.clone(), log, machine.clone()).await?;
@@ -66,7 +79,7 @@ async fn run(dir: &Path, put: Put) -> Result<Vec<Pairs>, Failure> {
         machines.push(machine);
     }
     if let Some(first) = nodes.values().next()
-        && !first.is_initialized().await?
+        && start == Start::First
     {
         first.initialize(BTreeSet::from(NODES)).await?;
     }
@@ -111,8 +124,19 @@ fn nodes_keep_their_logs_across_a_restart() -> Result<(), Failure> {
     let dir = tempfile::tempdir()?;
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
     let first = Pairs::from([pair("color", "green")]);
-    assert_eq!(replicate(dir.path(), "color", "green")?, vec![first; 3]);
+    assert_eq!(
+        replicate(dir.path(), Start::First, "color", "green")?,
+        vec![first; 3]
+    );
     let both = Pairs::from([pair("color", "green"), pair("shape", "round")]);
-    assert_eq!(replicate(dir.path(), "shape", "round")?, vec![both; 3]);
+    assert_eq!(
+        replicate(dir.path(), Start::Later, "shape", "round")?,
+        vec![both; 3]
+    );
+
+    let lost = dir.path().join("1");
+    std::fs::remove_dir_all(&lost)?;
+    assert!(replicate(dir.path(), Start::Later, "size", "small").is_err());
+    assert!(!lost.exists());
     Ok(())
 }

@@ -26,7 +26,7 @@ fn from_openraft(id: LogIdOf<Types>) -> LogId {
 
 impl Log for Storage {
     fn open(dir: &Path, options: StoreOptions) -> Self {
-        Storage(LogStorage::open(dir, options).unwrap())
+        Storage(LogStorage::open_or_create(dir, options).unwrap())
     }
 
     async fn append(&mut self, entries: Vec<Entry>) {

@@ -25,7 +25,7 @@ fn from_openraft(id: openraft::LogId<u64>) -> LogId {
 
 impl Log for Storage {
     fn open(dir: &Path, options: StoreOptions) -> Self {
-        Storage(LogStorage::open(dir, options).unwrap())
+        Storage(LogStorage::open_or_create(dir, options).unwrap())
     }
 
     async fn append(&mut self, entries: Vec<Entry>) {

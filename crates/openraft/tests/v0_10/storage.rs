@@ -10,7 +10,7 @@ use openraft_0_10::type_config::alias::EntryOf;
 use openraft_0_10::vote::leader_id_adv::LeaderId;
 use openraft_0_10::{LogId, Vote};
 use raft_rocks_openraft::raft_rocks::rocksdb::{DB, Options};
-use raft_rocks_openraft::raft_rocks::{Error, RaftStore};
+use raft_rocks_openraft::raft_rocks::{Error, ErrorKind, RaftStore};
 use raft_rocks_openraft::v0_10::LogStorage;
 use raft_rocks_testkit::{scratch, small_files};
 
@@ -83,7 +83,7 @@ openraft_0_10::declare_raft_types!(WideTerms: Term = u128);
 #[tokio::test]
 async fn terms_beyond_64_bits_are_stored() {
     let dir = scratch().unwrap();
-    let open = || LogStorage::<WideTerms>::open(dir.path(), small_files()).unwrap();
+    let open = || LogStorage::<WideTerms>::open_or_create(dir.path(), small_files()).unwrap();
     let id = |term, index| LogId::new(LeaderId { term, node_id: 1 }, index);
     let ids = [id(1, 0), id(1 << 64, 1), id(1 << 65, 2)];
     let written = ids.map(EntryOf::<WideTerms>::new_blank);
@@ -142,4 +142,40 @@ async fn callback_receives_the_error_of_a_failed_write() {
         matches!(refused, Error(Reason::Poisoned { .. })),
         "{refused}"
     );
+}
+
+#[test]
+fn open_never_creates_a_store() {
+    let dir = scratch().unwrap();
+    let missing = dir.path().join("missing");
+    let refused = Log::open(&missing, small_files()).unwrap_err();
+    assert_eq!(refused.kind(), ErrorKind::NotFound, "{refused}");
+    assert!(!missing.exists());
+}
+
+#[tokio::test]
+async fn create_can_be_repeated_until_the_store_has_raft_state() {
+    for state in ["vote", "entry", "purged log id"] {
+        let dir = scratch().unwrap();
+        let create = || Log::create(dir.path(), small_files());
+        create().unwrap();
+        let mut log = create().unwrap();
+        match state {
+            "vote" => log.save_vote(&Vote::new(1, 1)).await.unwrap(),
+            "entry" => log.blocking_append(entries(1, 0..1)).await.unwrap(),
+            _ => log.purge(log_id(1, 0)).await.unwrap(),
+        }
+        let stored = (
+            log.read_vote().await.unwrap(),
+            log.get_log_state().await.unwrap(),
+        );
+        assert_eq!(log.store().groups().unwrap(), [0]);
+        drop(log);
+
+        let refused = create().expect_err(state);
+        assert_eq!(refused.kind(), ErrorKind::AlreadyExists, "{refused}");
+        let mut log = Log::open(dir.path(), small_files()).unwrap();
+        assert_eq!(log.read_vote().await.unwrap(), stored.0);
+        assert_eq!(log.get_log_state().await.unwrap(), stored.1);
+    }
 }

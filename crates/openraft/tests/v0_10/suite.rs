@@ -24,7 +24,7 @@ struct Stores;
 impl<C: SupportedConfig<R = ()>> StoreBuilder<C, LogStorage<C>, Machine<C>, TempDir> for Stores {
     async fn build(&self) -> Built<C, TempDir, LogStorage<C>> {
         let dir = scratch().unwrap();
-        let log = LogStorage::open(dir.path(), small_files()).unwrap();
+        let log = LogStorage::open_or_create(dir.path(), small_files()).unwrap();
         Ok((dir, log, Machine::default()))
     }
 }

@@ -18,7 +18,7 @@ declare_raft_types!(pub OneLeaderPerTerm: R = (), LeaderId = leader_id_std::Lead
 pub type Log = LogStorage<Types>;
 
 pub fn open(dir: &Path) -> Log {
-    Log::open(dir, small_files()).unwrap()
+    Log::open_or_create(dir, small_files()).unwrap()
 }
 
 pub fn log_id(node_id: u64, index: u64) -> LogIdOf<Types> {

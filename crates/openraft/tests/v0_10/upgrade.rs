@@ -59,7 +59,8 @@ async fn open_refuses_log_with_another_type_of_leader_id() {
     write_old_log(dirs[0].path(), MessagePack).await;
     write_old_log(dirs[1].path(), Postcard).await;
     for dir in dirs {
-        let opened = v0_10::LogStorage::<OneLeaderPerTerm>::open(dir.path(), small_files());
+        let opened =
+            v0_10::LogStorage::<OneLeaderPerTerm>::open_or_create(dir.path(), small_files());
         let refused = opened.unwrap_err();
         let is_of_types = matches!(
             refused,
