@@ -128,7 +128,7 @@ fn put<R: MetaRecord>(group: u64, record: &R) -> Change {
 
 /// Opens the store as a node does and compares everything.
 fn compare(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -> Result<()> {
-    let store = RaftStore::create(dir, StoreOptions::default()).context("opening the new store")?;
+    let store = RaftStore::open(dir, StoreOptions::default()).context("opening the new store")?;
     let mut expected: Vec<u64> = groups.iter().map(|group| group.id).collect();
     expected.sort_unstable();
     ensure!(
