@@ -60,7 +60,9 @@ impl<M: StateMachine> DurableNode<M> {
     /// Advances the node's clock. Call it at a fixed interval, such as 100 ms; the timeouts in
     /// [`raft::Config`] count these calls.
     pub fn tick(&mut self) {
-        self.raw.tick();
+        if !self.has_unwritten_log() {
+            self.raw.tick();
+        }
         self.requests.tick();
     }
 
@@ -91,6 +93,7 @@ impl<M: StateMachine> DurableNode<M> {
             {
                 return Ok(());
             }
+            MessageType::MsgTimeoutNow if self.has_unwritten_log() => return Ok(()),
             // raft-rs would panic.
             MessageType::MsgPropose | MessageType::MsgReadIndex if message.entries.is_empty() => {
                 return Ok(());
@@ -228,6 +231,12 @@ impl<M: StateMachine> DurableNode<M> {
     /// is 10,000. The node compacts its log when it has more than twice as many.
     pub fn set_kept_entries(&mut self, count: u64) {
         self.kept_entries = count;
+    }
+
+    /// Such a follower must not campaign: raft-rs panics if it wins, which a sole voter does at once.
+    fn has_unwritten_log(&self) -> bool {
+        let raft = &self.raw.raft;
+        raft.state != StateRole::Leader && raft.raft_log.persisted < raft.raft_log.last_index()
     }
 
     fn check_running(&self) -> Result<()> {

@@ -424,3 +424,20 @@ fn node_stays_stopped_after_a_failure_of_its_machine() {
     assert_refused(node.handle_readies(drop), Failed, "has stopped");
     assert_eq!(node.storage().applied_index(), 2);
 }
+
+/// raft-rs panics if a node wins an election before its log is durable, as only a sole voter can.
+#[test]
+fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    let mut message = Message::default();
+    (message.from, message.to, message.term) = (2, 1, 3);
+    (message.index, message.log_term) = (2, 2);
+    message.entries.push(entry(3, 3, "x"));
+    for kind in [MessageType::MsgAppend, MessageType::MsgTimeoutNow] {
+        message.set_msg_type(kind);
+        cluster.node(1).step(message.clone()).unwrap();
+    }
+    (0..40).for_each(|_| cluster.node(1).tick());
+    cluster.tick(&[1], 41);
+    assert_eq!((cluster.node(1).leader(), cluster.count(1)), (Some(1), 1));
+}
