@@ -310,6 +310,9 @@ impl<S: LogStore> Peer<S> {
         }
         self.check_acknowledged(&message);
         if !self.is_unwelcome(&message) && message.get_msg_type() != MessageType::MsgSnapshot {
+            if self.is_leader() && message.get_msg_type() == MessageType::MsgReadIndex {
+                self.reads.tag_question(&mut message);
+            }
             // raft refuses stale messages and those of strangers.
             let _ = self.raw.step(message);
         }

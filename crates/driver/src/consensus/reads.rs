@@ -10,6 +10,8 @@
 
 use std::time::Duration;
 
+use raft::eraftpb::Message;
+
 /// The questions to the quorum that confirm the same reads.
 #[derive(Debug)]
 struct Round {
@@ -29,6 +31,8 @@ pub(crate) struct Reads {
     /// Whether a read waits for the next round.
     is_wanted: bool,
     questions: u64,
+    /// The number of questions that followers have sent to this node.
+    received: u64,
     /// The term of the lease, and its end.
     lease: Option<(u64, Duration)>,
     /// The last term with an attempt to transfer leadership.
@@ -60,6 +64,17 @@ impl Reads {
         }
         self.questions += 1;
         Some(self.questions)
+    }
+
+    /// Appends a number to a follower's question, so that it differs from other copies of the packet, for
+    /// the reason at [`Round::first`]. The answer includes this number.
+    pub(crate) fn tag_question(&mut self, message: &mut Message) {
+        self.received += 1;
+        if let Some(question) = message.entries.first_mut() {
+            question.data = [&question.data[..], &self.received.to_be_bytes()]
+                .concat()
+                .into();
+        }
     }
 
     /// Returns the round that ends because a quorum has confirmed a question. On a leader in `term`,

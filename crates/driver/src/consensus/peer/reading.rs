@@ -37,6 +37,8 @@ impl<S: LogStore> Peer<S> {
     }
 
     pub(super) fn confirm_reads(&mut self, index: u64, context: &[u8]) {
+        // The leader has appended a tag to the three numbers of a follower's question.
+        let context = context.get(..3 * size_of::<u64>()).unwrap_or_default();
         let number = context.last_chunk().map(|bytes| u64::from_be_bytes(*bytes));
         let lease = self.options.lease.filter(|_| self.is_leader());
         if let Some(number) = number.filter(|number| self.question_context(*number) == context)

@@ -353,3 +353,34 @@ fn corrupt_follower_reports_the_lowest_priority() {
     });
     assert_eq!(reported, [5, i64::MIN]);
 }
+
+/// raft-rs took a late response for that to the copy of a follower's question, and also confirmed the
+/// leader's own read before it. A deposed leader then served old data.
+#[test]
+fn repeated_question_of_a_follower_confirms_no_later_read() {
+    let scratch = Scratch::new();
+    let mut peer = started(&scratch, None);
+    let raft = &mut peer.raw.raft;
+    raft.become_candidate();
+    raft.become_leader();
+    raft.raft_log.commit_to(2);
+    let [mut question, mut response] =
+        [MessageType::MsgReadIndex, MessageType::MsgHeartbeatResponse].map(|kind| {
+            let mut message = Message::default();
+            message.set_msg_type(kind);
+            (message.from, message.to) = (2, 1);
+            message
+        });
+    question.entries.push(raft::eraftpb::Entry::default());
+    question.entries[0].data = vec![7; 24].into();
+    peer.step(question.clone());
+    let heartbeat = peer.raw.raft.msgs.pop().unwrap();
+    (response.term, response.context) = (heartbeat.term, heartbeat.context);
+    peer.step(response.clone());
+    assert_eq!(peer.raw.raft.pending_read_count(), 0);
+
+    peer.request_read(Duration::ZERO);
+    peer.step(question);
+    peer.step(response);
+    assert_eq!(peer.raw.raft.read_states, []);
+}
