@@ -8,7 +8,7 @@ use super::{RaftMachineStorage, RaftStore};
 use crate::config::StoreOptions;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::error::{Error, Reason, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
     canonical, check_directory_path, default_snapshot_dir, list_if_present, snapshot_dir_of_family,
     write_whole,
@@ -129,7 +129,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: the family has a store with Raft state; no record has changed.
-    /// Otherwise as [`open_with_db`](Self::open_with_db).
+    /// [`ErrorKind::InvalidInput`]: it holds other data. Otherwise as [`open_with_db`](Self::open_with_db).
     pub fn create_with_db(
         db: Arc<Database>,
         column_family: &str,
@@ -190,7 +190,16 @@ impl RaftStore {
         if !options.snapshot_dir.as_deref().is_some_and(is_database) {
             check_snapshot_dir(&options, rocks.path().parent())?;
         }
-        let db = Db::with_db(rocks, family, &options, expected.if_missing())?;
+        let db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
+            Err(Error(Reason::Corruption {
+                kind: CorruptionKind::FormatRecord,
+                ..
+            })) if expected == Expected::New => {
+                let reason = format!("{family:?} holds other data; name an empty column family");
+                return Err(Error::invalid("column_family", reason));
+            }
+            opened => opened?,
+        };
         expected.check(&db, &db.families.path().join(family), "open_with_db")?;
         let snapshots =
             open_snapshot_dir(&db, &options, default_of_family(db.families.path(), family))?;

@@ -81,6 +81,9 @@ fn constructors_for_a_borrowed_database_name_each_other() {
     let create = || RaftStore::create_with_db(Arc::clone(&db), "default", small_files());
     assert_refused(open(), ErrorKind::NotFound, "`create_with_db`");
     assert_eq!(db.latest_sequence_number(), 0);
+    db.put("key", "value").unwrap();
+    assert_refused(create(), ErrorKind::InvalidInput, "empty column family");
+    db.delete("key").unwrap();
     create().unwrap();
     let vote = hard_state(3, 2, 0);
     create()
