@@ -9,12 +9,11 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use raft_rocks::raft::Config;
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::raft::eraftpb::Message;
 use raft_rocks::{
-    Context, DurableNode, MachineResult, Outcome, RaftMachineStorage, RaftMessage, RequestId,
-    StateMachine, StoreOptions,
+    Context, DurableNode, MachineResult, NodeConfig, Outcome, RaftMachineStorage, RaftMessage,
+    RequestId, StateMachine, StoreOptions,
 };
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -55,11 +54,7 @@ pub(crate) fn main() -> Result<()> {
     let dir = format!("data/node-{id}");
     let create = || RaftMachineStorage::create(&dir, StoreOptions::default());
     let open = || RaftMachineStorage::open(&dir, StoreOptions::default());
-    let config = Config {
-        // By default, raft-rs sends one entry per message.
-        max_size_per_msg: 1 << 20,
-        ..Config::new(id)
-    };
+    let config = NodeConfig::new("map", id);
     let node = match start.as_str() {
         "bootstrap" => DurableNode::bootstrap(create()?, config, Map::default(), &[1, 2, 3])?,
         "join" => DurableNode::join(create()?, config, Map::default())?,

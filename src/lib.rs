@@ -12,8 +12,8 @@
 //! # Example
 //!
 //! ```
-//! use raft_rocks::raft::Config;
-//! use raft_rocks::{Context, DurableNode, MachineResult, Outcome, RaftMachineStorage, StateMachine};
+//! use raft_rocks::{Context, MachineResult, StateMachine};
+//! use raft_rocks::{DurableNode, NodeConfig, Outcome, RaftMachineStorage};
 //!
 //! #[derive(Default)]
 //! struct Text(Vec<u8>);
@@ -36,16 +36,17 @@
 //!
 //! fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let dir = tempfile::tempdir()?;
+//!     let config = NodeConfig::new("my-cluster", 1);
 //!     let send = |_message| {}; // A group of one has no peers.
 //!
 //!     let storage = RaftMachineStorage::create(&dir, Default::default())?;
-//!     let mut node = DurableNode::bootstrap(storage, Config::new(1), Text::default(), &[1])?;
+//!     let mut node = DurableNode::bootstrap(storage, config.clone(), Text::default(), &[1])?;
 //!     let request = node.propose("hello")?;
 //!     assert_eq!(node.handle_readies(send)?, [(request, Outcome::Applied(5))]);
 //!     drop(node);
 //!
 //!     let storage = RaftMachineStorage::open(&dir, Default::default())?;
-//!     let mut node = DurableNode::restart(storage, Config::new(1), Text::default())?;
+//!     let mut node = DurableNode::restart(storage, config, Text::default())?;
 //!     let request = node.read();
 //!     assert_eq!(node.handle_readies(send)?, [(request, Outcome::Readable)]);
 //!     println!("after the restart: {}", String::from_utf8_lossy(&node.machine().0));
@@ -179,6 +180,7 @@ pub use node::{
     DurableNode,
     machine::{Context, DataLocation, MachineResult, StateMachine},
     requests::{Outcome, RequestId},
+    start::NodeConfig,
 };
 pub use raft;
 pub use rocksdb;

@@ -1,10 +1,12 @@
 //! [`DurableNode`], the thin node driver. This file has its inputs and the order of a Ready.
 
+mod identity;
 pub(crate) mod logger;
 pub(crate) mod machine;
 pub(crate) mod requests;
-mod start;
+pub(crate) mod start;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +17,7 @@ use raft::eraftpb::{
 };
 use raft::{Changer, INVALID_ID, RawNode, SnapshotStatus, StateRole};
 
+use self::identity::Identity;
 use self::machine::{Applier, StateMachine};
 use self::requests::{Outcome, RequestId, Requests};
 #[cfg(doc)]
@@ -27,15 +30,14 @@ use crate::storage::RaftMachineStorage;
 ///
 /// The node meets all [obligations of the caller](crate#obligations-of-the-caller). It has no
 /// threads, clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
-/// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which does
-/// all I/O. The [crate's example](crate#example) shows these calls.
+/// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which acts
+/// on them. The [crate's example](crate#example) shows these calls.
 ///
 /// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join) or
 /// [`adopt`](Self::adopt). Each later one is [`restart`](Self::restart).
 ///
-/// The transport may lose, repeat and reorder messages. It must connect only nodes of one group,
-/// because Raft's messages do not name their group. A snapshot is one message, and the node does
-/// nothing else while it creates or restores one.
+/// The transport may lose, repeat and reorder messages, but has to keep all their fields. A snapshot
+/// is one message, and the node does nothing else while it creates or restores one.
 ///
 /// Invariants:
 /// 1. A term, a vote or an acknowledgement leaves the node only when it is durable.
@@ -43,13 +45,20 @@ use crate::storage::RaftMachineStorage;
 ///    machine to that index.
 /// 3. The commit of a configuration change is durable before the node acts on the change.
 /// 4. After an error in `handle_readies`, the node sends, writes and acknowledges nothing.
+///
+/// # Panics
+/// raft-rs panics with the store's error if an entry becomes unreadable while the node runs.
 pub struct DurableNode<M: StateMachine> {
     raw: RawNode<RaftMachineStorage>,
     applier: Applier<M>,
     requests: Requests<M::Output>,
     /// The configuration after the applied entries. The stored one can be older.
     members: ConfState,
+    identity: Identity,
     kept_entries: u64,
+    ticks: u64,
+    /// The nodes that have sent a message within an election timeout, with the tick of the last one.
+    heard: BTreeMap<u64, u64>,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
     /// The cause of the stop (invariant 4).
@@ -64,22 +73,29 @@ impl<M: StateMachine> DurableNode<M> {
             self.raw.tick();
         }
         self.requests.tick();
+        self.ticks += 1;
+        let timeout = self.raw.raft.election_timeout() as u64;
+        self.heard.retain(|_, tick| self.ticks - *tick < timeout);
+        if self.ticks.is_multiple_of(timeout) {
+            // A leader that waits for the acknowledgement of a snapshot then asks whether it is lost.
+            for id in self.heard.keys() {
+                self.raw.report_snapshot(*id, SnapshotStatus::Finish);
+            }
+        }
     }
 
     /// Takes a message from another node. Outdated messages are ignored without an error.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: the message is for another node. This node is not affected.
+    /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, and was ignored.
+    /// - [`ErrorKind::Failed`]: the store is poisoned.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped; replace it under a new id.
     pub fn step(&mut self, mut message: Message) -> Result<()> {
         let raft = &self.raw.raft;
         let (id, last) = (raft.id, raft.raft_log.last_index());
-        if message.to != id {
-            let to = message.to;
-            let reason = format!("it is for node {to}, not for node {id}; correct the addresses");
-            return Err(Error::invalid("message", reason));
-        }
+        self.identity.admit(&message, self.raw.store())?;
+        self.heard.insert(message.from, self.ticks);
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
                 let commit = message.commit;
@@ -136,9 +152,10 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// # Errors
     /// As [`propose`](Self::propose), and:
-    /// - [`ErrorKind::Busy`]: an earlier change is incomplete, or a new voter has no state yet.
-    /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a new voter is not a learner,
-    ///   or no voter would remain.
+    /// - [`ErrorKind::Busy`]: an earlier change is incomplete, a new voter has no state yet, or no
+    ///   majority of the future voters has responded within an election timeout.
+    /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
+    ///   not a member, or no voter would remain.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
         self.check_leads()?;
         let raft = &self.raw.raft;
@@ -154,6 +171,9 @@ impl<M: StateMachine> DurableNode<M> {
                 (ConfChangeType::AddNode, None) => {
                     return invalid("a new voter is not a member; propose AddLearnerNode first");
                 }
+                (ConfChangeType::RemoveNode, None) => {
+                    return invalid("a node to remove is not a member; check its id");
+                }
                 (ConfChangeType::AddNode, Some(0)) => {
                     return busy("a new voter has not acknowledged the leader's log yet");
                 }
@@ -165,8 +185,13 @@ impl<M: StateMachine> DurableNode<M> {
             change.changes.push(single);
         }
         let trial = Changer::new(raft.prs()).enter_joint(true, &change.changes);
-        if changes.is_empty() || trial.is_err() {
+        let Some((next, _)) = trial.ok().filter(|_| !changes.is_empty()) else {
             return invalid("they are empty or remove all voters; keep at least one voter");
+        };
+        let voters = next.to_conf_state().voters;
+        let is_live = |id: &&u64| **id == raft.id || self.heard.contains_key(id);
+        if voters.iter().filter(is_live).count() < raft::majority(voters.len()) {
+            return busy("no majority of the future voters responds");
         }
         self.append(|raw| raw.propose_conf_change(Vec::new(), change))
     }
@@ -227,12 +252,6 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self.raw
     }
 
-    /// Sets the number of applied entries that a compaction leaves for slow followers; the default
-    /// is 10,000. The node compacts its log when it has more than twice as many.
-    pub fn set_kept_entries(&mut self, count: u64) {
-        self.kept_entries = count;
-    }
-
     /// Such a follower must not campaign: raft-rs panics if it wins, which a sole voter does at once.
     fn has_unwritten_log(&self) -> bool {
         let raft = &self.raw.raft;
@@ -286,12 +305,11 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Handles one Ready. Raft's safety depends on the order of these steps.
     fn handle_ready(&mut self, transport: &mut impl FnMut(Message)) -> Result<()> {
-        let mut snapshot_receivers = Vec::new();
+        let tag = self.identity.tag();
         let mut send = |mut message: Message| {
-            match message.get_msg_type() {
-                MessageType::MsgSnapshot => snapshot_receivers.push(message.to),
-                MessageType::MsgReadIndexResp => requests::untag_answer(&mut message),
-                _ => {}
+            message.priority = tag;
+            if message.get_msg_type() == MessageType::MsgReadIndexResp {
+                requests::untag_answer(&mut message);
             }
             transport(message);
         };
@@ -307,7 +325,7 @@ impl<M: StateMachine> DurableNode<M> {
         log::trace!("node {} wrote Ready {}", self.raw.raft.id, ready.number());
         if !ready.snapshot().is_empty() {
             self.members = storage.conf_state();
-            self.applier.restore(storage)?;
+            self.applier.restore(storage, false)?;
         }
         // 3. Only now may the node acknowledge them. The write may also commit more entries.
         let mut messages = ready.take_messages();
@@ -318,10 +336,7 @@ impl<M: StateMachine> DurableNode<M> {
         messages.extend(light.take_messages());
         committed.extend(light.take_committed_entries());
         messages.into_iter().for_each(send);
-        // 4. raft-rs accepts inputs again. It repeats a lost snapshot only after a report.
-        for id in snapshot_receivers {
-            self.raw.report_snapshot(id, SnapshotStatus::Finish);
-        }
+        // 4. raft-rs accepts inputs again, and a configuration change is one.
         for entry in &committed {
             self.apply(entry)?;
         }
@@ -331,7 +346,9 @@ impl<M: StateMachine> DurableNode<M> {
 
     fn apply(&mut self, entry: &Entry) -> Result<()> {
         let mut outcome = Outcome::Dropped;
-        if let Some(members) = apply_change(&mut self.raw, entry) {
+        if let Some(mut members) = apply_change(&mut self.raw, entry) {
+            members.voters.sort_unstable();
+            members.learners.sort_unstable();
             // After a restart with the former members, their majority may be gone.
             let batch = self.raw.store().batch().set_commit(entry.index);
             batch.must_sync().write()?;

@@ -29,7 +29,7 @@ pub trait StateMachine {
     /// Replaces the whole state by a [`snapshot`](Self::snapshot) of this or another node.
     fn restore(&mut self, snapshot: &[u8], context: &mut Context<'_>) -> MachineResult<()>;
 
-    /// Returns the location of the data. The node asks once, at its start.
+    /// Returns the location of the data. The node asks only at its start.
     fn location(&self) -> DataLocation {
         DataLocation::Memory
     }
@@ -128,7 +128,7 @@ impl<'a> Context<'a> {
 /// Invariant: after any crash, the data or the stored snapshot reaches the stored applied index.
 pub(super) struct Applier<M> {
     pub machine: M,
-    location: DataLocation,
+    pub location: DataLocation,
     /// The last entry that the data contains. After a start, external data can be ahead of raft-rs.
     pub index: u64,
 }
@@ -156,7 +156,12 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Brings the data to the stored applied index, at a start and after a received snapshot.
-    pub(super) fn restore(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+    /// `is_in_store` says whether the store has recorded its applied indexes together with the data.
+    pub(super) fn restore(
+        &mut self,
+        storage: &RaftMachineStorage,
+        is_in_store: bool,
+    ) -> Result<()> {
         let (index, applied) = (self.index, storage.applied_index());
         if index >= applied {
             return Ok(());
@@ -167,29 +172,20 @@ impl<M: StateMachine> Applier<M> {
             .is_some_and(|stored| stored.index == applied)
             && let Some((_, snapshot)) = storage.log().read_snapshot()?
         {
-            self.load(storage, &snapshot)?.write_with(storage.batch())?;
-        } else if self.location != DataLocation::Store {
+            let mut context = Context::new(storage, applied);
+            let restored = self.machine.restore(&snapshot, &mut context);
+            checked(restored, "restore the snapshot", applied)?;
+            context.write_with(storage.batch())?;
+        } else if !is_in_store {
             let reason = format!(
                 "its data has the applied index {index}, but the store has {applied} and no \
-                 snapshot there; correct the location of the data, or replace the node under a \
-                 new id"
+                 snapshot there; correct the location of the data, store the state with \
+                 create_snapshot, or replace the node under a new id"
             );
             return Err(Error::invalid("machine", reason));
         }
         self.index = applied;
         Ok(())
-    }
-
-    /// Passes the state at the stored applied index to the machine. Writes nothing to the store.
-    pub(super) fn load<'a>(
-        &mut self,
-        storage: &'a RaftMachineStorage,
-        snapshot: &[u8],
-    ) -> Result<Context<'a>> {
-        let mut context = Context::new(storage, storage.applied_index());
-        let restored = self.machine.restore(snapshot, &mut context);
-        checked(restored, "restore the snapshot", context.index)?;
-        Ok(context)
     }
 
     /// Returns the output if the entry is a new command. `members` includes the entry's change.

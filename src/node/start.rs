@@ -1,34 +1,63 @@
-//! The starts of a node, and the record that binds its id to one store.
+//! The starts of a node.
 //!
 //! Invariants:
-//! 1. A store gets the record once, in the last write of a first start. An interrupted first start
-//!    can therefore be repeated, and a complete one cannot become part of each start.
-//! 2. The record contains the id of the store, which changes with a restore from a backup.
+//! 1. A store gets its identity atomically with, or after, all else that a restart needs. An
+//!    interrupted first start can therefore be repeated.
+//! 2. A first start refuses a store with an identity, so it cannot become part of each start.
 //! 3. All arguments are checked before the first write.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft::{Config, RawNode, ReadOnlyOption};
 
 use super::DurableNode;
+use super::identity::Identity;
 use super::logger::raft_logger;
-use super::machine::{Applier, StateMachine};
+use super::machine::{Applier, DataLocation, StateMachine};
 use super::requests::Requests;
 use crate::config::SnapshotPayload;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::rocks::format_record::random_id;
-use crate::storage::{Batch, RaftMachineStorage, SnapshotRequest};
+use crate::storage::{RaftMachineStorage, SnapshotRequest};
 
-/// The metadata record with the node id in 8 big-endian bytes, and then the store id.
-const IDENTITY: &str = "node-id";
-const KEPT_ENTRIES: u64 = 10_000;
+/// The configuration of a [`DurableNode`].
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct NodeConfig {
+    /// The name of the cluster, which is the same on all members and never changes. The node refuses
+    /// the stores and messages of clusters with other names.
+    pub cluster: String,
+    /// The options of raft-rs. The node sets `applied` itself, and enables `pre_vote` and
+    /// `check_quorum`, so that a removed node cannot disturb the group. It refuses `priority`,
+    /// `batch_append` and lease-based reads.
+    pub raft: Config,
+    /// The number of applied entries that a compaction leaves for slow followers; the default is
+    /// 10,000. The node compacts its log when it has more than twice as many.
+    pub kept_entries: u64,
+}
+
+impl NodeConfig {
+    /// Returns the defaults for the node `id`, which must not be 0: a heartbeat every 2 ticks, an
+    /// election after 20 to 40, and up to 1 MiB of entries per message.
+    pub fn new(cluster: impl Into<String>, id: u64) -> Self {
+        let (cluster, mut raft) = (cluster.into(), Config::new(id));
+        raft.max_size_per_msg = 1 << 20;
+        NodeConfig {
+            cluster,
+            raft,
+            kept_entries: 10_000,
+        }
+    }
+}
 
 impl<M: StateMachine> DurableNode<M> {
     /// Starts an initial member of a new group on an empty store. All initial members pass the same
-    /// `voters`, and machines with the same state.
+    /// `voters`, and machines whose snapshots have the same bytes. Otherwise they refuse each other's
+    /// messages.
     ///
     /// Call it once per node, on a command of the operator. A node that has lost its store has
     /// also lost its votes, so its replacement has to [`join`](Self::join) under a new id.
@@ -39,20 +68,25 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: `voters` lacks this node, has the id 0, or has an id twice.
     pub fn bootstrap(
         storage: RaftMachineStorage,
-        config: Config,
+        config: NodeConfig,
         machine: M,
         voters: &[u64],
     ) -> Result<Self> {
-        check(&storage, &config, Found::Nothing)?;
-        if !voters.contains(&config.id) {
+        let mut identity = check(&storage, &config, Found::Nothing)?;
+        if !voters.contains(&identity.node) {
             let reason = format!("{voters:?} lacks this node; start it with DurableNode::join");
             return Err(Error::invalid("voters", reason));
         }
         let applier = Applier::new(machine, &storage)?;
-        let (members, state) = ((voters.to_vec(), Vec::new()), applier.encode(&storage, 1)?);
-        let batch = identity(&storage, config.id)?;
-        batch.bootstrap(members, &state).write()?;
-        DurableNode::start(storage, config, applier)
+        let (mut voters, state) = (voters.to_vec(), applier.encode(&storage, 1)?);
+        voters.sort_unstable();
+        let add_voter = |crc, id: &u64| crc32c::crc32c_append(crc, &id.to_be_bytes());
+        identity.origin = voters.iter().fold(crc32c::crc32c(&state), add_voter).max(1);
+        identity
+            .batch(&storage)
+            .bootstrap((voters, Vec::new()), &state)
+            .write()?;
+        DurableNode::start(storage, config, applier.machine, identity)
     }
 
     /// Starts a further member on an empty store, under an id that the group has never had. It gets
@@ -61,63 +95,57 @@ impl<M: StateMachine> DurableNode<M> {
     /// # Errors
     /// As [`restart`](Self::restart). [`ErrorKind::AlreadyExists`]: the store has a node or a log;
     /// nothing was written.
-    pub fn join(storage: RaftMachineStorage, config: Config, machine: M) -> Result<Self> {
-        check(&storage, &config, Found::Nothing)?;
-        let applier = Applier::new(machine, &storage)?;
-        identity(&storage, config.id)?.write()?;
-        DurableNode::start(storage, config, applier)
+    pub fn join(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
+        let identity = check(&storage, &config, Found::Nothing)?;
+        DurableNode::start(storage, config, machine, identity)
     }
 
     /// Starts an existing member under its id, on a store that an import or a plain `RawNode` has
-    /// written. `state` is the machine's [snapshot](StateMachine::snapshot) at the
-    /// [stored applied index](RaftMachineStorage::applied_index). It is unused if that index is 0.
+    /// written. The other members may still be plain `RawNode`s.
+    ///
+    /// Unless the machine has [external](DataLocation::External) data that reaches the
+    /// [stored applied index](RaftMachineStorage::applied_index), it is restored from the snapshot
+    /// at that index. If there is none, store the state with
+    /// [`create_snapshot`](RaftMachineStorage::create_snapshot) first. If the index is 0, the
+    /// machine has to be in its initial state.
     ///
     /// # Errors
     /// As [`restart`](Self::restart). Nothing was written after these errors:
     /// - [`ErrorKind::AlreadyExists`]: the store has a node. [`ErrorKind::NotFound`]: it is empty.
-    /// - [`ErrorKind::Failed`]: the machine cannot restore `state`.
-    pub fn adopt(
-        storage: RaftMachineStorage,
-        config: Config,
-        machine: M,
-        state: &[u8],
-    ) -> Result<Self> {
-        check(&storage, &config, Found::Log)?;
-        let (mut applier, applied) = (Applier::new(machine, &storage)?, storage.applied_index());
-        if applied > 0 {
-            // This trial also takes external data that is ahead back to the applied index.
-            applier.load(&storage, state)?;
-            applier.index = 0;
-            storage.create_snapshot(applied, &storage.conf_state(), state)?;
-        }
-        identity(&storage, config.id)?.write()?;
-        DurableNode::start(storage, config, applier)
+    /// - [`ErrorKind::InvalidInput`]: the snapshot is missing.
+    /// - [`ErrorKind::Failed`]: the machine cannot restore the snapshot.
+    pub fn adopt(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
+        let identity = check(&storage, &config, Found::Log)?;
+        DurableNode::start(storage, config, machine, identity)
     }
 
-    /// Starts a node that has run on this store before, and restores its machine if necessary.
-    ///
-    /// `Config::new(id)` is a safe configuration. The node sets `applied` itself. It also enables
-    /// `pre_vote` and `check_quorum`, so that a removed node cannot disturb the group. A sole voter
-    /// campaigns at once.
+    /// Starts a node that has run on this store before, and restores its machine if necessary. The
+    /// only voter of the stored configuration campaigns at once.
     ///
     /// # Errors
     /// The errors of the store and of the machine. Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the store has no node. The text names the right call.
-    /// - [`ErrorKind::InvalidInput`]: the store belongs to another node, is a restored copy, does
-    ///   not match the machine's data, or uses [`SnapshotPayload::Reference`]. Or `config` is
-    ///   invalid, or sets `priority`, `batch_append` or lease-based reads.
-    pub fn restart(storage: RaftMachineStorage, config: Config, machine: M) -> Result<Self> {
-        check(&storage, &config, Found::Node)?;
-        let applier = Applier::new(machine, &storage)?;
-        DurableNode::start(storage, config, applier)
+    /// - [`ErrorKind::InvalidInput`]: `config` is invalid. Or the store belongs to another node or
+    ///   cluster, is a restored copy, does not match the machine's data, or uses
+    ///   [`SnapshotPayload::Reference`].
+    pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
+        let identity = check(&storage, &config, Found::Node)?;
+        DurableNode::start(storage, config, machine, identity)
     }
 
     fn start(
         storage: RaftMachineStorage,
-        mut config: Config,
-        mut applier: Applier<M>,
+        config: NodeConfig,
+        machine: M,
+        mut identity: Identity,
     ) -> Result<Self> {
-        applier.restore(&storage)?;
+        let mut applier = Applier::new(machine, &storage)?;
+        let is_in_store = applier.location == DataLocation::Store;
+        applier.restore(&storage, is_in_store && identity.has_data)?;
+        identity.has_data = is_in_store;
+        identity.batch(&storage).write()?;
+
+        let (kept_entries, mut config) = (config.kept_entries, config.raft);
         (config.pre_vote, config.check_quorum) = (true, true);
         config.applied = storage.applied_index();
         let needs_snapshot = Arc::new(AtomicBool::new(false));
@@ -135,7 +163,10 @@ impl<M: StateMachine> DurableNode<M> {
             applier,
             requests: Requests::new(random_id()?, config.election_tick),
             members,
-            kept_entries: KEPT_ENTRIES,
+            identity,
+            kept_entries,
+            ticks: 0,
+            heard: BTreeMap::new(),
             needs_snapshot,
             failure: None,
         })
@@ -150,20 +181,25 @@ enum Found {
     Node,
 }
 
-fn check(storage: &RaftMachineStorage, config: &Config, expected: Found) -> Result<()> {
-    check_options(storage, config)?;
+/// Returns the stored identity, or a new one.
+fn check(storage: &RaftMachineStorage, config: &NodeConfig, expected: Found) -> Result<Identity> {
+    check_options(storage, &config.raft)?;
     storage.wait_until_durable()?;
+    let new = Identity {
+        node: config.raft.id,
+        cluster: config.cluster.clone(),
+        store_id: storage.store().store_id()?.into(),
+        ..Identity::default()
+    };
+    let stored = new.load(storage)?;
     let has_raft_state = storage.hard_state().term > 0
         || storage.log_range().end > 1
         || !storage.conf_state().voters.is_empty();
-    let (found, advice) = match storage.metadata(IDENTITY)? {
-        Some(record) => {
-            check_identity(storage, config.id, &record)?;
-            (
-                Found::Node,
-                "has this node already; use DurableNode::restart",
-            )
-        }
+    let (found, advice) = match stored {
+        Some(_) => (
+            Found::Node,
+            "has this node already; use DurableNode::restart",
+        ),
         None if has_raft_state => (
             Found::Log,
             "has a log but no node id; use DurableNode::adopt if this node has written the log",
@@ -178,7 +214,7 @@ fn check(storage: &RaftMachineStorage, config: &Config, expected: Found) -> Resu
         let exists = found > expected;
         return Err(Error(Reason::WrongStart { advice, exists }));
     }
-    Ok(())
+    Ok(stored.unwrap_or(new))
 }
 
 fn check_options(storage: &RaftMachineStorage, config: &Config) -> Result<()> {
@@ -197,24 +233,6 @@ fn check_options(storage: &RaftMachineStorage, config: &Config) -> Result<()> {
     Err(Error::invalid(field, format!("{fault}; keep the default")))
 }
 
-fn check_identity(storage: &RaftMachineStorage, id: u64, record: &[u8]) -> Result<()> {
-    let store_id = storage.store().store_id()?;
-    let owner = record.strip_suffix(&store_id);
-    let reason = match owner.and_then(|id| id.try_into().ok().map(u64::from_be_bytes)) {
-        Some(owner) if owner == id => return Ok(()),
-        Some(owner) => format!("it belongs to node {owner}, not {id}; correct the path or the id"),
-        None => "it is a restored copy, which can lack votes; use DurableNode::join with a new id \
-                 and an empty directory"
-            .to_owned(),
-    };
-    Err(Error::invalid("store", reason))
-}
-
-fn identity(storage: &RaftMachineStorage, id: u64) -> Result<Batch<'_>> {
-    let record = [&id.to_be_bytes()[..], &storage.store().store_id()?].concat();
-    Ok(storage.batch().put_metadata(IDENTITY, record).must_sync())
-}
-
 fn invalid_config(error: raft::Error) -> Error {
-    Error::invalid("config", format!("{error}; correct the raft::Config"))
+    Error::invalid("config", format!("{error}; correct NodeConfig::raft"))
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use raft::ReadOnlyOption;
 use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{Message, MessageType};
-use raft::{Config, ReadOnlyOption};
 use raft_rocks::ErrorKind::{
     AlreadyExists, Busy, Corruption, Failed, InvalidInput, NotFound, NotLeader,
 };
 use raft_rocks::{
-    DurableNode, Outcome, RaftMachineStorage, RequestId, SnapshotPayload, StoreOptions,
+    DurableNode, NodeConfig, Outcome, RaftMachineStorage, RequestId, SnapshotPayload, StoreOptions,
 };
 use raft_rocks_testkit::{fail_wal_writes, scratch, small_files};
 use tempfile::TempDir;
@@ -26,12 +26,18 @@ fn options() -> StoreOptions {
     small_files().with_column_families([FAMILY])
 }
 
+fn config(id: u64) -> NodeConfig {
+    NodeConfig::new("test", id)
+}
+
 struct Cluster {
     nodes: BTreeMap<u64, Node>,
     outcomes: BTreeMap<RequestId, Outcome<(u64, u64)>>,
     /// The nodes that neither send nor receive.
     isolated: Vec<u64>,
     delivered: Vec<Message>,
+    /// `Some` counts the snapshots in place of delivering them.
+    lost_snapshots: Option<usize>,
     place: Place,
     root: TempDir,
 }
@@ -46,6 +52,7 @@ impl Cluster {
             outcomes,
             isolated,
             delivered,
+            lost_snapshots: None,
             place,
             root,
         };
@@ -70,18 +77,34 @@ impl Cluster {
     fn start(
         &mut self,
         id: u64,
-        start: impl FnOnce(RaftMachineStorage, Config, Machine) -> raft_rocks::Result<Node>,
+        start: impl FnOnce(RaftMachineStorage, NodeConfig, Machine) -> raft_rocks::Result<Node>,
     ) -> raft_rocks::Result<()> {
         self.nodes.remove(&id);
         let machine = Machine::open(self.place, self.root.path().join(format!("data-{id}")));
         let storage = self.storage(id);
         let sequence = || storage.store().raw_database().latest_sequence_number();
         let before = sequence();
-        let started = start(storage.clone(), Config::new(id), machine);
+        let started = start(storage.clone(), config(id), machine);
         let node =
             started.inspect_err(|e| assert_eq!(sequence(), before, "written before: {e}"))?;
         self.nodes.insert(id, node);
         Ok(())
+    }
+
+    fn keep_entries(&mut self, count: u64) {
+        let mut config = config(1);
+        config.kept_entries = count;
+        self.start(1, |s, _, m| Node::restart(s, config, m))
+            .unwrap();
+    }
+
+    /// Returns a heartbeat of a leader.
+    fn heartbeat(&mut self, from: u64, to: u64) -> Message {
+        let mut sent = Vec::new();
+        self.node(from).raw_mut().ping();
+        self.node(from).handle_readies(|m| sent.push(m)).unwrap();
+        sent.retain(|m| m.to == to && m.get_msg_type() == MessageType::MsgHeartbeat);
+        sent.remove(0)
     }
 
     fn lose_store(&mut self, id: u64) {
@@ -110,6 +133,9 @@ impl Cluster {
             }
             let is_connected = |id| self.nodes.contains_key(&id) && !self.isolated.contains(&id);
             sent.retain(|m| is_connected(m.from) && is_connected(m.to));
+            if let Some(lost) = &mut self.lost_snapshots {
+                *lost += sent.extract_if(.., |m| m.has_snapshot()).count();
+            }
             if sent.is_empty() {
                 return;
             }
@@ -150,12 +176,11 @@ impl Cluster {
 fn wrong_start_names_the_right_one() {
     let mut cluster = Cluster::new(1, Place::Memory);
     let bootstrap = |s, c, m| Node::bootstrap(s, c, m, &[1, 3]);
-    let adopt = |s, c, m| Node::adopt(s, c, m, b"{}");
     assert_refused(cluster.start(1, bootstrap), AlreadyExists, "::restart");
     assert_refused(cluster.start(1, Node::join), AlreadyExists, "::restart");
-    assert_refused(cluster.start(1, adopt), AlreadyExists, "::restart");
+    assert_refused(cluster.start(1, Node::adopt), AlreadyExists, "::restart");
     assert_refused(cluster.start(2, Node::restart), NotFound, "::join");
-    assert_refused(cluster.start(2, adopt), NotFound, "::bootstrap");
+    assert_refused(cluster.start(2, Node::adopt), NotFound, "::bootstrap");
     assert_refused(cluster.start(2, bootstrap), InvalidInput, "::join");
     cluster
         .storage(3)
@@ -169,16 +194,18 @@ fn wrong_start_names_the_right_one() {
 #[test]
 fn node_starts_only_on_its_own_store() {
     let mut cluster = Cluster::new(1, Place::Memory);
-    let as_other = |s, _, m| Node::restart(s, Config::new(2), m);
+    let as_other = |s, _, m| Node::restart(s, config(2), m);
     assert_refused(
         cluster.start(1, as_other),
         InvalidInput,
         "belongs to node 1",
     );
+    let of_other = |s, _, m| Node::restart(s, NodeConfig::new("other", 1), m);
+    assert_refused(cluster.start(1, of_other), InvalidInput, "cluster \"test\"");
     let root = cluster.root.path();
     raft_rocks::tools::restore(&root.join("1"), &root.join("2")).unwrap();
-    let restart = |s, _, m| Node::restart(s, Config::new(1), m);
-    let adopt = |s, _, m| Node::adopt(s, Config::new(1), m, b"{}");
+    let restart = |s, _, m| Node::restart(s, config(1), m);
+    let adopt = |s, _, m| Node::adopt(s, config(1), m);
     assert_refused(cluster.start(2, restart), InvalidInput, "restored copy");
     assert_refused(cluster.start(2, adopt), InvalidInput, "restored copy");
 }
@@ -186,9 +213,12 @@ fn node_starts_only_on_its_own_store() {
 #[test]
 fn start_refuses_invalid_and_unsafe_options() {
     let mut cluster = Cluster::new(0, Place::Memory);
-    let mut configs = [0, 1, 1, 1].map(Config::new);
-    (configs[1].priority, configs[2].batch_append) = (1, true);
-    (configs[3].read_only_option, configs[3].check_quorum) = (ReadOnlyOption::LeaseBased, true);
+    let mut configs = [0, 1, 1, 1].map(config);
+    (configs[1].raft.priority, configs[2].raft.batch_append) = (1, true);
+    (
+        configs[3].raft.read_only_option,
+        configs[3].raft.check_quorum,
+    ) = (ReadOnlyOption::LeaseBased, true);
     for (config, name) in configs
         .into_iter()
         .zip(["node id", "priority", "batch", "read_only"])
@@ -208,7 +238,7 @@ fn start_refuses_invalid_and_unsafe_options() {
 #[test]
 fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
     let mut cluster = Cluster::new(1, Place::File);
-    cluster.node(1).set_kept_entries(0);
+    cluster.keep_entries(0);
     cluster.propose(1);
     let root = cluster.root.path();
     fs::rename(root.join("data-1"), root.join("data-2")).unwrap();
@@ -218,6 +248,8 @@ fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
         InvalidInput,
         "the log ends at 0",
     );
+    cluster.place = Place::Store;
+    assert_refused(cluster.start(1, Node::restart), InvalidInput, "no snapshot");
 }
 
 #[test]
@@ -242,15 +274,22 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
         drop(imported);
         if applied > 0 {
             assert_refused(
-                cluster.start(1, |s, c, m| Node::adopt(s, c, m, b"")),
-                Failed,
-                "restore",
+                cluster.start(1, Node::adopt),
+                InvalidInput,
+                "create_snapshot",
             );
+            let members = ([1], []).into();
+            cluster
+                .storage(1)
+                .create_snapshot(10, &members, b"no counters")
+                .unwrap();
+            assert_refused(cluster.start(1, Node::adopt), Failed, "restore");
+            cluster
+                .storage(1)
+                .create_snapshot(11, &members, br#"{"x":11}"#)
+                .unwrap();
         }
-        let state = format!(r#"{{"x":{applied}}}"#);
-        cluster
-            .start(1, |s, c, m| Node::adopt(s, c, m, state.as_bytes()))
-            .unwrap();
+        cluster.start(1, Node::adopt).unwrap();
         cluster.start(1, Node::restart).unwrap();
         cluster.start(2, Node::join).unwrap();
         cluster.settle();
@@ -267,7 +306,7 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
         .flat_map(|place| [(place, 0), (place, 100)])
     {
         let mut cluster = Cluster::new(1, place);
-        cluster.node(1).set_kept_entries(kept);
+        cluster.keep_entries(kept);
         cluster.start(2, Node::join).unwrap();
         let lines = warnings(|| {
             // The last change leaves the members as they are.
@@ -310,6 +349,7 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
         (&[][..], InvalidInput, "empty"),
         (&[(AddLearnerNode, 0)], InvalidInput, "id 0"),
         (&[(AddNode, 4)], InvalidInput, "AddLearnerNode"),
+        (&[(RemoveNode, 4)], InvalidInput, "not a member"),
         (&[(AddNode, 3)], Busy, "acknowledged"),
         (
             &[(RemoveNode, 1), (AddLearnerNode, 2)],
@@ -327,10 +367,11 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
 #[test]
 fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
     let mut cluster = Cluster::new(1, Place::Memory);
-    let config = Config {
-        max_uncommitted_size: 1,
-        ..Config::new(1)
-    };
+    let mut config = config(1);
+    (
+        config.raft.max_uncommitted_size,
+        config.raft.max_size_per_msg,
+    ) = (1, 1);
     cluster
         .start(1, |s, _, m| Node::restart(s, config, m))
         .unwrap();
@@ -396,11 +437,8 @@ fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
     cluster.tick(&[2, 3], 100);
     assert_eq!(cluster.node(3).leader(), None);
 
-    let mut sent = Vec::new();
-    cluster.node(1).raw_mut().ping();
-    cluster.node(1).handle_readies(|m| sent.push(m)).unwrap();
-    sent.retain(|m| m.to == 2 && m.get_msg_type() == MessageType::MsgHeartbeat);
-    assert_refused(cluster.node(2).step(sent.remove(0)), Corruption, "new id");
+    let heartbeat = cluster.heartbeat(1, 2);
+    assert_refused(cluster.node(2).step(heartbeat), Corruption, "new id");
     assert_refused(cluster.node(2).handle_readies(drop), Failed, "new id");
 }
 
@@ -440,4 +478,65 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
     (0..40).for_each(|_| cluster.node(1).tick());
     cluster.tick(&[1], 41);
     assert_eq!((cluster.node(1).leader(), cluster.count(1)), (Some(1), 1));
+}
+
+/// A node with another past took the leader's log as the continuation of its own, and diverged.
+#[test]
+fn messages_of_another_cluster_or_bootstrap_are_refused() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    cluster.start(2, Node::join).unwrap();
+    for (action, id) in [
+        (AddLearnerNode, 2),
+        (AddNode, 2),
+        (AddLearnerNode, 3),
+        (RemoveNode, 1),
+    ] {
+        cluster.change(action, id);
+    }
+    // The new leader knows the origin of the group only from its first snapshot.
+    cluster.start(2, Node::restart).unwrap();
+    cluster.tick(&[2], 50);
+    let heartbeat = cluster.heartbeat(2, 3);
+    cluster
+        .start(3, |s, c, m| Node::bootstrap(s, c, m, &[3]))
+        .unwrap();
+    assert_refused(
+        cluster.node(3).step(heartbeat.clone()),
+        InvalidInput,
+        "other voters",
+    );
+    cluster.lose_store(3);
+    cluster
+        .start(3, |s, _, m| Node::join(s, NodeConfig::new("other", 3), m))
+        .unwrap();
+    assert_refused(
+        cluster.node(3).step(heartbeat),
+        InvalidInput,
+        "another name",
+    );
+    assert!(!cluster.node(3).raw().has_ready());
+}
+
+#[test]
+fn change_that_would_lose_the_majority_is_refused() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.isolated = vec![3];
+    cluster.tick(&[1], 20);
+    assert_refused(
+        cluster.node(1).change_members(&[(RemoveNode, 2)]),
+        Busy,
+        "majority",
+    );
+    cluster.change(RemoveNode, 3);
+}
+
+/// The leader sent it again with each round of heartbeats, and each read begins one.
+#[test]
+fn lost_snapshot_is_repeated_once_per_election_timeout() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    cluster.start(2, Node::join).unwrap();
+    cluster.lost_snapshots = Some(0);
+    cluster.change(AddLearnerNode, 2);
+    cluster.tick(&[1], 40);
+    assert_eq!(cluster.lost_snapshots, Some(3));
 }

@@ -9,7 +9,7 @@ use std::sync::mpsc::channel;
 use fastrand::Rng;
 use raft::Config;
 use raft::eraftpb::Message;
-use raft_rocks::{DurableNode, RaftMachineStorage, StoreOptions};
+use raft_rocks::{DurableNode, NodeConfig, RaftMachineStorage, StoreOptions};
 use raft_rocks_testkit::{fail_wal_writes, scratch};
 use tempfile::TempDir;
 
@@ -129,30 +129,23 @@ impl Member {
         }
     }
 
-    fn start_on(&self, probe: &Rc<Probe>, config: Config) -> Result<Running> {
+    fn start_on(&self, probe: &Rc<Probe>, raft: Config) -> Result<Running> {
         let storage = probe.storage.clone();
         if self.is_plain {
             let (sender, written) = channel();
-            let node = embed_async::Node::start(config, storage, sender)?;
+            let node = embed_async::Node::start(raft, storage, sender)?;
             return Ok(Running::Plain(node.into(), written, [].into()));
         }
+        let mut config = NodeConfig::new("test", self.id);
+        (config.raft, config.kept_entries) = (raft, self.shared.kept_entries);
         let mut machine = Machine::open(self.place, self.root.path().join("data"));
         let probe = Rc::clone(probe);
         machine.on_change = Box::new(move |index| probe.stop_point(index));
-        let node = if storage.metadata("node-id")?.is_some() {
+        let node = if storage.metadata("durable-node")?.is_some() {
             DurableNode::restart(storage, config, machine)
         } else if storage.hard_state().term > 0 {
-            let state = storage
-                .open_snapshot()?
-                .map(std::io::read_to_string)
-                .transpose()?;
             self.shared.count("adoptions");
-            DurableNode::adopt(
-                storage,
-                config,
-                machine,
-                state.unwrap_or_default().as_bytes(),
-            )
+            DurableNode::adopt(storage, config, machine)
         } else if let Some(voters) = &self.initial_members {
             DurableNode::bootstrap(storage, config, machine, voters)
         } else {
@@ -213,6 +206,11 @@ impl Member {
                 self.running = None;
                 // A hasty application starts the node again without a new open.
                 self.start();
+                assert!(
+                    self.running.is_none(),
+                    "node {} starts on a poisoned store",
+                    self.id
+                );
             }
             None => self.stop(),
         }

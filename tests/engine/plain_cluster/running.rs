@@ -63,7 +63,10 @@ impl Running {
 
     pub fn step(&mut self, message: Message) {
         match self {
-            Durable(node, _) => node.step(message).unwrap(),
+            // The next write fails too, and is checked.
+            Durable(node, _) => node
+                .step(message)
+                .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}")),
             // raft-rs alone confirms reads wrongly if the network repeats messages.
             Plain(..) if message.get_msg_type() == MessageType::MsgReadIndex => {}
             Plain(node, ..) => drop(node.raw.step(message)),
@@ -111,7 +114,6 @@ impl Running {
     ) -> Result<Ended> {
         match self {
             Durable(node, requests) => {
-                node.set_kept_entries(kept_entries);
                 let ended = node.handle_readies(send)?.into_iter();
                 Ok(ended
                     .map(|(id, outcome)| (requests.remove(&id).unwrap(), outcome))
