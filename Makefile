@@ -98,6 +98,7 @@ sim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM="--see
 	@$(STAGE) "simulation" cargo run --release $(LOCKED) --package raft-rocks-sim -- $(or $(SIM),--seeds 10000)
 	@$(STAGE) "simulation on the durable store" cargo run --release $(LOCKED) --package raft-rocks-sim -- --seeds 50 --durable /dev/shm
 	@$(STAGE) "every kind of event occurs" env RAFT_ROCKS_SIM_SEEDS=1000 $(CAMPAIGN) --test seeds rules_of_raft
+	@$(STAGE) "starts with fixed configurations" env RAFT_ROCKS_START_SEEDS=1000 $(CAMPAIGN) --test driver fixed_configurations -- --nocapture
 	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) --test engine nodes_survive -- --nocapture
 	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
 		$(CAMPAIGN) --test conformance --test group_commit_model

@@ -26,7 +26,7 @@ use crate::service::clock_comparison::ClockComparison;
 use crate::service::expiry;
 use crate::service::frontend::Frontend;
 use crate::settings::config::{Backend, Config, Redirect, Settings};
-use crate::start::Starter;
+use crate::start::{Starter, warn_if_outgrown};
 use crate::store::{GROUP, lift, supervised};
 use crate::telemetry::disk_usage;
 use crate::telemetry::metrics::DriverMetrics;
@@ -75,7 +75,7 @@ impl Instance {
         }
     }
 
-    /// Starts the node on a store once. Stops waiting for an invitation when `cancelled` completes.
+    /// Starts the node on a store once. Stops waiting for other nodes when `cancelled` completes.
     pub(crate) async fn start_on(
         settings: &Arc<Settings>,
         endpoint: &Endpoint,
@@ -128,6 +128,7 @@ impl Instance {
         }
         let (node, dir) = (member.node, settings.config.dir.clone());
         let wal_dir = settings.config.wal_dir.clone();
+        let outgrown = warn_if_outgrown(node.clone(), settings.config.clone());
         let scheme = settings.http_scheme();
         let frontend = Arc::new(Frontend::new(
             node.clone(),
@@ -154,6 +155,7 @@ impl Instance {
         let mut background = JoinSet::new();
         background.spawn(disk_usage::measure(dir, wal_dir));
         background.spawn(purge);
+        background.spawn(outgrown);
         background.spawn(member.clocks.repeat());
         background.spawn(Arc::clone(&served).sample());
         background.spawn(member.scrub.publish());
@@ -275,7 +277,6 @@ fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<No
         http: http.transpose()?,
     };
     let mut options = NodeOptions::default();
-    options.seeds.clone_from(&config.join);
     options.context = published.to_context();
     options.peer.stall_ticks = config.disk_stall_ms.div_ceil(config.tick_ms);
     // With short ticks, the driver would give up on a request while its client is still willing to wait.
@@ -345,6 +346,7 @@ impl Member {
             options,
             config,
             id: endpoint.id,
+            is_local: endpoint.is_local(),
         };
         let node = starter.start(invitations.as_ref(), cancelled).await?;
         let scrub = ScrubMonitor::new(storage.clone());

@@ -1,13 +1,16 @@
 //! Starts a node as a member: of the cluster in its store, of a new one, or of one that it joins.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::pin;
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use raft_rocks::tools::describe;
 use raft_rocks_driver::recovery::Store;
 use raft_rocks_driver::{
-    Identity, JoinOptions, Node, NodeId, NodeOptions, Origin, RequestError, StartError,
+    Identity, JoinOptions, Membership, Node, NodeId, NodeNumber, NodeOptions, Origin, RequestError,
+    StartError,
 };
 use raft_rocks_grpc::{Invitation, Invitations};
 
@@ -24,11 +27,35 @@ pub struct Starter<'a> {
     pub config: &'a Config,
     /// The id of `--id` or of the certificate.
     pub id: Option<NodeId>,
+    /// Whether only this machine can reach the peer address.
+    pub is_local: bool,
+}
+
+/// Warns once if the loss of a minority of the directories would create a second cluster.
+pub async fn warn_if_outgrown(node: Node<Machine>, config: Config) {
+    if config.await_invitation || !config.join.is_empty() {
+        return;
+    }
+    let is_listed = |number: &&NodeNumber| match &config.members {
+        Some(members) => members.address(**number).is_some(),
+        None => **number == node.id().number(),
+    };
+    let is_outgrown = |membership: &Membership| {
+        let numbers = BTreeSet::from_iter(membership.nodes.iter().map(|node| node.id.number()));
+        numbers.len() > 1 && numbers.iter().filter(is_listed).count() * 2 <= numbers.len()
+    };
+    while !is_outgrown(&node.membership()) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    tracing::warn!(
+        "the cluster has members that the settings of this node do not list, so a start with \
+             an empty directory could create a second cluster; list all nodes in --members"
+    );
 }
 
 impl Starter<'_> {
-    /// Starts the node in the store, or the replacement of a lost one. A new node waits for one of the
-    /// `invitations` until `cancelled` completes, joins the cluster of `--join`, or creates a new one.
+    /// Starts the node as the flags say, or by one of the `invitations`. A node without data waits
+    /// for other nodes until `cancelled` completes.
     ///
     /// # Errors
     /// Returns why the node cannot start, and a remedy.
@@ -37,42 +64,33 @@ impl Starter<'_> {
         invitations: Option<&Invitations>,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Node<Machine>> {
-        let (id, config) = (self.id, self.config);
         if let Some(identity) = self.store.identity(GROUP).await.map_err(lift)? {
             return self.restart(&identity).await;
-        }
-        if let Some(former) = self.store.member_id(GROUP).await.map_err(lift)? {
-            let path = config.dir.join("member.toml");
-            let returned = self
-                .start_as(Origin::Join(config.join.clone(), JoinOptions::default()))
-                .await;
-            return returned.with_context(|| {
-                format!(
-                    "returning as node {former}; to join another cluster, delete {}",
-                    path.display()
-                )
-            });
         }
         if let Some(invitations) = invitations {
             return self.join_by_invitation(invitations, cancelled).await;
         }
-        if config.force_new_cluster.is_some() {
-            bail!(
-                "--force-new-cluster: no node in the directory; restore the backup into it or correct \
-                 --dir"
-            );
+        tokio::select! {
+            started = self.start_empty() => started,
+            () = cancelled => bail!("shut down before the node had a cluster"),
         }
-        if config.join.is_empty() {
-            let id = id.unwrap_or(NodeId(1));
-            tracing::info!("creating a new cluster as node {id}");
-            return self.start_as(Origin::Bootstrap(id)).await;
+    }
+
+    /// Translates the flags. The driver decides what they mean for the directory.
+    fn origin(&self) -> Origin {
+        let (config, id) = (self.config, self.id.unwrap_or(NodeId(1)));
+        if let Some(members) = &config.members {
+            Origin::Members(id.number(), members.clone())
+        } else if !config.join.is_empty() {
+            let mut options = JoinOptions::default();
+            options.id = self.id;
+            options.replaces = self.id.filter(|_| config.replace);
+            Origin::Join(config.join.clone(), options)
+        } else if self.is_local && !config.await_invitation {
+            Origin::Bootstrap(id)
+        } else {
+            Origin::Existing
         }
-        let mut options = JoinOptions::default();
-        options.id = id;
-        // Not by default: the disk may not be mounted yet.
-        options.replaces = id.filter(|_| config.replace);
-        options.replaces_by_address = config.replace;
-        self.join(config.join.clone(), options).await
     }
 
     async fn start_as(self, origin: Origin) -> anyhow::Result<Node<Machine>> {
@@ -80,34 +98,56 @@ impl Starter<'_> {
         started.await.map_err(lift)
     }
 
-    async fn restart(self, identity: &Identity) -> anyhow::Result<Node<Machine>> {
-        let (stored, config) = (identity.node_id, self.config);
-        if let Some(requested) = self
-            .id
-            .filter(|id| *id != stored && *id != stored.number().first_id())
-        {
-            return Err(StartError::WrongId { stored, requested }.into());
-        }
-        let cluster = to_hex(&identity.cluster_id);
-        if config
-            .force_new_cluster
-            .is_some_and(|old| identity.cluster_id == old)
-        {
-            // The new cluster has another id, so the flag has no effect at the next start.
-            let old_cluster_id = identity.cluster_id.clone();
-            return self
-                .start_as(Origin::ForceNewCluster { old_cluster_id })
-                .await;
+    /// Starts on a store without a node, and adds the remedies of the server to the errors.
+    async fn start_empty(self) -> anyhow::Result<Node<Machine>> {
+        let (origin, config) = (self.origin(), self.config);
+        if let Some(former) = self.store.member_id(GROUP).await.map_err(lift)? {
+            return self.start_as(origin).await.with_context(|| {
+                format!(
+                    "returning as node {former}; to join another cluster, delete {}",
+                    config.dir.join("member.toml").display()
+                )
+            });
         }
         if config.force_new_cluster.is_some() {
-            tracing::info!("--force-new-cluster is ignored: the node belongs to cluster {cluster}");
-        }
-        if !config.join.is_empty() {
-            tracing::info!(
-                "node {stored} is already a member; --join can only help to find the others"
+            bail!(
+                "--force-new-cluster: no node in the directory; restore the backup into it or correct \
+                 --dir"
             );
         }
-        self.start_as(Origin::Existing).await.map_err(|e| match e.downcast_ref() {
+        if let Origin::Join(members, options) = origin {
+            return self.join(members, options).await;
+        }
+        self.start_as(origin)
+            .await
+            .map_err(|e| match e.downcast_ref() {
+                Some(StartError::NoIdentity) => anyhow!(
+                    "no node in the directory, and other machines may have its cluster; correct \
+                 --dir, or list all nodes in --members, even if this is the only one"
+                ),
+                _ => e,
+            })
+    }
+
+    async fn restart(self, identity: &Identity) -> anyhow::Result<Node<Machine>> {
+        let (stored, config) = (identity.node_id, self.config);
+        if let Some(requested) = self.id.filter(|id| id.number() != stored.number()) {
+            return Err(StartError::WrongId { stored, requested }.into());
+        }
+        let (cluster, mut origin) = (to_hex(&identity.cluster_id), self.origin());
+        match config.force_new_cluster.map(Vec::from) {
+            // The new cluster has another id, so the flag has no effect at the next start.
+            Some(old_cluster_id) if old_cluster_id == identity.cluster_id => {
+                origin = Origin::ForceNewCluster { old_cluster_id };
+            }
+            Some(_) => {
+                tracing::info!(
+                    "--force-new-cluster is ignored: the node belongs to cluster {cluster}"
+                );
+            }
+            None => tracing::info!("node {stored} is already a member of cluster {cluster}"),
+        }
+        self.start_as(origin).await.map_err(|e| match e.downcast_ref() {
             Some(StartError::RestoredCopy(_)) => anyhow!(
                 "{e}: use --force-new-cluster {cluster} if no node of that cluster will ever run again"
             ),
@@ -121,7 +161,6 @@ impl Starter<'_> {
         options: JoinOptions,
     ) -> anyhow::Result<Node<Machine>> {
         let names = members.join(", ");
-        tracing::info!("joining the cluster of {names}");
         let joined = self.start_as(Origin::Join(members, options)).await;
         joined.with_context(|| format!("joining the cluster of {names}"))
     }
@@ -153,8 +192,6 @@ impl Starter<'_> {
         let mut options = JoinOptions::default();
         options.id = self.id.or(invitation.id);
         options.promote = invitation.promote;
-        options.replaces = None;
-        options.replaces_by_address = false;
         match self.join(invitation.members.clone(), options).await {
             Ok(node) => {
                 invitation.joined(node.id());

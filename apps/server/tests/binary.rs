@@ -7,7 +7,7 @@
 )]
 
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
@@ -17,7 +17,7 @@ use expect_test::expect_file;
 use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_testkit::{Server, Signal, command};
+use raft_rocks_testkit::{Server, Signal, command, free_address, until_blocking};
 use tempfile::TempDir;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-server");
@@ -103,6 +103,60 @@ fn waiting_node_shuts_down_on_signal() {
     server.signal(Signal::SIGHUP).unwrap();
     let (code, log) = end(server, Signal::SIGTERM);
     assert_eq!(code, Some(0), "{log}");
+}
+
+/// The first node created a second cluster on its new volume.
+#[test]
+fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
+    let (dir, authority) = (scratch(), Authority::new("blue").unwrap());
+    let addresses = || [(); 3].map(|()| free_address().unwrap().to_string());
+    let (clients, peers, http) = (addresses(), addresses(), addresses());
+    let members = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
+    let start = |at: usize| {
+        let own = authority.issue(&Party::Node(NodeNumber(at as u64 + 1)));
+        let (own, ca, mut command) = (own.unwrap(), &authority.pem().certificate, program());
+        for (name, pem) in [("ca", ca), ("cert", &own.certificate), ("key", &own.key)] {
+            let file = dir.path().join(format!("{name}-{at}"));
+            fs::write(&file, pem).unwrap();
+            command.arg(format!("--tls-{name}")).arg(file);
+        }
+        command.args(["--members", &members, "--tick-ms", "20"]);
+        command.args(["--http-listen", &http[at]]);
+        let data = dir.path().join(at.to_string());
+        Server::start_at(&mut command, &data, &clients[at], &peers[at])
+    };
+    let until_ready = |at: usize| {
+        until_blocking("a ready node", || {
+            let (mut stream, mut response) = (TcpStream::connect(&http[at]).ok()?, String::new());
+            write!(stream, "GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
+            stream.read_to_string(&mut response).ok()?;
+            response.contains("200 OK").then_some(())
+        });
+    };
+    let (first, second) = (start(0), start(1));
+    first.wait_for_line(&format!("node 3 at {} (no answer)", peers[2]), 1);
+    assert_eq!(end(first, Signal::SIGTERM).0, Some(0));
+    let mut servers = [start(0), second, start(2)];
+    (0..3).for_each(until_ready);
+    for (at, server) in servers.iter_mut().enumerate() {
+        server.until_reply(&format!("SET {at} kept"), "+OK\r\n");
+        server.kill();
+        fs::remove_dir_all(&server.dir).unwrap();
+        *server = start(at);
+        until_ready(at);
+    }
+    for server in &servers {
+        server.until_reply("EXISTS 0 1 2", ":3\r\n");
+        assert!(!server.log().contains("second cluster"));
+    }
+}
+
+#[test]
+fn grown_node_without_a_list_warns() {
+    let dir = scratch();
+    let first = start(&dir.path().join("1"), &[]);
+    let _second = start(&dir.path().join("2"), &["--join", &first.peers]);
+    first.wait_for_line("list all nodes in --members", 1);
 }
 
 #[test]
@@ -320,6 +374,10 @@ fn invalid_options_exit_with_2() {
         &["--tls-ca", nothing],
         &tls,
         &["--await-invitation", "--join", "127.0.0.1:1"],
+        &["--members", "1=a"],
+        &["--members", "1=a:1"],
+        &["--members", "1=a:1", "--id", "2"],
+        &["--members", "1=a:1", "--join", "a:1"],
         &["certs", "--cluster", "x", "--dir", nothing],
     ] {
         let (code, text) = run(arguments);
@@ -358,6 +416,7 @@ fn failed_start_exits_with_1() {
         &["--listen", "0.0.0.0:10001"],
         &["--listen", "0.0.0.0:10001", "--insecure-clients"],
         &["--http-listen", "0.0.0.0:10001"],
+        &["--advertise", "10.0.0.1:7482"],
         &["--dir", "/dev/null/x"],
         &["--force-new-cluster", "000102030405060708090a0b0c0d0e0f"],
     ] {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Durability, HostOptions, Node, NodeId, NodeOptions, Origin,
+    Builder, Command, Consistency, Durability, HostOptions, MemberList, Node, NodeOptions, Origin,
     RequestError, SnapshotSource, StateMachine, Writes, store_options,
 };
 
@@ -97,27 +97,27 @@ async fn repeated<T>(request: impl AsyncFn() -> Result<T, RequestError>) -> Resu
     }
 }
 
-async fn demonstrate(dir: &Path) -> Result<(), Failure> {
-    let network = LocalNetwork::default();
-    let (mut builders, mut members) = (Vec::new(), Vec::new());
+/// Starts or restarts all nodes. They start concurrently, because empty ones wait for each other.
+async fn start_all(
+    dir: &Path,
+    network: &LocalNetwork,
+) -> Result<BTreeMap<u64, Node<Sum>>, Failure> {
+    let members = MemberList::new(IDS.map(|id| (id, format!("node-{id}"))))?;
+    let mut starts = Vec::new();
     for id in IDS {
-        let builder = prepare(dir, &network, id)?;
-        members.push(builder.node_info(id)?);
-        builders.push((id, builder));
+        let origin = Origin::Members(id.into(), members.clone());
+        starts.push((id, tokio::spawn(prepare(dir, network, id)?.start(origin))));
     }
     let mut nodes = BTreeMap::new();
-    for (id, builder) in builders {
-        nodes.insert(
-            id,
-            builder
-                .start(Origin::BootstrapWith {
-                    id: NodeId(id),
-                    cluster_id: [7; 16],
-                    members: members.clone(),
-                })
-                .await?,
-        );
+    for (id, start) in starts {
+        nodes.insert(id, start.await??);
     }
+    Ok(nodes)
+}
+
+async fn demonstrate(dir: &Path) -> Result<(), Failure> {
+    let network = LocalNetwork::default();
+    let mut nodes = start_all(dir, &network).await?;
     let any = |nodes: &BTreeMap<u64, Node<Sum>>| nodes.values().next().cloned().ok_or("no node");
     let mut session = {
         let node = any(&nodes)?;
@@ -140,12 +140,7 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
             node.halt().await;
         }
         if nodes.is_empty() {
-            for id in IDS {
-                nodes.insert(
-                    id,
-                    prepare(dir, &network, id)?.start(Origin::Existing).await?,
-                );
-            }
+            nodes = start_all(dir, &network).await?;
         }
     }
 

@@ -4,8 +4,8 @@
 //! 1. Implement [`MemoryMachine`], or [`StateMachine`] if the state is on disk.
 //! 2. Open a store with [`store_options`], and create one [`Host`] for it. `raft_rocks_grpc::listen`
 //!    returns a host that uses gRPC; [`Host::new`] takes your own [`Transport`].
-//! 3. Start a [`Node`] for each group with [`Builder::start`]. The [`Origin`] says whether the node
-//!    creates a cluster, joins one or restarts.
+//! 3. Start a [`Node`] for each group with [`Builder::start`]. With [`Origin::Members`], the driver
+//!    finds out whether the node creates a cluster, joins one or restarts.
 //! 4. Write with [`Node::propose`], and read with [`Node::query`].
 //!
 //! # Example
@@ -17,7 +17,7 @@
 //!
 //! use raft_rocks::{RaftStore, StoreOptions};
 //! use raft_rocks_driver::{
-//!     Consistency, Host, HostOptions, MemoryMachine, NodeId, NodeOptions, Origin, Packet,
+//!     Consistency, Host, HostOptions, MemoryMachine, NodeNumber, NodeOptions, Origin, Packet,
 //!     SendError, Transport, store_options,
 //! };
 //!
@@ -55,16 +55,17 @@
 //!     let store = RaftStore::open_or_create(dir.path(), store_options(StoreOptions::default()))?;
 //!     let host = Host::new(Arc::new(NoNetwork), HostOptions::new("first"))?;
 //!
-//!     // Only the first start creates the cluster. Further nodes would use `Origin::Join`.
+//!     // Every start has the same origin: the number of this host, and the list of all hosts.
+//!     let origin = Origin::Members(NodeNumber(1), "1=first".parse()?);
 //!     let builder = host.builder(store.group(1)?, Text::default(), NodeOptions::default())?;
-//!     let node = builder.start(Origin::Bootstrap(NodeId(1))).await?;
+//!     let node = builder.start(origin.clone()).await?;
 //!     node.watch_leader().wait_for(|known| known.leader.is_some()).await?;
 //!     node.propose("hello").await?;
 //!     node.shutdown().await;
 //!
 //!     // The driver brings an empty machine back to the stored state.
 //!     let builder = host.builder(store.group(1)?, Text::default(), NodeOptions::default())?;
-//!     let node = builder.start(Origin::Existing).await?;
+//!     let node = builder.start(origin).await?;
 //!     node.watch_leader().wait_for(|known| known.leader.is_some()).await?;
 //!     let text = node.query(Consistency::Linearizable, |text| text.0.clone()).await?;
 //!     assert_eq!(text, b"hello");
@@ -118,6 +119,7 @@ pub use model::state_machine::{
 };
 pub use node::Node;
 pub use node::lifecycle::{Builder, StartError};
+pub use node::member_list::MemberList;
 pub use node::origin::{JoinOptions, Origin};
 pub use options::{HostOptions, JoinFilter, NodeOptions, store_options};
 pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};

@@ -1,6 +1,7 @@
 //! The handle of a running node.
 
 pub(crate) mod lifecycle;
+pub(crate) mod member_list;
 mod members;
 pub(crate) mod origin;
 

@@ -126,7 +126,8 @@ pub struct NodeOptions {
     /// Default: empty. Maximum: 16 KiB.
     pub context: Vec<u8>,
     /// Addresses at which a node that has moved looks for members, in addition to the stored ones: the
-    /// others may have moved too, or have all been replaced. Default: none.
+    /// others may have moved too, or have all been replaced. [`Bootstrap`](crate::Origin::Bootstrap)
+    /// asks them whether the cluster exists. Default: none.
     pub seeds: Vec<String>,
     /// The options of the raft core.
     pub peer: PeerOptions,
@@ -141,7 +142,8 @@ pub struct NodeOptions {
     pub requests_max: usize,
     /// The time without progress after which a snapshot stream fails. Default: 30 s.
     pub snapshot_timeout: Duration,
-    /// The time after which a [join](crate::Origin::Join) fails. Default: 30 s.
+    /// The time after which a [join](crate::Origin::Join) fails. With
+    /// [`Members`](crate::Origin::Members), an empty host keeps waiting for a leader. Default: 30 s.
     pub join_timeout: Duration,
     /// The filter for the joins of other nodes while this one leads; set it on every member. It does not apply to
     /// nodes that a member [adds](crate::Node::add_learner). Default: none, so every host that the transport accepts

@@ -12,6 +12,7 @@
 //! 4. A response follows the entries that were committed before it on their way to the machine.
 
 mod forwarding;
+mod listed;
 mod messages;
 mod moving;
 mod packets;
@@ -36,7 +37,7 @@ use crate::model::{
     Reservation, Result, Share, StateMachine, contains, has_machine_data,
 };
 use crate::options::NodeOptions;
-use crate::protocol::{AddressBook, Body, ReceivedRequests, Rejection};
+use crate::protocol::{AddressBook, Body, Inquiry, ReceivedRequests, Rejection};
 
 /// How long a commit waits for entries that carry it to the followers.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
@@ -71,6 +72,8 @@ pub struct Replica<S: LogStore, R> {
     /// A commit that a follower lacks, and when to send it separately.
     unshared: Option<(u64, Duration)>,
     comparison: Comparison,
+    /// The questions to the listed hosts, until most of them have confirmed this node.
+    inquiry: Inquiry,
     leadership: Leadership,
     /// Whether the machine has the data of an earlier replica, until its first snapshot.
     has_leftover_data: bool,
@@ -125,6 +128,7 @@ impl<S: LogStore, R> Replica<S, R> {
             collected: None,
             unshared: None,
             comparison: Comparison::new(&options.application_version),
+            inquiry: Inquiry::default(),
             options,
             leadership: Leadership::default(),
             has_leftover_data,
@@ -305,6 +309,7 @@ impl<S: LogStore, R> Replica<S, R> {
         } else {
             self.peer.tick(now);
         }
+        self.ask_listed();
         self.follow_addresses();
         self.stop_removed_learner();
         self.expire(self.peer.ticks);

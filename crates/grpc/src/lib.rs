@@ -15,16 +15,15 @@
 //! `proto/raft_rocks.proto` describes the services.
 //!
 //! ```no_run
-//! # use raft_rocks_driver::{HostOptions, NodeId, NodeOptions, Origin, StateMachine, store_options};
+//! # use raft_rocks_driver::{HostOptions, NodeNumber, NodeOptions, Origin, StateMachine, store_options};
 //! # use raft_rocks::{RaftStore, StoreOptions};
 //! # async fn start(machine: impl StateMachine) -> Result<(), Box<dyn std::error::Error>> {
 //! let (host, _port) = raft_rocks_grpc::listen(HostOptions::new("10.0.0.1:7482"), None).await?;
 //! let store = RaftStore::open_or_create("data", store_options(StoreOptions::default()))?;
 //! let builder = host.builder(store.group(1)?, machine, NodeOptions::default())?;
-//! // Only the first start of the first node creates the cluster. Other nodes use `Origin::Join`.
-//! let is_first_start = std::env::args().any(|argument| argument == "--bootstrap");
-//! let origin = if is_first_start { Origin::Bootstrap(NodeId(1)) } else { Origin::Existing };
-//! let node = builder.start(origin).await?;
+//! // Every host has the same list, at every start.
+//! let members = "1=10.0.0.1:7482,2=10.0.0.2:7482,3=10.0.0.3:7482".parse()?;
+//! let node = builder.start(Origin::Members(NodeNumber(1), members)).await?;
 //! eprintln!("{}", node.stopped().await);
 //! # Ok(())
 //! # }

@@ -146,6 +146,11 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
     if known.is_some_and(|known| known.address != node.host().options().address) {
         return Some("moved: the cluster has not stored the new address yet".to_owned());
     }
+    // Until then the majority of the former voters cannot spare another node.
+    let replaced = known.and_then(|known| status.raft.membership.node(known.replaces?));
+    if let Some(replaced) = replaced.filter(|_| !accepts_learner) {
+        return Some(format!("replacing: node {} is still a member", replaced.id));
+    }
     let leader = served
         .frontend
         .leader_view(&status.raft)

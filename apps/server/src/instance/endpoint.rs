@@ -48,8 +48,13 @@ impl Endpoint {
         // The store looks for a recorder only when it opens.
         metrics::process();
         let raft_thread = RaftThread::start()?;
+        let members = config
+            .members
+            .as_ref()
+            .filter(|_| address.ip().is_unspecified());
+        let listed = members.and_then(|members| members.address(id?.number()));
         let mut options = HostOptions::new(advertised(
-            config.advertise.as_deref(),
+            config.advertise.as_deref().or(listed),
             address,
             "--advertise",
         )?);
@@ -86,6 +91,14 @@ impl Endpoint {
 
     pub(crate) fn host(&self) -> &Host {
         &self.host
+    }
+
+    /// Returns whether only this machine can reach the port. A proxy may forward to loopback.
+    pub(super) fn is_local(&self) -> bool {
+        let advertised = &self.host.options().address;
+        let is_loopback = |address: SocketAddr| address.ip().is_loopback();
+        is_loopback(self.address)
+            && (advertised.starts_with("localhost:") || advertised.parse().is_ok_and(is_loopback))
     }
 
     /// Sets the node that the `Cluster` service uses.

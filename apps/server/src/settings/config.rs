@@ -14,6 +14,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use raft_rocks::{FsyncPolicy, StoreOptions};
+use raft_rocks_driver::{MemberList, NodeNumber};
 use raft_rocks_grpc::Tls;
 use tracing::level_filters::LevelFilter;
 
@@ -110,7 +111,7 @@ pub struct Config {
     /// Peer address, for other nodes and raft-rocks-ctl
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7482")]
     pub peer_listen: String,
-    /// Address under which other nodes reach this one [default: --peer-listen]
+    /// Address under which other nodes reach this one [default: --peer-listen, or from --members if that is a wildcard]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
     /// Address under which Redis clients reach this node [default: --listen]
@@ -125,6 +126,10 @@ pub struct Config {
     /// Further host names that HTTP clients use, separated by commas; without a token others are refused
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub http_host: Vec<String>,
+    /// Ids and peer addresses of all nodes, separated by commas; the same on every node and at every start. The
+    /// nodes create their cluster once, and a node with an empty directory takes its former place
+    #[arg(long, value_name = "ID=HOST:PORT", value_parser = parse_members)]
+    pub members: Option<MemberList>,
     /// Peer addresses of members of the cluster to join. A member that moves uses them to find others that have
     /// moved too
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
@@ -408,6 +413,18 @@ impl Settings {
         if config.replace && config.join.is_empty() {
             return error("--replace requires --join; give the peer addresses of other members");
         }
+        if config.members.is_some() && (config.await_invitation || !config.join.is_empty()) {
+            return error("--members replaces --join and --await-invitation; give one of them");
+        }
+        let has_id = config.id.is_some() || config.tls_cert.is_some();
+        if (config.members.is_some() || config.replace) && !has_id {
+            return error("--members and --replace need the id of this node; give --id");
+        }
+        if let (Some(members), Some(id)) = (&config.members, config.id)
+            && members.address(NodeNumber(id)).is_none()
+        {
+            return error(&format!("--members lacks this node; add {id}=HOST:PORT"));
+        }
         let tls = match (&config.tls_ca, &config.tls_cert, &config.tls_key) {
             (None, None, None) => None,
             (Some(ca), Some(cert), Some(key)) => {
@@ -450,6 +467,17 @@ impl Settings {
             None => "http",
         }
     }
+}
+
+fn parse_members(text: &str) -> Result<MemberList, String> {
+    let members = text.parse::<MemberList>().map_err(|e| e.to_string())?;
+    for (_, address) in members.iter() {
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        if host.is_empty() || !matches!(port.parse::<u16>(), Ok(1..)) {
+            return Err(format!("invalid address {address}; give HOST:PORT"));
+        }
+    }
+    Ok(members)
 }
 
 fn parse_cluster_id(text: &str) -> Result<[u8; 16], &'static str> {

@@ -1,7 +1,7 @@
 //! The shared state of the groups of a store: transport, threads, clock and memory limits.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -198,6 +198,7 @@ impl Host {
             incarnation,
             options,
             mailbox,
+            listed: BTreeSet::new(),
         })
     }
 }
@@ -210,6 +211,8 @@ pub(crate) struct Registration {
     pub incarnation: u64,
     pub options: NodeOptions,
     pub mailbox: Arc<Mailbox>,
+    /// The addresses at which the origin of a restarted node expects its cluster.
+    pub listed: BTreeSet<String>,
 }
 
 impl Drop for Registration {

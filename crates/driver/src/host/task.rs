@@ -64,8 +64,10 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
             }
         }),
     };
+    let mut replica = Replica::new(config, &mut applier)?;
+    replica.compare_with(place.listed.clone());
     let group = Arc::new(Group {
-        replica: Mutex::new(Replica::new(config, &mut applier)?),
+        replica: Mutex::new(replica),
         applier: Mutex::new(applier),
         incoming: Mutex::new(Incoming::new(store.clone())),
         queues: Default::default(),

@@ -52,8 +52,9 @@ impl TransportHandle {
             handle(packet);
         } else if !is_recovery
             && let Some(mailbox) = host.groups.read().get(&packet.group)
-            // A node that is starting takes no packets, except for the response to its join.
-            && (mailbox.cluster_id.get().is_some() || matches!(packet.body, Body::Response(..)))
+            // A node that is starting takes only the packets that lead it to its cluster.
+            && (mailbox.cluster_id.get().is_some()
+                || matches!(packet.body, Body::Response(..) | Body::Question(_) | Body::Answer(..)))
         {
             mailbox.deliver(packet, &host.received);
         } else {

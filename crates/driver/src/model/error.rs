@@ -48,8 +48,8 @@ pub enum Error {
     #[doc(hidden)]
     #[error("it was shut down; open it again")]
     ShutDown,
-    /// The node was a learner, and its group has removed it. A removed voter keeps running until it is shut down,
-    /// because members that have missed the commit of its removal may need its vote.
+    /// The group has removed the node, as a learner or before its start. A voter that is removed
+    /// while it runs continues, because members that have missed that commit may need its vote.
     #[doc(hidden)]
     #[error("it was removed from its group; delete this replica, and join again if it is needed")]
     Removed,
@@ -134,6 +134,17 @@ pub enum Error {
         /// The node of the later store.
         by: NodeId,
     },
+    /// A majority of the hosts in the node's origin share another cluster. The store is intact.
+    #[doc(hidden)]
+    #[error(
+        "the store belongs to another cluster than the listed members at {}; correct the \
+         directory or the list, or join them with an empty directory",
+        addresses.join(", ")
+    )]
+    OtherCluster {
+        /// The addresses of these hosts.
+        addresses: Vec<String>,
+    },
     /// A thread could not be started.
     #[doc(hidden)]
     #[error("cannot start thread {name}: {cause}; raise the thread limit, then try again")]
@@ -190,6 +201,7 @@ impl Error {
             Self::Removed => ErrorKind::Removed,
             Self::MissingState { .. }
             | Self::UnsupportedLevel { .. }
+            | Self::OtherCluster { .. }
             | Self::OldLayout
             | Self::Format { .. } => ErrorKind::Refused,
             Self::Panicked(_)
@@ -245,6 +257,7 @@ impl Error {
             | Error::UnsupportedLevel { .. }
             | Error::Thread { .. }
             | Error::Random(_)
+            | Error::OtherCluster { .. }
             | Error::OldLayout
             | Error::Format { .. } => false,
         }

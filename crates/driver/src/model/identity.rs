@@ -5,7 +5,7 @@ use prost::Message;
 use crate::model::error::{Result, decode};
 use crate::model::ids::NodeId;
 use crate::model::log_store::{LogStore, METADATA, Writes};
-use crate::model::membership::NodeInfo;
+use crate::model::membership::{Membership, NodeInfo};
 use crate::model::protobuf::message;
 
 pub(crate) const IDENTITY_KEY: &[u8] = b"identity";
@@ -38,6 +38,17 @@ pub struct Identity {
     pub successor: Option<NodeInfo>,
     /// Whether the node had no vote when it was removed, so that it stops after each start.
     pub removed_as_learner: bool,
+    /// The [level](crate::NodeOptions::level) with which the log of an initial member begins.
+    pub level: u32,
+}
+
+impl Identity {
+    /// Returns the membership that the node knew at its first start.
+    pub(crate) fn first_membership(&self) -> Membership {
+        let mut membership = Membership::new(self.cluster_id.clone(), self.members.clone());
+        membership.level = self.level;
+        membership
+    }
 }
 
 message!(Identity {
@@ -51,7 +62,8 @@ message!(Identity {
     lost: 8,
     diverged: 9,
     successor: 10,
-    removed_as_learner: 11
+    removed_as_learner: 11,
+    level: 12
 });
 
 pub(crate) fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {

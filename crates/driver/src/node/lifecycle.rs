@@ -8,15 +8,16 @@
 //! 4. A node starts only from durable state, however its predecessor has ended. Every start begins with
 //!    [`Builder::identity`], which waits for the writes of the group and refuses a failed store.
 
+pub(crate) mod decision;
 mod force;
 mod join;
+mod start;
 
 use std::fmt;
 use std::sync::Arc;
 
 use raft::eraftpb::ConfState;
 
-use super::origin::Origin;
 use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
@@ -98,6 +99,13 @@ pub enum StartError {
     #[doc(hidden)]
     #[error("store has no state of its cluster yet; start the node while the cluster is running")]
     NoState,
+    /// The group has removed the stored node.
+    #[doc(hidden)]
+    #[error(
+        "store belongs to node {0}, which was removed from its group; to join again, destroy this \
+         replica or use an empty directory"
+    )]
+    Removed(NodeId),
     /// No member accepted the request to join.
     #[doc(hidden)]
     #[error("join failed: {}", join_advice(.0))]
@@ -117,6 +125,11 @@ fn join_advice(error: &RequestError) -> String {
                 "node id {id} belonged to a removed node; join as a new member, not as its replacement"
             )
         }
+        RequestError::InvalidChange(MembershipError::AddressInUse(id)) => format!(
+            "the address belongs to member {id}; if this host has lost that member's store, start \
+             it with the number {} and the list of members; otherwise use another address",
+            id.number()
+        ),
         error => error.to_string(),
     }
 }
@@ -139,6 +152,7 @@ impl StartError {
             Self::Node(error) => error.kind(),
             Self::InvalidOption { .. } => ErrorKind::InvalidInput,
             Self::NoIdentity => ErrorKind::NotFound,
+            Self::Removed(_) => ErrorKind::Removed,
             Self::HasIdentity(_) => ErrorKind::AlreadyExists,
             Self::GroupInUse(_)
             | Self::WrongId { .. }
@@ -177,7 +191,17 @@ impl StartError {
     }
 }
 
-fn invalid(name: &'static str, rule: &'static str) -> StartError {
+/// Refuses a stored node other than the requested one or its replacement.
+fn check_id(stored: NodeId, requested: Option<NodeId>) -> Result<(), StartError> {
+    match requested {
+        Some(requested) if requested != stored && requested != stored.number().first_id() => {
+            Err(StartError::WrongId { stored, requested })
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn invalid(name: &'static str, rule: &'static str) -> StartError {
     StartError::InvalidOption { name, rule }
 }
 
@@ -291,7 +315,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         &self.store
     }
 
-    /// Describes this node for [`Origin::BootstrapWith`] or for a membership change.
+    /// Describes this node for [`BootstrapWith`](crate::Origin::BootstrapWith) or for a membership change.
     ///
     /// The description contains the id of the storage. The first call writes that id, so the
     /// description stays valid after a restart.
@@ -327,66 +351,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         self
     }
 
-    /// Starts the node. The [`Origin`] says whether it restarts, creates a cluster or joins one.
-    ///
-    /// The disk is read and the state machine is restored on the host's
-    /// [snapshot threads](HostOptions::snapshot_threads), so the future does not block.
-    ///
-    /// Dropping the future leaves no node running, but the cluster may already have been created
-    /// or joined. The group stays [in use](crate::HostStatus::groups) until the work on those
-    /// threads has ended.
-    ///
-    /// # Errors
-    /// - [`NotFound`](crate::ErrorKind::NotFound): the origin needs a node in the storage, and
-    ///   there is none.
-    /// - [`AlreadyExists`](crate::ErrorKind::AlreadyExists): the origin creates a cluster, but the
-    ///   storage has a node.
-    /// - [`Refused`](crate::ErrorKind::Refused): the start would be unsafe. For example, the
-    ///   storage is a restored copy, or the state machine has the data of an earlier replica.
-    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): the id, the members or the addresses are
-    ///   invalid.
-    /// - [`Corruption`](crate::ErrorKind::Corruption), [`Failed`](crate::ErrorKind::Failed): the store or
-    ///   the state machine cannot be used.
-    ///
-    /// A join can also fail like a [request](RequestError::kind).
-    pub async fn start(self, origin: Origin) -> Result<Node<M>, StartError> {
-        let host = self.host().clone();
-        let pool = &host.0.snapshot_pool;
-        match origin {
-            Origin::Existing => pool.run(move || self.open()).await?,
-            Origin::Bootstrap(id) => pool.run(move || self.bootstrap(id)).await?,
-            Origin::BootstrapWith {
-                id,
-                cluster_id,
-                members,
-            } => {
-                pool.run(move || self.bootstrap_with(id, cluster_id, members))
-                    .await?
-            }
-            Origin::Join(seeds, options) => self.join_cluster(Vec::new(), seeds, options).await,
-            Origin::ForceNewCluster { old_cluster_id } => {
-                let force = move || match self.identity()? {
-                    Some(stored) if stored.cluster_id == old_cluster_id => self.force_new_cluster(),
-                    _ => self.open(),
-                };
-                pool.run(force).await?
-            }
-        }
-    }
-
-    pub(crate) fn bootstrap(self, id: NodeId) -> Result<Node<M>, StartError> {
-        self.check_may_bootstrap()?;
-        let members = vec![self.node_info(id)?];
-        let cluster_id = random()?;
-        self.bootstrap_with(id, cluster_id, members)
-    }
-
-    pub(crate) fn bootstrap_with(
-        self,
-        id: NodeId,
-        cluster_id: [u8; 16],
-        members: Vec<NodeInfo>,
-    ) -> Result<Node<M>, StartError> {
+    /// Checks the identity that an initial member is about to get.
+    fn check_initial_members(&self, identity: &Identity) -> Result<(), StartError> {
+        let (id, members) = (identity.node_id, &identity.members);
         self.check_may_bootstrap()?;
         check_number(self.host(), id)?;
         let rule =
@@ -398,23 +365,22 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         let Some(own) = members.iter().find(|member| member.id == id) else {
             return Err(invalid("members", "must include this node"));
         };
-        if !own.store_id.is_empty() && own.store_id != self.store.store_id()? {
+        if members.iter().any(|member| member.store_id.len() != 16) {
+            let rule = "must have store ids, or a node that has lost its store could vote again; \
+                        start with Origin::Members";
+            return Err(invalid("members", rule));
+        }
+        if own.store_id != self.store.store_id()? {
             let rule = "must name this node's store; a node that has lost its store must join";
             return Err(invalid("members", rule));
         }
-        self.start_as(Identity {
-            node_id: id,
-            cluster_id: cluster_id.to_vec(),
-            members,
-            is_initial_member: true,
-            ..Identity::default()
-        })
+        Ok(())
     }
 
     /// Starts the node that the store belongs to.
-    pub(crate) fn open(self) -> Result<Node<M>, StartError> {
+    fn open(self, even_if_removed: bool) -> Result<Node<M>, StartError> {
         let identity = self.required_identity()?;
-        self.check_expected(identity.node_id)?;
+        check_id(identity.node_id, self.expected_id)?;
         if identity.store_id != self.store.store_id()? {
             return Err(StartError::RestoredCopy(identity.node_id));
         }
@@ -440,6 +406,9 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         if identity.forcing {
             return Err(StartError::ForceInterrupted);
         }
+        if identity.removed && !even_if_removed {
+            return Err(StartError::Removed(identity.node_id));
+        }
         self.run(identity)
     }
 
@@ -451,25 +420,20 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         }
     }
 
-    fn check_expected(&self, stored: NodeId) -> Result<(), StartError> {
-        match self.expected_id {
-            Some(requested) if requested != stored && requested != stored.number().first_id() => {
-                Err(StartError::WrongId { stored, requested })
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Writes the identity of a new node, and starts it.
     fn start_as(self, mut identity: Identity) -> Result<Node<M>, StartError> {
+        if identity.is_initial_member {
+            self.check_initial_members(&identity)?;
+            let (id, group) = (identity.node_id, self.place.group);
+            log::info!("node {id} is an initial member of a new cluster for group {group}");
+        }
         identity.store_id = self.store.store_id()?.to_vec();
         identity::save(&self.store, &identity)?;
         self.run(identity)
     }
 
     fn run(self, identity: Identity) -> Result<Node<M>, StartError> {
-        let level = self.place.options.level;
-        let applier = load(self.store, self.machine, &identity, level)?;
+        let applier = load(self.store, self.machine, &identity)?;
         launch(applier, identity, self.place)
     }
 
@@ -506,15 +470,12 @@ fn load<S: LogStore, M: StateMachine>(
     store: S,
     machine: M,
     identity: &Identity,
-    level: u32,
 ) -> Result<Applier<S, M>, Error> {
     let mut applier = Applier::open(store, machine)?;
     // A repair may have deleted a corrupt snapshot, so that its absence does not mean a new log.
     if identity.is_initial_member && applier.store().last_index()? == 0 {
-        let members = identity.members.iter();
-        let voters: Vec<_> = members.clone().map(|member| member.id.0).collect();
-        let mut membership = Membership::new(identity.cluster_id.clone(), members.cloned());
-        membership.level = level;
+        let membership = identity.first_membership();
+        let voters: Vec<_> = membership.nodes.iter().map(|member| member.id.0).collect();
         applier.begin(&ConfState::from((voters, vec![])), membership)?;
     }
     Ok(applier)

@@ -1,26 +1,48 @@
 //! The ways in which a node can begin.
 
-use crate::model::{NodeId, NodeInfo};
+use super::member_list::MemberList;
+use crate::model::{NodeId, NodeInfo, NodeNumber};
 
 /// Tells [`Builder::start`](crate::Builder::start) which node to start.
 ///
 /// | origin | the storage is empty | the storage has a node |
 /// |---|---|---|
+/// | `Members` | asks the other hosts, and then creates or joins their cluster | restarts it |
 /// | `Existing` | fails | restarts it |
 /// | `Bootstrap`, `BootstrapWith` | creates a cluster | fails |
 /// | `Join` | joins a cluster | restarts it |
 /// | `ForceNewCluster` | fails | separates it from its cluster |
 ///
-/// An empty storage may be a disk that was lost or is not mounted. Bootstrap only on an explicit
-/// request, such as a flag for the first start: otherwise such a node creates a second cluster.
+/// Use `Members` if the hosts get the same configuration at every start. The other origins are for
+/// programs that place groups at run time, and for operators.
+///
+/// A restart with `Members` or `Join` waits for no other host, and uses their addresses as
+/// [seeds](crate::NodeOptions::seeds). The node [stops](crate::Node::stopped) if a majority of
+/// these hosts have one other cluster, or have removed it. A node that knows of its removal does
+/// not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {
-    /// Restarts the node that the storage belongs to.
+    /// Starts the host with this number as one of the listed members. It suits every start.
+    ///
+    /// A host with an empty storage asks the others. If all of them are empty too, they become the
+    /// initial members of a new cluster; their state machines must begin with the same state. If
+    /// most of them have a cluster, the host [replaces](JoinOptions::replaces) the member with its
+    /// number, or joins as a new one. Until then it waits.
+    ///
+    /// Only the listed hosts are asked, so update the list when the members change. With a list of
+    /// one, an empty host acts as with `Bootstrap`.
+    Members(NodeNumber, MemberList),
+    /// Restarts the node that the storage belongs to, even a removed voter: members that have
+    /// missed the commit of the removal may need its vote.
     Existing,
     /// Creates a cluster with this node as its only member, which leads after an election timeout.
+    ///
+    /// The host first waits until all its [seeds](crate::NodeOptions::seeds) are trying to join. If
+    /// they have a cluster instead, it replaces the member with its number. Without seeds it cannot
+    /// tell a lost volume from a first start, so use this origin only on an explicit request.
     Bootstrap(NodeId),
-    /// Starts one of several initial members of a new cluster.
+    /// Starts one of several initial members whose stores the caller already knows.
     ///
     /// Start all of them with the same cluster id, members and version of the application.
     BootstrapWith {
@@ -29,8 +51,8 @@ pub enum Origin {
         /// The id of the cluster, which no other cluster may have.
         cluster_id: [u8; 16],
         /// The initial members, at most 64, including this node. Describe them with
-        /// [`node_info`](crate::Builder::node_info): the store ids prevent a node that has lost its
-        /// disk from returning under its old id.
+        /// [`node_info`](crate::Builder::node_info): the required store ids prevent a node that
+        /// has lost its disk from returning under its old id.
         members: Vec<NodeInfo>,
     },
     /// Joins the cluster that has a member at one of these addresses, at first as a learner.
@@ -66,13 +88,10 @@ pub struct JoinOptions {
     /// The leader gives the node a new id and its former role, and removes the former member once
     /// the node has caught up. The leader refuses while the former member is running. If this
     /// equals [`id`](Self::id) and no member has that id, the node joins as a new member.
-    pub replaces: Option<NodeId>,
-    /// Whether the node [replaces](Self::replaces) a silent member that has the same address or,
-    /// with certificates, the same number. Default: yes.
     ///
-    /// This applies only with `promote` and without `id`; otherwise the leader refuses such a node.
-    /// Turn it off if an empty store may be a disk that is not mounted.
-    pub replaces_by_address: bool,
+    /// A host with a certificate, with `promote` and without `id` replaces the member with its
+    /// number in any case. An address alone replaces no member.
+    pub replaces: Option<NodeId>,
 }
 
 impl Default for JoinOptions {
@@ -81,7 +100,6 @@ impl Default for JoinOptions {
             id: None,
             promote: true,
             replaces: None,
-            replaces_by_address: true,
         }
     }
 }

@@ -10,6 +10,7 @@ use raft_rocks::RaftMessage;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_bytes::{ByteBuf, Bytes};
 
+use super::inquiry::{Answer, Question};
 use crate::apply::DigestReport;
 use crate::model::{
     GroupId, NodeId, NodeInfo, NodeNumber, Request, RequestKey, RequestResult, bounded,
@@ -66,6 +67,10 @@ pub enum Body {
     Members(#[serde(deserialize_with = "bounded")] Vec<NodeInfo>),
     /// A message between the recoveries of two hosts, whose groups need not run.
     Recovery(#[serde(with = "serde_bytes")] Vec<u8>),
+    /// The sender asks for the receiver's cluster. It may have another one, or none.
+    Question(Question),
+    /// The response to that.
+    Answer(Question, Answer),
     /// A received request that the host had no memory for. It is never sent.
     #[serde(skip)]
     Shed(RequestKey),

@@ -100,6 +100,7 @@ mod tests {
     use crate::model::request::{
         Applied, Proposal, Request, RequestError, RequestKey, Response, Session,
     };
+    use crate::protocol::inquiry::{Answer, Question};
     use crate::protocol::transport::{Body, SnapshotFrame};
 
     fn packet(body: Body) -> Packet {
@@ -210,6 +211,19 @@ mod tests {
             SnapshotFrame::Done(true),
         ];
         bodies.extend(frames.map(|frame| Body::Snapshot(9, frame)));
+        let answers = [
+            Answer::Node {
+                membership: Membership::new([7; 16], [node.clone()]),
+                is_initial: true,
+            },
+            Answer::Empty {
+                numbers: vec![node.id.number()],
+                level: 2,
+                node,
+            },
+        ];
+        bodies.push(Body::Question(Question::default()));
+        bodies.extend(answers.map(|answer| Body::Answer(Question::default(), answer)));
         bodies
     }
 

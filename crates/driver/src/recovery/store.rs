@@ -28,11 +28,11 @@ use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::{LogStore, METADATA};
 use crate::model::membership::{Membership, MembershipError, NodeInfo};
-use crate::model::request::RequestError;
 use crate::model::state_machine::StateMachine;
 use crate::node::Node;
+use crate::node::lifecycle::decision::Recorded;
 use crate::node::lifecycle::{Builder, StartError};
-use crate::node::origin::{JoinOptions, Origin};
+use crate::node::origin::Origin;
 use crate::options::{NodeOptions, store_options};
 use crate::replica::NodeStatus;
 
@@ -163,10 +163,11 @@ impl Store {
     /// Starts the node of a group, which runs until it is shut down or the store closes.
     ///
     /// A node in the store is restarted. A node that only the record knows has lost its replica,
-    /// and joins again as a replacement; it also tries the addresses in [`Origin::Join`]. Only a
+    /// and joins again as a replacement; it also tries the addresses in `origin`. Only a
     /// group that is unknown to both is created or joined as `origin` says. Unlike with
     /// [`Builder::start`], the application can therefore pass [`Origin::Bootstrap`] again after a
-    /// repair. [`Origin::ForceNewCluster`] works as usual.
+    /// repair. [`Origin::ForceNewCluster`] works as usual. Use [`Origin::Members`] in a fixed
+    /// configuration, because a lost volume takes the record with it.
     ///
     /// Dropping the future ends a join, and halts the node. If the group was already created or
     /// joined, the next call restarts its node.
@@ -186,55 +187,42 @@ impl Store {
     ) -> Result<Node<M>> {
         let group = group.into();
         let (site, dir) = (Arc::clone(&self.site), self.site.dir.clone());
-        let mut seeds = options.seeds.clone();
-        self.launch(
-            group,
-            machine,
-            options,
-            async move |builder, identity, known: GroupRecord| match (identity, origin) {
-                // The operator overrules the record.
-                (Some(stored), Origin::ForceNewCluster { old_cluster_id })
-                    if stored.cluster_id == old_cluster_id =>
+        let asks_no_host = matches!(origin, Origin::Bootstrap(_)) && options.seeds.is_empty();
+        let start = async move |builder: Builder<_, M>,
+                                stored: Option<Identity>,
+                                known: GroupRecord| {
+            if asks_no_host && known.has_peers() {
+                log::warn!(
+                    "group {group} has other members, but this host would create a second cluster \
+                     after the loss of its directory; start it with the list of members"
+                );
+            }
+            let (id, is_alone) = (known.id, known.is_alone());
+            let replaced = stored.as_ref().filter(|stored| known.has_replaced(stored));
+            let replaced = replaced.map(|stored| stored.node_id);
+            let compared =
+                blocking(move || Ok((recorded(builder.store(), stored, known)?, builder)));
+            let (recorded, builder) = compared.await?;
+            let was_member = matches!(recorded, Recorded::Member { .. } | Recorded::Removed(_));
+            let started = builder.start_with(origin, recorded).await;
+            // The remedies for these refusals involve the record.
+            started.map_err(|error| match (error, replaced) {
+                (StartError::NoIdentity, _) if is_alone => {
+                    RecoveryError::OnlyReplicaLost { dir, group }
+                }
+                (StartError::Node(Error::StoreReplaced { by }), Some(stored)) => {
+                    RecoveryError::Replaced { stored, by }
+                }
+                (StartError::Join(e), _)
+                    if was_member && e == MembershipError::RetiredId(id).into() =>
                 {
-                    blocking(move || Ok(builder.force_new_cluster()?)).await
+                    site.record.retire(group, id);
+                    RecoveryError::Removed { dir, group }
                 }
-                (None, Origin::ForceNewCluster { .. }) => Err(StartError::NoIdentity.into()),
-                (None, _) if known.is_alone() => Err(RecoveryError::OnlyReplicaLost { dir, group }),
-                // The origin would undo the removal, or create a second cluster.
-                (None, _) if known.ending == Some(Ending::Removed) => {
-                    Err(RecoveryError::Removed { dir, group })
-                }
-                (Some(stored), _) if known.has_replaced(&stored) => {
-                    let (stored, by) = (stored.node_id, known.id);
-                    Err(RecoveryError::Replaced { stored, by })
-                }
-                (None, origin) if known.has_peers() => {
-                    if let Origin::Join(others, _) = origin {
-                        seeds.extend(others);
-                    }
-                    rejoin(&site, group, builder, known, seeds).await
-                }
-                (None, origin @ Origin::Join(..)) => Ok(builder.start(origin).await?),
-                (None, Origin::Bootstrap(id)) => blocking(move || Ok(builder.bootstrap(id)?)).await,
-                (
-                    None,
-                    Origin::BootstrapWith {
-                        id,
-                        cluster_id,
-                        members,
-                    },
-                ) => blocking(move || Ok(builder.bootstrap_with(id, cluster_id, members)?)).await,
-                (Some(stored), _) => {
-                    blocking(move || {
-                        check_age(builder.store(), &stored, &known)?;
-                        Ok(builder.open()?)
-                    })
-                    .await
-                }
-                (None, Origin::Existing) => Err(StartError::NoIdentity.into()),
-            },
-        )
-        .await
+                (error, _) => error.into(),
+            })
+        };
+        self.launch(group, machine, options, start).await
     }
 
     /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and removes the group
@@ -548,50 +536,34 @@ fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
     )))
 }
 
-/// Refuses an older copy of the store from the time when its node was the only voter. A leader recognises other copies,
-/// but this one would elect itself.
-fn check_age(storage: &RaftMachineStorage, stored: &Identity, known: &GroupRecord) -> Result<()> {
-    let last = storage.log_range().end - 1;
-    let Some(acknowledged) = known.shared_at.filter(|index| *index > last) else {
-        return Ok(());
-    };
-    // A restored backup has its own error.
-    let is_same = known.describes(stored) && stored.store_id == LogStore::store_id(storage)?;
-    if is_same && storage.conf_state().get_voters() == [stored.node_id.0] {
-        return Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into());
-    }
-    Ok(())
-}
-
-/// Joins as the replacement of the recorded node. Raft allows no other way back: a store that lacks acknowledged
-/// entries or votes must not take part again under its id.
-async fn rejoin<M: StateMachine>(
-    site: &Site,
-    group: GroupId,
-    builder: Builder<RaftMachineStorage, M>,
+/// Returns what the record of a group adds to its store.
+fn recorded(
+    storage: &RaftMachineStorage,
+    stored: Option<Identity>,
     known: GroupRecord,
-    other_seeds: Vec<String>,
-) -> Result<Node<M>> {
-    let (cluster_id, seeds) = (known.cluster_id(), [known.peers, other_seeds].concat());
-    log::info!(
-        "joining the cluster of {} as a replacement of node {}",
-        seeds.join(", "),
-        known.id
-    );
-    let options = JoinOptions {
-        replaces: Some(known.id),
-        ..JoinOptions::default()
-    };
-    match builder.join_cluster(cluster_id, seeds, options).await {
-        Err(StartError::Join(RequestError::InvalidChange(MembershipError::RetiredId(id))))
-            if id == known.id =>
+) -> Result<Recorded> {
+    let last = storage.log_range().end - 1;
+    Ok(match (stored, known.shared_at) {
+        (None, _) if known.is_alone() => Recorded::Alone,
+        (None, _) if known.ending == Some(Ending::Removed) => Recorded::Removed(known.id),
+        (None, _) if known.has_peers() => Recorded::Member {
+            id: known.id,
+            cluster_id: known.cluster_id(),
+            peers: known.peers,
+        },
+        (Some(stored), _) if known.has_replaced(&stored) => Recorded::ReplacedBy(known.id),
+        // A copy from the time when the node was the only voter would elect itself. A leader
+        // recognises other copies, and a restored backup has its own error.
+        (Some(stored), Some(acknowledged))
+            if acknowledged > last
+                && known.describes(&stored)
+                && stored.store_id == LogStore::store_id(storage)?
+                && storage.conf_state().get_voters() == [stored.node_id.0] =>
         {
-            site.record.retire(group, id);
-            let dir = site.dir.clone();
-            Err(RecoveryError::Removed { dir, group })
+            Recorded::Ahead { acknowledged, last }
         }
-        joined => Ok(joined?),
-    }
+        _ => Recorded::Nothing,
+    })
 }
 
 /// Returns whether an error proves that the store is corrupt or lost.

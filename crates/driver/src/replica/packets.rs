@@ -19,6 +19,10 @@ const REFUSALS_MAX: usize = 100;
 impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn receive(&mut self, packet: Packet, now: Duration) {
         let checked = match &packet.body {
+            Body::Question(question) => return self.answer(&packet, question.clone()),
+            Body::Answer(question, answer) => {
+                return self.on_answer(packet.from, question.clone(), answer.clone());
+            }
             // The key proves the origin.
             Body::Response(key, _) if key.incarnation == self.forwarded.incarnation => Ok(()),
             Body::Response(..) => Err(Rejection::Other(
@@ -72,8 +76,8 @@ impl<S: LogStore, R> Replica<S, R> {
                 self.is_quiet = true;
                 self.expire(u64::MAX);
             }
-            // A repetition, or a packet that the host handles.
-            Body::Shed(_) | Body::Recovery(_) => {}
+            // A repetition, or a packet that is handled earlier.
+            Body::Shed(_) | Body::Recovery(_) | Body::Question(_) | Body::Answer(..) => {}
         }
     }
 

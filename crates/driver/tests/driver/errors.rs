@@ -74,6 +74,9 @@ fn error_texts_match_the_golden_file() {
                 cause: io(),
             },
             Error::Random(io()),
+            Error::OtherCluster {
+                addresses: vec!["two:7000".to_owned()],
+            },
             Error::OldLayout,
             Error::Format {
                 what: "applied index",
@@ -98,6 +101,8 @@ fn error_texts_match_the_golden_file() {
             StartError::LeftoverData,
             StartError::ForceInterrupted,
             StartError::NoState,
+            StartError::Removed(NodeId(3)),
+            StartError::Join(MembershipError::AddressInUse(NodeId(3)).into()),
             StartError::Join(RequestError::OutcomeUnknown),
             StartError::Join(RequestError::Rejected("not placed here".to_owned())),
             StartError::Join(MembershipError::RetiredId(NodeId(3)).into()),

@@ -237,22 +237,18 @@ impl Hosts {
             .unwrap()
     }
 
-    /// Creates a group on these hosts. All groups have the same cluster id and node ids, so that only the group
-    /// tells their packets apart.
+    /// Creates a group on these hosts. All groups have the same cluster id and node ids.
     async fn create_group(&mut self, group: u64, hosts: &[u64]) {
         let builders = Vec::from_iter(
             hosts
                 .iter()
                 .map(|host| (*host, self.builder(*host, group).unwrap())),
         );
-        let mut members = Vec::from_iter(
+        let members = Vec::from_iter(
             builders
                 .iter()
                 .map(|(id, builder)| builder.node_info(*id).unwrap()),
         );
-        members
-            .iter_mut()
-            .for_each(|member| member.store_id.clear());
         for (id, builder) in builders {
             let node = builder
                 .start(Origin::BootstrapWith {

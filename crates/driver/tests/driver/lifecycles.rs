@@ -169,7 +169,11 @@ async fn node_joins_although_responses_take_longer_than_its_retries() {
 async fn bootstrap_and_join_refuse_invalid_arguments() {
     let cluster = Cluster::empty();
     let own = cluster.builder(1).node_info(1).unwrap();
-    let other = |id: u64, address: String| NodeInfo::new(id, address);
+    let other = |id: u64, address: String| {
+        let mut node = NodeInfo::new(id, address);
+        node.store_id = u128::from(id).to_be_bytes().to_vec();
+        node
+    };
     for others in [
         vec![other(2, own.address.clone())],
         vec![other(1, "two".to_owned())],

@@ -29,4 +29,5 @@ mod remedies;
 mod replicas;
 mod requests;
 mod slow_store;
+mod starts;
 mod ticks;

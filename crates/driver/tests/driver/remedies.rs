@@ -5,8 +5,8 @@ use std::process::Command;
 
 use raft::eraftpb::Entry;
 use raft_rocks_driver::{
-    Consistency, Error, GroupId, JoinOptions, Lane, MemberChange, MembershipError, NodeId,
-    NodeOptions, Origin, RequestError, Session, StartError, destroy_replica,
+    Consistency, Error, GroupId, JoinOptions, Lane, MemberChange, MemberList, MembershipError,
+    NodeId, NodeOptions, Origin, RequestError, Session, StartError, destroy_replica,
 };
 
 use crate::cluster::{
@@ -35,7 +35,10 @@ async fn join(cluster: &Cluster, id: Option<u64>) -> Result<TestNode, StartError
 /// Joins in place of node 3, and waits until the new node is one of three voters and has the data.
 async fn join_with_an_empty_directory(cluster: &Cluster, id: Option<u64>) {
     fs::remove_dir_all(cluster.dir(3)).unwrap();
-    becomes_third_voter(join(cluster, id).await.unwrap()).await;
+    let number = id.unwrap_or(3);
+    let members = MemberList::new([(1, address(1)), (2, address(2)), (number, address(3))]);
+    let origin = Origin::Members(number.into(), members.unwrap());
+    becomes_third_voter(cluster.builder(3).start(origin).await.unwrap()).await;
 }
 
 async fn becomes_third_voter(node: TestNode) {

@@ -25,13 +25,13 @@ fn destroy_group(cluster: &Cluster, id: u64) {
     store.unwrap().destroy_group(cluster.group).unwrap();
 }
 
-/// Joins with default options from the directory and the address of node `id`.
+/// Joins with the number, the directory and the address of node `id`.
 async fn rejoin(cluster: &Cluster, id: u64) -> Result<TestNode, StartError> {
     let seeds = cluster.nodes.keys().copied().map(address).collect();
     let builder = cluster.builder(id);
-    builder
-        .start(Origin::Join(seeds, JoinOptions::default()))
-        .await
+    let mut options = JoinOptions::default();
+    (options.id, options.replaces) = (Some(NodeId(id)), Some(NodeId(id)));
+    builder.start(Origin::Join(seeds, options)).await
 }
 
 /// Waits until the new node is one of three voters, and the old one is no member.
@@ -108,20 +108,14 @@ async fn replica_leaves_a_store_and_comes_back() {
 
 /// It became a fourth voter, so that one more failure stopped the cluster.
 #[tokio::test]
-async fn node_without_its_disk_replaces_the_member_at_its_address() {
+async fn node_without_its_disk_replaces_the_member_with_its_number() {
     let mut cluster = three().await;
     cluster.halt(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
-    for (id, promote, replaces_by_address) in [
-        (Some(4), true, true),
-        (None, false, true),
-        (None, true, false),
-    ] {
+    for (id, promote) in [(Some(4), true), (None, false), (None, true)] {
         let mut fourth = JoinOptions::default();
         fourth.id = id.map(NodeId);
         fourth.promote = promote;
-        fourth.replaces = None;
-        fourth.replaces_by_address = replaces_by_address;
         let refused = cluster
             .builder(3)
             .start(Origin::Join(vec![address(1)], fourth))

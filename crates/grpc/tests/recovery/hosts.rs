@@ -63,6 +63,7 @@ pub struct TestHost {
     pub dir: TempDir,
     pub options: RecoveryOptions,
     pub commit_zones: BTreeMap<NodeId, u64>,
+    pub seeds: Vec<String>,
     /// The groups that the application starts.
     pub groups: BTreeMap<u64, Origin>,
     pub host: Host,
@@ -73,7 +74,7 @@ pub struct TestHost {
 }
 
 impl TestHost {
-    async fn new(id: u64) -> Self {
+    pub async fn new(id: u64) -> Self {
         let address = free_address().unwrap().to_string();
         let mut host = HostOptions::new(&address);
         host.tick = Duration::from_millis(30);
@@ -87,6 +88,7 @@ impl TestHost {
             dir: tempfile::tempdir().unwrap(),
             options,
             commit_zones: BTreeMap::new(),
+            seeds: Vec::new(),
             groups: BTreeMap::new(),
             host,
             _port,
@@ -111,6 +113,7 @@ impl TestHost {
         let mut node = NodeOptions::default();
         (node.log.keep_entries, node.log.keep_entries_max) = (1, 1);
         node.peer.commit_zones = self.commit_zones.clone();
+        node.seeds = self.seeds.clone();
         let application = move |store| {
             serve(
                 store,

@@ -16,3 +16,4 @@ mod remedies;
 mod removals;
 mod returns;
 mod starts;
+mod volumes;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
-use raft_rocks_driver::{Error, GroupId, NodeId, Origin};
+use raft_rocks_driver::{Error, GroupId, MemberList, NodeId, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
@@ -43,11 +43,14 @@ async fn store_is_replaced_once_each_obstacle_is_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn host_with_a_corrupt_record_and_no_store_joins_after_its_deletion() {
-    let [first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
+    let [first, second, mut third] = start_hosts(&[(1, THREE)]).await;
     third.stop().await;
     fs::remove_dir_all(third.dir.path().join("store")).unwrap();
     fs::write(third.dir.path().join("member.toml"), "corrupt").unwrap();
-    third.groups.insert(1, join(&first.address));
+    let members = MemberList::new([&first, &second, &third].map(|host| (host.id, &host.address)));
+    third
+        .groups
+        .insert(1, Origin::Members(3.into(), members.unwrap()));
     third.start();
     match third.failure().await {
         RecoveryError::InvalidRecord { path, .. } => fs::remove_file(path).unwrap(),

@@ -65,8 +65,12 @@ pub fn serve(args: &HostArgs) -> Result<()> {
         let mut progress = Progress::default();
         match serde_json::from_str(&line?)? {
             Order::Start => {
-                let start = |group| runtime.block_on(replicas.start(args, group));
-                nodes = (1..=args.groups).map(start).collect::<Result<_>>()?;
+                // Each start waits for the other hosts.
+                let start = |group| Ok(runtime.spawn(replicas.start(args, group)?));
+                let starts: Vec<_> = (1..=args.groups).map(start).collect::<Result<_>>()?;
+                for start in starts {
+                    nodes.push(runtime.block_on(start)??);
+                }
             }
             Order::Elect => runtime.block_on(elect(args, &nodes))?,
             Order::Wait(time) => runtime.block_on(async { sleep(time).await }),

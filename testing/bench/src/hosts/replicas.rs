@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use raft_rocks::{RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Host, HostOptions, MemoryMachine, Node, NodeId, NodeInfo, NodeOptions, Origin, store_options,
+    Host, HostOptions, MemberList, MemoryMachine, Node, NodeOptions, Origin, StartError,
+    store_options,
 };
 use raft_rocks_grpc::Listening;
 
@@ -68,18 +69,15 @@ impl Replicas {
     }
 
     /// Starts this host's replica of a new group.
-    pub async fn start(&self, args: &HostArgs, group: u64) -> Result<Node<Sum>> {
-        let member = |(id, address): (u64, &String)| NodeInfo::new(id, address.clone());
-        let members = (1..).zip(&args.addresses).map(member).collect();
+    pub fn start(
+        &self,
+        args: &HostArgs,
+        group: u64,
+    ) -> Result<impl Future<Output = Result<Node<Sum>, StartError>> + use<>> {
+        let members = MemberList::new((1..).zip(&args.addresses))?;
         let (storage, options) = (self.store.group(group)?, NodeOptions::default());
         let builder = self.host.builder(storage, Sum::default(), options)?;
-        Ok(builder
-            .start(Origin::BootstrapWith {
-                id: NodeId(args.id),
-                cluster_id: u128::from(group).to_be_bytes(),
-                members,
-            })
-            .await?)
+        Ok(builder.start(Origin::Members(args.id.into(), members)))
     }
 }
 

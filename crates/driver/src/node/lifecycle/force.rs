@@ -2,7 +2,7 @@
 
 use raft::eraftpb::ConfState;
 
-use super::{Builder, StartError, launch, load, random};
+use super::{Builder, StartError, check_id, launch, load, random};
 use crate::apply::Applier;
 use crate::consensus::peer::Committed;
 use crate::model::{
@@ -12,9 +12,9 @@ use crate::node::Node;
 
 impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Starts a new cluster of this node alone, with all entries in its log, committed or not.
-    pub(crate) fn force_new_cluster(self) -> Result<Node<M>, StartError> {
+    pub(super) fn force_new_cluster(self) -> Result<Node<M>, StartError> {
         let mut old = self.required_identity()?;
-        self.check_expected(old.node_id)?;
+        check_id(old.node_id, self.expected_id)?;
         let (id, info) = (old.node_id, self.node_info(old.node_id)?);
         if self.is_empty()? && !old.is_initial_member {
             // Its cluster may still run.
@@ -26,7 +26,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         );
         old.forcing = true;
         identity::save(&self.store, &old)?;
-        let mut applier = load(self.store, self.machine, &old, self.place.options.level)?;
+        let mut applier = load(self.store, self.machine, &old)?;
         let added = apply_all(&mut applier)?;
         if applier.applied() == 0 {
             return Err(StartError::NoState);

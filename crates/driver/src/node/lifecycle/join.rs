@@ -4,56 +4,22 @@ use std::time::Instant;
 
 use tokio::time::sleep_until;
 
-use super::{Builder, StartError, check_number, invalid};
+use super::{StartError, check_number, invalid};
 use crate::host::Registration;
 use crate::model::{
-    Error, Identity, LogStore, MembershipError, NodeId, NodeInfo, NodeNumber, Request,
-    RequestError, RequestKey, RequestResult, Response, StateMachine,
+    Error, Identity, MembershipError, NodeId, NodeInfo, NodeNumber, Request, RequestError,
+    RequestKey, RequestResult, Response,
 };
-use crate::node::Node;
 use crate::node::origin::JoinOptions;
-use crate::protocol::{AddressBook, Body, node_at};
+use crate::protocol::{AddressBook, Answer, Body, Packet, Question, node_at};
 
 /// Ticks after which a request without a response is repeated.
 const RESPONSE_TICKS: u32 = 10;
 
-impl<S: LogStore, M: StateMachine> Builder<S, M> {
+impl Registration {
     /// Joins only the cluster with this id, or any if the id is empty. After a failure the group
     /// keeps its creation id, by which the leader recognises a repeated request.
-    pub(crate) async fn join_cluster(
-        self,
-        cluster_id: Vec<u8>,
-        seeds: Vec<String>,
-        join: JoinOptions,
-    ) -> Result<Node<M>, StartError> {
-        let host = self.host().clone();
-        let pool = &host.0.snapshot_pool;
-        let (builder, node) = pool
-            .run(move || self.describe_newcomer().map(|node| (self, node)))
-            .await??;
-        let Some(node) = node else {
-            return pool.run(move || builder.open()).await?;
-        };
-        let identity = builder
-            .place
-            .request_to_join(&cluster_id, &seeds, node, &join)
-            .await;
-        // A failure may close the store, which blocks too.
-        pool.run(move || builder.start_as(identity?)).await?
-    }
-
-    /// Returns the description of this node, unless its store belongs to a member.
-    fn describe_newcomer(&self) -> Result<Option<NodeInfo>, StartError> {
-        if self.identity()?.is_some() {
-            return Ok(None);
-        }
-        self.check_empty()?;
-        self.node_info(0).map(Some)
-    }
-}
-
-impl Registration {
-    async fn request_to_join(
+    pub(super) async fn request_to_join(
         &self,
         cluster_id: &[u8],
         seeds: &[String],
@@ -66,6 +32,11 @@ impl Registration {
         for id in join.id.into_iter().chain(join.replaces) {
             check_number(&self.host, id)?;
         }
+        let role = match (join.id, join.replaces) {
+            (None, Some(lost)) => format!(" as a replacement of node {lost}"),
+            _ => String::new(),
+        };
+        log::info!("joining the cluster of {}{role}", seeds.join(", "));
         let first = match (join.id, join.replaces) {
             (None, Some(lost)) => (NodeId(0), Some(lost)),
             // With a certificate, the leader alone assigns the generation.
@@ -77,7 +48,8 @@ impl Registration {
         ((node.id, node.replaces), node.promote) = (first, join.promote);
         let may_replace = match join.id {
             Some(id) => join.replaces == Some(id),
-            None => join.replaces_by_address && join.promote,
+            // Only a certificate gives such a node a number.
+            None => join.promote,
         };
         let begun = Instant::now();
         let has_time = |_: &_| begun.elapsed() < self.options.join_timeout;
@@ -102,20 +74,16 @@ impl Registration {
                 ) if may_replace && node.id != 0 && node.id.number() == id.number() => {
                     (node.id, node.replaces, last) = (NodeId(0), Some(id), e.clone())
                 }
-                Err(e @ RequestError::InvalidChange(MembershipError::AddressInUse(id))) => {
-                    if !(join.replaces_by_address && join.promote && node.id == 0) {
-                        return Err(StartError::Join(e));
-                    }
-                    (node.replaces, last) = (Some(id), e);
-                }
-                // The member at this address is running, or was removed meanwhile.
+                // The member with this number is running, or was removed meanwhile.
                 Err(RequestError::InvalidChange(_))
                     if node.replaces.is_some() && join.replaces.is_none() =>
                 {
                     (node.id, node.replaces) = first
                 }
                 Err(
-                    e @ (RequestError::InvalidChange(MembershipError::RetiredId(_))
+                    e @ (RequestError::InvalidChange(
+                        MembershipError::RetiredId(_) | MembershipError::AddressInUse(_),
+                    )
                     | RequestError::Rejected(_)),
                 ) => {
                     return Err(StartError::Join(e));
@@ -139,46 +107,102 @@ impl Registration {
         address: String,
         node: &NodeInfo,
     ) -> Result<RequestResult, Error> {
-        let (host, mailbox) = (&self.host, &self.mailbox);
-        if mailbox.is_closed() {
+        if self.mailbox.is_closed() {
             return Err(Error::ShutDown);
         }
-        let identity = Identity {
-            cluster_id: cluster_id.to_vec(),
-            store_id: node.store_id.clone(),
-            ..Identity::default()
-        };
-        let level = self.options.level;
-        let book = AddressBook::new(self.group, node.address.clone(), level, identity);
         let key = RequestKey {
             incarnation: self.incarnation,
             counter: 0,
         };
-        let request = Request::Join(node.clone());
-        let sent =
-            host.send(book.envelope(&node_at(NodeId(0), address), Body::Request(key, request)));
-        let mut error = (!matches!(sent, Ok(Ok(())))).then_some(RequestError::Dropped);
-        let (begun, tick) = (Instant::now(), host.options().tick);
+        let sender = NodeInfo {
+            id: NodeId(0),
+            ..node.clone()
+        };
+        let request = Body::Request(key, Request::Join(node.clone()));
+        let is_sent = self.send_as(&sender, cluster_id, address, request);
+        let mut error = (!is_sent).then_some(RequestError::Dropped);
+        let (begun, tick) = (Instant::now(), self.host.options().tick);
         loop {
             // At most one request per tick.
             let deadline = begun + tick * error.as_ref().map_or(RESPONSE_TICKS, |_| 1);
-            // The caller's runtime may have no timers.
-            let timer = async move { sleep_until(deadline.into()).await };
-            tokio::select! {
-                biased;
-                () = mailbox.wait() => {}
-                elapsed = host.0.executor.handle.spawn(timer) => {
-                    elapsed.map_err(|_| Error::RuntimeEnded)?;
-                    return Ok(Err(error.unwrap_or(RequestError::OutcomeUnknown)));
-                }
-            }
+            let Some(packets) = self.packets_before(deadline).await? else {
+                return Ok(Err(error.unwrap_or(RequestError::OutcomeUnknown)));
+            };
             // The leader repeats its other packets.
-            for (packet, _) in mailbox.take().ok_or(Error::ShutDown)?.packets {
+            for packet in packets {
                 match packet.body {
                     Body::Response(to, Ok(joined)) if to == key => return Ok(Ok(joined)),
                     Body::Response(to, Err(e)) if to == key => error = Some(e),
+                    // A replacement knows that a cluster exists.
+                    Body::Question(question)
+                        if cluster_id.is_empty() && node.replaces.is_none() =>
+                    {
+                        self.answer_empty(node, Vec::new(), packet.from_address, question);
+                    }
                     _ => {}
                 }
+            }
+        }
+    }
+
+    /// Tells the host at `address` that this one has no record of a cluster.
+    pub(super) fn answer_empty(
+        &self,
+        own: &NodeInfo,
+        numbers: Vec<NodeNumber>,
+        address: String,
+        question: Question,
+    ) {
+        let (node, level) = (own.clone(), self.options.level);
+        let answer = Answer::Empty {
+            node,
+            level,
+            numbers,
+        };
+        self.send_as(own, &[], address, Body::Answer(question, answer));
+    }
+
+    /// Sends a packet to any node at `address`. Returns whether the transport has accepted it.
+    pub(super) fn send_as(
+        &self,
+        own: &NodeInfo,
+        cluster_id: &[u8],
+        address: String,
+        body: Body,
+    ) -> bool {
+        let identity = Identity {
+            node_id: own.id,
+            cluster_id: cluster_id.to_vec(),
+            store_id: own.store_id.clone(),
+            ..Identity::default()
+        };
+        let book = AddressBook::new(
+            self.group,
+            own.address.clone(),
+            self.options.level,
+            identity,
+        );
+        let sent = self
+            .host
+            .send(book.envelope(&node_at(NodeId(0), address), body));
+        matches!(sent, Ok(Ok(())))
+    }
+
+    /// Returns the next packets, or `None` at the deadline. Fails if the start was halted.
+    pub(super) async fn packets_before(
+        &self,
+        deadline: Instant,
+    ) -> Result<Option<Vec<Packet>>, Error> {
+        // The caller's runtime may have no timers.
+        let timer = async move { sleep_until(deadline.into()).await };
+        tokio::select! {
+            biased;
+            () = self.mailbox.wait() => {
+                let packets = self.mailbox.take().ok_or(Error::ShutDown)?.packets;
+                Ok(Some(packets.into_iter().map(|(packet, _)| packet).collect()))
+            }
+            elapsed = self.host.0.executor.handle.spawn(timer) => {
+                elapsed.map(|()| None).map_err(|_| Error::RuntimeEnded)
             }
         }
     }

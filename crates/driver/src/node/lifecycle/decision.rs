@@ -1,0 +1,350 @@
+//! Decides how a node starts, without disk, network or clock.
+//!
+//! Invariants:
+//! 1. A host with a node or a record of one never creates a cluster, and waits for no answer.
+//! 2. Only the listed host with the lowest number creates a cluster. All other hosts must have
+//!    answered in two successive rounds, with the same stores, that they are empty. Between these
+//!    rounds all were empty at once. One round would miss a cluster that spreads to the hosts that
+//!    have answered, while a later one loses its volume.
+//! 3. A host that has given such an answer ignores the answers to its earlier questions
+//!    ([`Inquiry::answer_creator`]), so a cluster that was lost cannot return.
+//! 4. An empty store takes an existing id only if the cluster has recorded this very store under
+//!    it. Any other store gets a new id from the leader.
+//! 5. A listed host replaces only the member with its number, in the cluster that most of the
+//!    other hosts have.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{StartError, check_id, invalid};
+use crate::model::error::ErrorKind;
+use crate::model::{
+    Error, Identity, Membership, MembershipError, NodeId, NodeInfo, NodeNumber, RequestError,
+};
+use crate::node::origin::{JoinOptions, Origin};
+use crate::protocol::{Answer, Inquiry};
+
+/// The knowledge of a supervisor about a group, from its record next to the store.
+#[derive(Debug)]
+#[cfg_attr(not(feature = "recovery"), allow(dead_code, reason = "no supervisor"))]
+pub(crate) enum Recorded {
+    /// There is no supervisor.
+    Unsupervised,
+    /// The record adds nothing to the store.
+    Nothing,
+    /// The host had the only member.
+    Alone,
+    /// The group has removed this node.
+    Removed(NodeId),
+    /// The host had a node in a cluster with others.
+    Member {
+        id: NodeId,
+        cluster_id: Vec<u8>,
+        peers: Vec<String>,
+    },
+    /// This node has replaced the stored one.
+    ReplacedBy(NodeId),
+    /// The stored node has had more entries.
+    Ahead { acknowledged: u64, last: u64 },
+}
+
+/// The knowledge of a host at the start of a node.
+pub(super) struct Facts {
+    pub origin: Origin,
+    pub stored: Option<Identity>,
+    pub recorded: Recorded,
+    /// The address of this host.
+    pub address: String,
+    pub seeds: Vec<String>,
+    pub level: u32,
+    /// The future node of an empty store, after [`Step::Describe`].
+    pub own: Option<NodeInfo>,
+    /// A random id for a new cluster.
+    pub new_cluster_id: [u8; 16],
+}
+
+/// The next step of a start.
+#[derive(Debug, PartialEq)]
+pub(super) enum Step {
+    /// Run the stored node.
+    Restart { even_if_removed: bool },
+    /// Make the stored node the only member of a new cluster.
+    Force,
+    /// Make the id of the empty store durable, and decide again with this node as [`Facts::own`].
+    Describe(NodeId),
+    /// Ask the other hosts, and decide again. The texts name the hosts that prevent a decision.
+    Wait(Vec<String>),
+    /// Begin another round of questions, and decide again.
+    Confirm,
+    /// Store this identity, and run its node.
+    Become(Identity),
+    /// Ask a leader for an id.
+    Join {
+        /// Empty for any cluster.
+        cluster_id: Vec<u8>,
+        seeds: Vec<String>,
+        options: JoinOptions,
+    },
+}
+
+impl Facts {
+    /// Returns the addresses at which the configuration expects the cluster.
+    pub(super) fn listed(&self) -> BTreeSet<String> {
+        match &self.origin {
+            Origin::Join(seeds, _) => seeds.iter().cloned().collect(),
+            _ if self.others().is_empty() => BTreeSet::new(),
+            _ => (self.others().into_keys())
+                .chain([self.address.clone()])
+                .collect(),
+        }
+    }
+
+    /// Returns the numbers of the initial members of a new cluster, ascending.
+    pub(super) fn numbers(&self) -> Vec<NodeNumber> {
+        match &self.origin {
+            Origin::Members(_, members) => members.iter().map(|(number, _)| number).collect(),
+            Origin::Bootstrap(id) => vec![id.number()],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the hosts to ask before a cluster is created. A seed has no number.
+    pub(super) fn others(&self) -> BTreeMap<String, Option<NodeNumber>> {
+        match &self.origin {
+            Origin::Members(own, members) if members.iter().len() > 1 => (members.iter())
+                .filter(|(number, _)| number != own)
+                .map(|(number, address)| (address.to_owned(), Some(number)))
+                .collect(),
+            Origin::Members(..) | Origin::Bootstrap(_) => (self.seeds.iter())
+                .filter(|seed| **seed != self.address)
+                .map(|seed| (seed.clone(), None))
+                .collect(),
+            _ => BTreeMap::new(),
+        }
+    }
+}
+
+/// Returns the next step of a start, or the reason to refuse it.
+pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartError> {
+    let requested = match &facts.origin {
+        Origin::Members(own, members) if members.address(*own).is_none() => {
+            return Err(invalid("members", "must include this node"));
+        }
+        Origin::Members(own, _) => Some(own.first_id()),
+        Origin::Join(_, options) => options.id.map(|id| id.number().first_id()),
+        _ => None,
+    };
+    match (&facts.stored, &facts.recorded, &facts.origin) {
+        // The operator overrules the record.
+        (Some(stored), _, Origin::ForceNewCluster { old_cluster_id })
+            if stored.cluster_id == *old_cluster_id =>
+        {
+            Ok(Step::Force)
+        }
+        (_, &Recorded::ReplacedBy(by), _) => Err(Error::StoreReplaced { by }.into()),
+        (_, &Recorded::Ahead { acknowledged, last }, _) => {
+            Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into())
+        }
+        (
+            Some(stored),
+            Recorded::Unsupervised,
+            Origin::Bootstrap(_) | Origin::BootstrapWith { .. },
+        ) => Err(StartError::HasIdentity(stored.node_id)),
+        (Some(stored), ..) => {
+            check_id(stored.node_id, requested)?;
+            let even_if_removed = facts.listed().is_empty();
+            Ok(Step::Restart { even_if_removed })
+        }
+        (None, _, Origin::ForceNewCluster { .. }) | (None, Recorded::Alone, _) => {
+            Err(StartError::NoIdentity)
+        }
+        // The origin would undo the removal, or create a second cluster.
+        (None, &Recorded::Removed(id), _) => {
+            Err(StartError::Join(MembershipError::RetiredId(id).into()))
+        }
+        (
+            None,
+            Recorded::Member {
+                id,
+                cluster_id,
+                peers,
+            },
+            _,
+        ) => {
+            check_id(*id, requested)?;
+            let more = facts.seeds.iter().cloned().chain(facts.listed());
+            let more = more.filter(|seed| *seed != facts.address && !peers.contains(seed));
+            Ok(Step::Join {
+                cluster_id: cluster_id.clone(),
+                seeds: peers.iter().cloned().chain(more).collect(),
+                options: JoinOptions {
+                    replaces: Some(*id),
+                    ..JoinOptions::default()
+                },
+            })
+        }
+        (None, _, Origin::Existing) => Err(StartError::NoIdentity),
+        (None, _, Origin::Join(seeds, options)) => Ok(Step::Join {
+            cluster_id: Vec::new(),
+            seeds: seeds.clone(),
+            options: options.clone(),
+        }),
+        (
+            None,
+            _,
+            Origin::BootstrapWith {
+                id,
+                cluster_id,
+                members,
+            },
+        ) => Ok(initial_member(
+            *id,
+            cluster_id,
+            members.clone(),
+            facts.level,
+        )),
+        (None, _, Origin::Bootstrap(id)) => follow_answers(*id, facts, inquiry),
+        (None, _, Origin::Members(own, _)) => follow_answers(own.first_id(), facts, inquiry),
+    }
+}
+
+/// Returns whether a host that has found its cluster by asking keeps waiting after a failed join.
+pub(super) fn asks_again(error: &StartError, facts: &Facts, inquiry: &Inquiry) -> bool {
+    inquiry.nodes().any(|(.., cluster)| match error {
+        // A new leader takes every member for running. At another address, this one may really run.
+        StartError::Join(RequestError::InvalidChange(MembershipError::StoreMismatch(id))) => {
+            let member = cluster.node_with_number(*id);
+            member.is_some_and(|member| member.address == facts.address)
+        }
+        _ => [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind()),
+    })
+}
+
+fn initial_member(node_id: NodeId, cluster_id: &[u8], members: Vec<NodeInfo>, level: u32) -> Step {
+    Step::Become(Identity {
+        node_id,
+        cluster_id: cluster_id.to_vec(),
+        members,
+        level,
+        is_initial_member: true,
+        ..Identity::default()
+    })
+}
+
+/// Decides for an empty store whose cluster may or may not exist.
+fn follow_answers(id: NodeId, facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartError> {
+    let Some(own) = &facts.own else {
+        return Ok(Step::Describe(id));
+    };
+    if let Some(identity) = identity_of(own, inquiry) {
+        check_id(identity.node_id, Some(id))?;
+        return Ok(Step::Become(identity));
+    }
+    let mut clusters = inquiry.nodes().map(|(.., membership)| membership);
+    let join = clusters.find_map(|cluster| join_if_listed(id, cluster, facts, inquiry));
+    Ok(join.unwrap_or_else(|| create_if_all_empty(own, facts, inquiry)))
+}
+
+/// Returns the identity under which a cluster already counts on this store. It needs no leader,
+/// whose election may depend on this vote.
+fn identity_of(own: &NodeInfo, inquiry: &Inquiry) -> Option<Identity> {
+    let identities = inquiry.answers.values().filter_map(|(_, answer)| {
+        let Answer::Node {
+            membership,
+            is_initial,
+        } = answer
+        else {
+            return None;
+        };
+        let mut nodes = membership.nodes.iter();
+        Some(Identity {
+            node_id: nodes.find(|node| node.store_id == own.store_id)?.id,
+            cluster_id: membership.cluster_id.clone(),
+            members: membership.nodes.clone(),
+            level: membership.level,
+            is_initial_member: *is_initial,
+            ..Identity::default()
+        })
+    });
+    identities.max_by_key(|identity| identity.is_initial_member)
+}
+
+/// Joins `cluster` if most of the other hosts that may have a cluster have this one.
+fn join_if_listed(
+    id: NodeId,
+    cluster: &Membership,
+    facts: &Facts,
+    inquiry: &Inquiry,
+) -> Option<Step> {
+    let (mut seeds, mut doubts) = (Vec::new(), 0);
+    for (address, number) in facts.others() {
+        match inquiry.answers.get(&address) {
+            Some((from, Answer::Node { membership, .. }))
+                if membership.cluster_id == cluster.cluster_id
+                    && number.is_none_or(|number| number == from.number()) =>
+            {
+                seeds.push(address);
+            }
+            // If the cluster has this number elsewhere, a wrong address may have led to it.
+            Some((_, Answer::Empty { node, .. })) => {
+                let known = cluster.node_with_number(node.id);
+                doubts += usize::from(known.is_some_and(|known| known.address != node.address));
+            }
+            _ => doubts += 1,
+        }
+    }
+    (seeds.len() > doubts).then(|| Step::Join {
+        cluster_id: cluster.cluster_id.clone(),
+        seeds,
+        options: JoinOptions {
+            id: Some(id),
+            replaces: Some(id),
+            promote: true,
+        },
+    })
+}
+
+fn create_if_all_empty(own: &NodeInfo, facts: &Facts, inquiry: &Inquiry) -> Step {
+    let (mut members, mut common_level) = (vec![own.clone()], facts.level);
+    let (listed, mut awaited) = (facts.numbers(), Vec::new());
+    for (address, number) in facts.others() {
+        let reason = match (inquiry.answers.get(&address), number) {
+            (None, _) => "no answer".to_owned(),
+            (Some((from, _)), Some(number)) if *from != 0 && from.number() != number => {
+                format!("answers as node {from}; correct the list")
+            }
+            (Some((_, Answer::Node { .. })), _) => {
+                "has a cluster that too few listed hosts confirm".to_owned()
+            }
+            (Some((_, Answer::Empty { node, numbers, .. })), None) => {
+                if numbers.is_empty() || node.store_id == own.store_id {
+                    continue;
+                }
+                "may create a cluster too; give all hosts one list of members".to_owned()
+            }
+            (Some((_, Answer::Empty { numbers, .. })), _) if *numbers != listed => {
+                format!("lists the members {numbers:?}; give all hosts the same list")
+            }
+            (Some(_), Some(number)) if listed.first() == Some(&number) => {
+                "creates the cluster once all hosts have answered it".to_owned()
+            }
+            (Some((_, Answer::Empty { node, level, .. })), Some(number)) => {
+                let id = number.first_id();
+                members.push(NodeInfo { id, ..node.clone() });
+                common_level = common_level.min(*level);
+                continue;
+            }
+        };
+        let name = number.map_or("the seed".to_owned(), |number| format!("node {number}"));
+        awaited.push(format!("{name} at {address} ({reason})"));
+    }
+    if !awaited.is_empty() {
+        Step::Wait(awaited)
+    } else if inquiry.answers != inquiry.earlier {
+        Step::Confirm
+    } else {
+        initial_member(own.id, &facts.new_cluster_id, members, common_level)
+    }
+}
