@@ -229,6 +229,8 @@ async fn snapshot_of_a_corrupt_table_starts_the_scrub_after_a_raw_read() {
         let value = database.get_cf(&database.cf_handle(FAMILY).unwrap(), KEY);
         value.map_err(|e| {
             raft_rocks::Error(Reason::Corruption {
+                group: None,
+                index: None,
                 kind: CorruptionKind::Database,
                 key: FAMILY.to_owned(),
                 expected: "a value".to_owned(),
