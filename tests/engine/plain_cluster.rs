@@ -33,7 +33,7 @@ use member::{ELECTION_TICKS, Member, Shared};
 const FAULT_TICKS: usize = 150;
 const RECOVERY_TICKS: usize = 50 * ELECTION_TICKS;
 /// The seeds that find the planted bugs of docs/internals/testing.md, and one with the default sizes.
-const SHORT_ROUND: [u64; 9] = [1, 4, 5, 6, 9, 10, 35, 39, 49];
+const SHORT_ROUND: [u64; 10] = [1, 4, 5, 6, 9, 10, 14, 35, 39, 49];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 
