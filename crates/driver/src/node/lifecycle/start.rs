@@ -19,7 +19,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Starts the node. The [`Origin`] says whether it restarts, creates a cluster or joins one.
     ///
     /// The disk is read and the state machine is restored on the host's
-    /// [snapshot threads](HostOptions::snapshot_threads), so the future does not block.
+    /// [snapshot threads](crate::HostOptions::snapshot_threads), so the future does not block.
     ///
     /// An empty host that cannot know whether its cluster exists waits without a timeout, and logs
     /// a warning with the hosts that it waits for.
@@ -42,7 +42,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// - [`Corruption`](crate::ErrorKind::Corruption), [`Failed`](crate::ErrorKind::Failed): the store or
     ///   the state machine cannot be used.
     ///
-    /// A join can also fail like a [request](RequestError::kind).
+    /// A join can also fail like a [request](crate::RequestError::kind).
     pub async fn start(self, origin: Origin) -> Result<Node<M>, StartError> {
         self.start_with(origin, Recorded::Unsupervised).await
     }
