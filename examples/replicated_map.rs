@@ -44,7 +44,7 @@ impl StateMachine for Map {
     }
 }
 
-pub(crate) fn main() -> Result<()> {
+fn main() -> Result<()> {
     env_logger::init();
     let usage = "arguments: bootstrap|join|restart ID";
     let start = env::args().nth(1).ok_or(usage)?;

@@ -339,6 +339,7 @@ impl Reserved<'_> {
     /// # Errors
     /// [`Reason::Poisoned`]: nothing was or will be written. `on_durable` is returned uncalled, so
     /// that the caller can drop it without holding a lock.
+    #[expect(clippy::result_large_err, reason = "only a poisoned store returns it")]
     pub(crate) fn submit(
         self,
         changes: Option<Arc<EncodedBatch>>,
