@@ -152,6 +152,17 @@ fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
 }
 
 #[test]
+fn node_warns_of_a_listed_host_with_another_cluster() {
+    let dir = scratch();
+    let [mut first, second] = ["1", "2"].map(|id| start(&dir.path().join(id), &["--id", id]));
+    first.until_reply("SET a b", "+OK\r\n");
+    first.kill();
+    let members = format!("1={},2={}", first.peers, second.peers);
+    let first = start(&first.dir, &["--id", "1", "--members", &members]);
+    first.wait_for_line("has another cluster", 1);
+}
+
+#[test]
 fn grown_node_without_a_list_warns() {
     let dir = scratch();
     let first = start(&dir.path().join("1"), &[]);

@@ -118,8 +118,8 @@ pub enum MembershipError {
     /// The id belongs to a member with another store.
     #[doc(hidden)]
     #[error(
-        "node id {0} belongs to a member with another store; remove that member and join with a \
-         new id"
+        "node id {0} belongs to a member with another store; replace that member if it has lost \
+         its store, or else join with a new id"
     )]
     StoreMismatch(NodeId),
     /// The address of a new node belongs to this member.

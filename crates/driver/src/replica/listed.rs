@@ -52,6 +52,21 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     pub(super) fn on_answer(&mut self, from: NodeId, question: Question, answer: Answer) {
+        if let Answer::Node { membership, .. } = &answer
+            && membership.cluster_id != self.book.identity.cluster_id
+            && self.inquiry.addresses.contains(&question.address)
+            && self
+                .inquiry
+                .nodes()
+                .all(|(known, ..)| *known != question.address)
+        {
+            log::warn!(
+                "the listed host at {} has another cluster than node {}; correct the list, or \
+                 the directory of one of the two",
+                question.address,
+                self.book.identity.node_id
+            );
+        }
         self.inquiry.receive(from, question, answer);
         let (identity, listed) = (&self.book.identity, &self.inquiry.addresses);
         let id = identity.node_id;
@@ -75,18 +90,18 @@ impl<S: LogStore, R> Replica<S, R> {
     fn foreign_majority(&self) -> Option<Vec<String>> {
         let mut clusters: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (address, from, membership) in self.inquiry.nodes() {
-            // After a removal or a forced cluster, former members have another cluster on purpose.
-            let has_left = self.peer.membership().has_left(from);
-            if membership.cluster_id != self.book.identity.cluster_id && !has_left {
+            if membership.cluster_id != self.book.identity.cluster_id {
                 let nodes = clusters.entry(&membership.cluster_id).or_default();
                 nodes.insert(from, address.clone());
             }
         }
         let largest = clusters.into_values().max_by_key(BTreeMap::len)?;
-        let addresses = Vec::from_iter(largest.into_values());
-        // One member with a wrong store must not stop all those that have joined through it.
-        let is_one_peer = matches!(&addresses[..], [only]
-            if self.book.others().any(|node| node.address == *only));
-        (addresses.len() * 2 > self.inquiry.addresses.len() && !is_one_peer).then_some(addresses)
+        // One host with a wrong store must not stop all members that have joined through it. A
+        // former member can also have another cluster on purpose, after its removal.
+        let is_alone = self.book.others().next().is_none();
+        let is_stranger = |id: &NodeId| !self.peer.membership().has_left(*id);
+        let is_credible = largest.len() > 1 || (is_alone && largest.keys().all(is_stranger));
+        let is_majority = largest.len() * 2 > self.inquiry.addresses.len();
+        (is_credible && is_majority).then(|| largest.into_values().collect())
     }
 }

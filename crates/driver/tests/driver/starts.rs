@@ -245,3 +245,33 @@ async fn wrong_number_or_list_is_refused() {
         assert!(text.parse::<MemberList>().is_err(), "{text}");
     }
 }
+
+/// The only seed counted as a majority if it was not at the address of a member.
+#[tokio::test]
+async fn foreign_host_at_the_only_seed_stops_no_member() {
+    let mut cluster = Cluster::listed().await;
+    let foreign = cluster.begin(9, Origin::Bootstrap(NodeId(1)));
+    let _foreign = foreign.await.unwrap().unwrap();
+    cluster.halt(2).await;
+    let node = cluster.run(2, join(&[9])).await;
+    cluster.exchange_packets().await;
+    retried("a proposal", || node.propose("B")).await;
+}
+
+/// It ignored the listed hosts, because its own cluster had removed nodes with their numbers.
+#[tokio::test]
+async fn node_on_the_store_of_a_shrunk_cluster_stops() {
+    let mut shrunk = Cluster::listed().await;
+    let last = shrunk.leader().await;
+    let id = last.id().0;
+    for other in HOSTS.into_iter().filter(|other| *other != id) {
+        retried("a removal", || last.remove(other)).await;
+    }
+    shrunk.shutdown().await;
+    let mut cluster = Cluster::listed().await;
+    cluster.lose_volume(id).await;
+    fs::rename(shrunk.dir(id), cluster.dir(id)).unwrap();
+    let foreign = cluster.run(id, listed(id, &HOSTS)).await;
+    let cause = until("its stop", async || foreign.stop_cause()).await;
+    assert!(matches!(*cause, Error::OtherCluster { .. }), "{cause}");
+}

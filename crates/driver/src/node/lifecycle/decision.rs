@@ -211,12 +211,19 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
 }
 
 /// Returns whether a host that has found its cluster by asking keeps waiting after a failed join.
-pub(super) fn asks_again(error: &StartError, facts: &Facts, inquiry: &Inquiry) -> bool {
+/// `was_refused` says whether a leader has refused the previous attempt too.
+pub(super) fn asks_again(
+    error: &StartError,
+    was_refused: bool,
+    facts: &Facts,
+    inquiry: &Inquiry,
+) -> bool {
     inquiry.nodes().any(|(.., cluster)| match error {
-        // A new leader takes every member for running. At another address, this one may really run.
+        // A new leader takes every member for running. If that lasts for another attempt, a member
+        // at another address really runs.
         StartError::Join(RequestError::InvalidChange(MembershipError::StoreMismatch(id))) => {
             let member = cluster.node_with_number(*id);
-            member.is_some_and(|member| member.address == facts.address)
+            !was_refused || member.is_some_and(|member| member.address == facts.address)
         }
         _ => [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind()),
     })
@@ -326,6 +333,11 @@ fn create_if_all_empty(own: &NodeInfo, facts: &Facts, inquiry: &Inquiry) -> Step
             }
             (Some((_, Answer::Empty { numbers, .. })), _) if *numbers != listed => {
                 format!("lists the members {numbers:?}; give all hosts the same list")
+            }
+            (Some((_, Answer::Empty { node, .. })), _)
+                if members.iter().any(|other| other.store_id == node.store_id) =>
+            {
+                "has a copy of another host's store; empty its directory".to_owned()
             }
             (Some(_), Some(number)) if listed.first() == Some(&number) => {
                 "creates the cluster once all hosts have answered it".to_owned()

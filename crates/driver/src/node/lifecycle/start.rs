@@ -5,6 +5,7 @@ use std::time::Instant;
 use super::decision::{Facts, Recorded, Step, asks_again, decide};
 use super::{Builder, StartError, check_number, random};
 use crate::host::Registration;
+use crate::model::error::ErrorKind;
 use crate::model::{Error, LogStore, NodeId, NodeInfo, StateMachine};
 use crate::node::Node;
 use crate::node::origin::Origin;
@@ -59,6 +60,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
         let (group, tick) = (this.place.group, this.host().options().tick);
         let mut ask_at = Instant::now();
         let mut warn_at = ask_at + tick * WARNING_TICKS.0;
+        let mut was_refused = false;
         let identity = loop {
             match decide(&facts, &inquiry) {
                 Err(refusal) => break Err(refusal),
@@ -105,7 +107,8 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
                         .await
                     {
                         // The answers that have led to this cluster may be outdated.
-                        Err(e) if asks_again(&e, &facts, &inquiry) => {
+                        Err(e) if asks_again(&e, was_refused, &facts, &inquiry) => {
+                            was_refused = e.kind() == ErrorKind::Refused;
                             let seeds = seeds.join(", ");
                             log::warn!("group {group} is waiting for a leader at {seeds}: {e}");
                             inquiry.next_round();

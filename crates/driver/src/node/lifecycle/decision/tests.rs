@@ -165,3 +165,23 @@ fn initial_members_begin_at_their_common_level() {
     let step = others[0].hear(&mut [first]);
     assert!(matches!(step, Step::Become(Identity { level: 1, .. })));
 }
+
+/// The other hosts took the creator's id, and stopped. The cluster never had a leader.
+#[test]
+fn hosts_with_copies_of_one_store_create_nothing() {
+    let step = Host::new(1, 2, 7).hear(&mut [Host::new(2, 2, 7)]);
+    assert!(awaited(step).contains("a copy"));
+}
+
+/// The start failed if the leader was elected just before the end of an attempt.
+#[test]
+fn host_at_a_new_address_gives_up_only_at_the_second_refusal() {
+    let [mut first, mut others @ ..] = hosts::<2>();
+    first.create(&mut others);
+    let mut second = Host::new(2, 2, 12);
+    second.facts.address = "elsewhere".to_owned();
+    second.hear(&mut [first]);
+    let error = StartError::Join(MembershipError::StoreMismatch(NodeId(2)).into());
+    let asks = |was_refused| asks_again(&error, was_refused, &second.facts, &second.inquiry);
+    assert_eq!([false, true].map(asks), [true, false]);
+}
