@@ -142,8 +142,8 @@ impl Node {
         Ok(())
     }
 
-    /// Without a report, the leader would never repeat a lost snapshot. With large snapshots, report
-    /// the end of the transfer instead.
+    /// Without a report, the leader would never repeat a lost snapshot. With large snapshots,
+    /// report the end of the transfer instead.
     fn release(&mut self, messages: Vec<Message>) -> Vec<Message> {
         for message in &messages {
             if message.get_msg_type() == MessageType::MsgSnapshot {

@@ -52,7 +52,8 @@ fn handle_readies(
 ) -> Result<(), Box<dyn Error>> {
     while node.has_ready() {
         let mut ready = node.ready();
-        // With other voters: send `ready.take_messages()` here. A sole voter sends them after the write.
+        // With other voters: send `ready.take_messages()` here. A sole voter sends them after the
+        // write.
         storage.write_ready(&ready)?; // Durable when it returns. On an error, stop the node.
         // With peers: send `ready.take_persisted_messages()` here, never before the write.
         apply(storage, &ready.take_committed_entries())?;

@@ -36,15 +36,15 @@ use crate::storage::RaftMachineStorage;
 /// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join) or
 /// [`adopt`](Self::adopt). Each later one is [`restart`](Self::restart).
 ///
-/// The transport may lose, repeat and reorder messages, but has to keep all their fields. A snapshot
-/// is one message, and the node does nothing else while it creates or restores one.
+/// The transport may lose, repeat and reorder messages, but has to keep all their fields. A
+/// snapshot is one message, and the node does nothing else while it creates or restores one.
 ///
 /// Invariants:
 /// 1. A term, a vote or an acknowledgement leaves the node only when it is durable.
 /// 2. The stored configuration is the one at the stored applied index, and a restart can bring the
 ///    machine to that index.
 /// 3. The commit of a configuration change is durable before the node acts on the change.
-/// 4. After an error in `handle_readies`, the node sends, writes and acknowledges nothing.
+/// 4. After an error in `handle_readies`, the node sends, applies and acknowledges nothing.
 ///
 /// # Panics
 /// raft-rs panics with the store's error if an entry becomes unreadable while the node runs.
@@ -57,7 +57,8 @@ pub struct DurableNode<M: StateMachine> {
     identity: Identity,
     kept_entries: u64,
     ticks: u64,
-    /// The nodes that have sent a message within an election timeout, with the tick of the last one.
+    /// The nodes that have sent a message within an election timeout, with the tick of the last
+    /// one.
     heard: BTreeMap<u64, u64>,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
@@ -77,7 +78,8 @@ impl<M: StateMachine> DurableNode<M> {
         let timeout = self.raw.raft.election_timeout() as u64;
         self.heard.retain(|_, tick| self.ticks - *tick < timeout);
         if self.ticks.is_multiple_of(timeout) {
-            // A leader that waits for the acknowledgement of a snapshot then asks whether it is lost.
+            // A leader that waits for the acknowledgement of a snapshot then asks whether it is
+            // lost.
             for id in self.heard.keys() {
                 self.raw.report_snapshot(*id, SnapshotStatus::Finish);
             }
@@ -252,7 +254,8 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self.raw
     }
 
-    /// Such a follower must not campaign: raft-rs panics if it wins, which a sole voter does at once.
+    /// Such a follower must not campaign: raft-rs panics if it wins, which a sole voter does at
+    /// once.
     fn has_unwritten_log(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state != StateRole::Leader && raft.raft_log.persisted < raft.raft_log.last_index()

@@ -60,9 +60,9 @@ impl Identity {
             .must_sync()
     }
 
-    /// Returns the value for `Message::priority`: [`TAGGED`], 30 bits of the cluster name's checksum,
-    /// and the origin. raft-rs reads this field only in requests for votes, where a higher value
-    /// than the receiver's has no effect (`Raft::step` of 0.7).
+    /// Returns the value for `Message::priority`: [`TAGGED`], 30 bits of the cluster name's
+    /// checksum, and the origin. raft-rs reads this field only in requests for votes, where a
+    /// higher value than the receiver's has no effect (`Raft::step` of 0.7).
     pub(super) fn tag(&self) -> i64 {
         let name = crc32c::crc32c(self.cluster.as_bytes()) >> 2;
         TAGGED | i64::from(name) << 32 | i64::from(self.origin)

@@ -4,8 +4,8 @@ use std::fmt::{Arguments, Write as _};
 
 use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
-/// Returns the logger of a group. raft-rs reports each step of an election, also as a warning, so only
-/// its errors keep their level; the rest is `debug` or `trace`.
+/// Returns the logger of a group. raft-rs reports each step of an election, also as a warning, so
+/// only its errors keep their level; the rest is `debug` or `trace`.
 pub fn raft_logger(group: u64) -> Logger {
     Logger::root(Forward, slog::o!("group" => group))
 }

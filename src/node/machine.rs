@@ -156,7 +156,8 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Brings the data to the stored applied index, at a start and after a received snapshot.
-    /// `is_in_store` says whether the store has recorded its applied indexes together with the data.
+    /// `is_in_store` says whether the store has recorded its applied indexes together with the
+    /// data.
     pub(super) fn restore(
         &mut self,
         storage: &RaftMachineStorage,
@@ -226,7 +227,8 @@ impl<M: StateMachine> Applier<M> {
         storage.create_snapshot(self.index, members, &self.encode(storage, self.index)?)
     }
 
-    /// Raises the stored applied index to that of the data, so that a restart needs no earlier entry.
+    /// Raises the stored applied index to that of the data, so that a restart needs no earlier
+    /// entry.
     pub(super) fn record_applied(
         &mut self,
         storage: &RaftMachineStorage,

@@ -28,8 +28,8 @@ use crate::storage::{RaftMachineStorage, SnapshotRequest};
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct NodeConfig {
-    /// The name of the cluster, which is the same on all members and never changes. The node refuses
-    /// the stores and messages of clusters with other names.
+    /// The name of the cluster, which is the same on all members and never changes. The node
+    /// refuses the stores and messages of clusters with other names.
     pub cluster: String,
     /// The options of raft-rs. The node sets `applied` itself, and enables `pre_vote` and
     /// `check_quorum`, so that a removed node cannot disturb the group. It refuses `priority`,
@@ -56,8 +56,8 @@ impl NodeConfig {
 
 impl<M: StateMachine> DurableNode<M> {
     /// Starts an initial member of a new group on an empty store. All initial members pass the same
-    /// `voters`, and machines whose snapshots have the same bytes. Otherwise they refuse each other's
-    /// messages.
+    /// `voters`, and machines whose snapshots have the same bytes. Otherwise they refuse each
+    /// other's messages.
     ///
     /// Call it once per node, on a command of the operator. A node that has lost its store has
     /// also lost its votes, so its replacement has to [`join`](Self::join) under a new id.
