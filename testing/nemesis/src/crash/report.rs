@@ -16,7 +16,7 @@ const COUNTS: [(&str, &str); 18] = [
     ("acknowledged", "  writes acknowledged"),
     ("lost", "  acknowledged writes lost"),
     ("hard_state_regressed", "  terms or votes lost"),
-    ("holes", "  WALs with gaps"),
+    ("holes", "  logs with gaps"),
     ("control_rounds", "control: power cuts without syncs"),
     ("control_rounds_with_loss", "  with the expected loss"),
     ("io_points", "I/O calls made to fail"),
