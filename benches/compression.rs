@@ -57,7 +57,6 @@ impl Contender {
         let dir = support::new_dir();
         let options = StoreOptions::default()
             .with_compress_bytes_min(min)
-            .with_statistics(true)
             .with_reserve_bytes(0);
         Contender {
             storage: RaftMachineStorage::open_or_create(dir.path(), options).unwrap(),

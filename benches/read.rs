@@ -42,13 +42,13 @@ impl Log {
 
     fn hot(bytes: usize) -> Self {
         let mut options = options();
-        options.entry_cache_bytes = 64 << 20;
+        options.entry_cache_bytes = Some(64 << 20);
         Log::new(options, LAST_INDEX, bytes)
     }
 
     fn cold(bytes: usize) -> Self {
         let mut options = options();
-        options.entry_cache_bytes = 0;
+        options.entry_cache_bytes = Some(0);
         options.memtable_bytes = 64 << 10;
         Log::new(options, LAST_INDEX, bytes)
     }

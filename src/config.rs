@@ -10,7 +10,7 @@ use std::time::Duration;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
-use crate::memory::MemoryBudget;
+use crate::memory::{BlockCache, MemoryBudget};
 
 /// When writes are synced.
 ///
@@ -146,11 +146,15 @@ pub enum SnapshotPayload {
 ///
 /// let options = StoreOptions::default()
 ///     .with_fsync(FsyncPolicy::Always)
-///     .with_entry_cache_bytes(8 << 20);
+///     .with_memtable_bytes(8 << 20);
 /// ```
 ///
-/// [`open_with_db`](crate::RaftStore::open_with_db) ignores `sync_marker`, `memtable_bytes`, `memory`,
-/// `column_families`, `wal_dir`, `recycle_wal`, `reserve_bytes` and `statistics`.
+/// [`memtable_bytes`](Self::memtable_bytes) is the one size to choose. The caches and the reserve
+/// follow from it unless they are set.
+///
+/// [`open_with_db`](crate::RaftStore::open_with_db) ignores `sync_marker`, `block_cache_bytes`,
+/// `open_files_max`, `memory`, `column_families`, `wal_dir` and `reserve_bytes`. It uses
+/// `memtable_bytes` only for the default size of the entry cache.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StoreOptions {
@@ -183,8 +187,20 @@ pub struct StoreOptions {
 
     /// Memory for the latest entries of all groups together, in bytes. The oldest writes are evicted first,
     /// so busy groups get the memory of idle ones. Entries that are not acknowledged yet stay in any case, up to
-    /// [`write_queue_bytes`](Self::write_queue_bytes). Default: 32 MiB. 0 disables the cache.
-    pub entry_cache_bytes: usize,
+    /// [`write_queue_bytes`](Self::write_queue_bytes). Default: `None`, which is half of
+    /// [`memtable_bytes`](Self::memtable_bytes). 0 disables the cache.
+    pub entry_cache_bytes: Option<usize>,
+
+    /// Memory for blocks of the SST files of all column families together, in bytes. It serves
+    /// the application's reads and quick opens. A [`memory`](Self::memory) budget replaces it.
+    /// Default: `None`, which is half of [`memtable_bytes`](Self::memtable_bytes).
+    /// 0 disables the cache.
+    pub block_cache_bytes: Option<usize>,
+
+    /// Number of files that RocksDB keeps open, of which all but 10 are SST files. A read of any
+    /// other SST file first opens it. Minimum: 20. Default: `None`, which gives the n-th open store
+    /// of a process `ulimit -n` / 8n files, but at least 20 and at most 512.
+    pub open_files_max: Option<usize>,
 
     /// Size of the unacknowledged writes of all groups, in uncompressed bytes, at which
     /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block. Default: 64 MiB.
@@ -210,7 +226,8 @@ pub struct StoreOptions {
     pub compress_bytes_min: Option<usize>,
 
     /// Size of the largest snapshot, in bytes, that is stored in the database and not in a file.
-    /// Default: 64 KiB. Maximum: 64 MiB.
+    /// Default: 64 KiB. Maximum: 64 MiB. Only the tests of this project change it.
+    #[doc(hidden)]
     pub snapshot_inline_bytes_max: usize,
 
     /// The data in the snapshots that raft gets. Default: [`SnapshotPayload::Inline`].
@@ -239,6 +256,8 @@ pub struct StoreOptions {
     /// journal. A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt
     /// last write from an interrupted one. It has no effect if the disk lacks the space for the
     /// [reserve](Self::reserve_bytes) when the store is opened. Default: on.
+    /// Only the tests of this project change it.
+    #[doc(hidden)]
     pub recycle_wal: bool,
 
     /// Size of a reserve file, in bytes, which an open deletes when the disk is full, so that the
@@ -248,10 +267,6 @@ pub struct StoreOptions {
     /// twice its size is free. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same
     /// size. Default: 136 MiB. 0 disables the reserve and deletes an existing one.
     pub reserve_bytes: u64,
-
-    /// Whether RocksDB counts syncs and bytes for [`stats`](crate::RaftStore::stats), at a
-    /// small cost per write. Default: off.
-    pub statistics: bool,
 
     /// Names of RocksDB options that [`open_with_db`](crate::RaftStore::open_with_db) accepts although they are
     /// unknown or have a doubtful value, such as `wal_recovery_mode`. The name `OPTIONS` accepts a
@@ -272,7 +287,9 @@ impl Default for StoreOptions {
             verify: VerifyOnOpen::Auto,
             on_corruption: None,
             scrub_bytes_per_second: None,
-            entry_cache_bytes: 32 << 20,
+            entry_cache_bytes: None,
+            block_cache_bytes: None,
+            open_files_max: None,
             write_queue_bytes: 64 << 20,
             memtable_bytes: 64 << 20,
             memory: None,
@@ -284,7 +301,6 @@ impl Default for StoreOptions {
             wal_dir: None,
             recycle_wal: true,
             reserve_bytes: 136 << 20,
-            statistics: false,
             accepted_db_options: Vec::new(),
             compacts_tables: true,
         }
@@ -312,6 +328,9 @@ pub const COLUMN_FAMILIES: [&str; 4] = [
     SEGMENT_COLUMN_FAMILY,
 ];
 
+/// RocksDB raises a lower `max_open_files` to this number.
+pub(crate) const OPEN_FILES_MIN: usize = 20;
+
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
 const MEMTABLE_BYTES_MIN: usize = 64 << 10;
@@ -336,15 +355,11 @@ impl StoreOptions {
         with_corruption_policy, corruption_policy: CorruptionPolicy;
         with_verify, verify: VerifyOnOpen;
         with_scrub_bytes_per_second, scrub_bytes_per_second: Option<u64>;
-        with_entry_cache_bytes, entry_cache_bytes: usize;
         with_write_queue_bytes, write_queue_bytes: usize;
         with_memtable_bytes, memtable_bytes: usize;
         with_compress_bytes_min, compress_bytes_min: Option<usize>;
-        with_snapshot_inline_bytes_max, snapshot_inline_bytes_max: usize;
         with_snapshot_payload, snapshot_payload: SnapshotPayload;
-        with_recycle_wal, recycle_wal: bool;
         with_reserve_bytes, reserve_bytes: u64;
-        with_statistics, statistics: bool;
     }
 
     /// Sets [`on_corruption`](Self::on_corruption).
@@ -354,6 +369,27 @@ impl StoreOptions {
         callback: impl Fn(&CorruptionReport) + Send + Sync + 'static,
     ) -> Self {
         self.on_corruption = Some(CorruptionCallback::new(callback));
+        self
+    }
+
+    /// Sets [`entry_cache_bytes`](Self::entry_cache_bytes).
+    #[must_use]
+    pub fn with_entry_cache_bytes(mut self, bytes: usize) -> Self {
+        self.entry_cache_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets [`block_cache_bytes`](Self::block_cache_bytes).
+    #[must_use]
+    pub fn with_block_cache_bytes(mut self, bytes: usize) -> Self {
+        self.block_cache_bytes = Some(bytes);
+        self
+    }
+
+    /// Sets [`open_files_max`](Self::open_files_max).
+    #[must_use]
+    pub fn with_open_files_max(mut self, files: usize) -> Self {
+        self.open_files_max = Some(files);
         self
     }
 
@@ -409,6 +445,18 @@ impl StoreOptions {
         self.corruption_policy == CorruptionPolicy::Continue
     }
 
+    pub(crate) fn entry_cache_capacity(&self) -> usize {
+        self.entry_cache_bytes.unwrap_or(self.memtable_bytes / 2)
+    }
+
+    /// Returns the cache of the memory budget, or else a new one.
+    pub(crate) fn block_cache(&self) -> Arc<BlockCache> {
+        match &self.memory {
+            Some(budget) => budget.block_cache(),
+            None => BlockCache::new(self.block_cache_bytes.unwrap_or(self.memtable_bytes / 2)),
+        }
+    }
+
     pub(crate) fn opens_quickly(&self) -> bool {
         match self.verify {
             VerifyOnOpen::Auto => self.continues_after_corruption(),
@@ -445,6 +493,7 @@ impl StoreOptions {
             ("fsync", interval >= SYNC_INTERVAL_MIN, "the shortest interval is 1 ms"),
             ("write_queue_bytes", queue >= WRITE_QUEUE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
             ("memtable_bytes", memtable >= MEMTABLE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
+            ("open_files_max", self.open_files_max.is_none_or(|max| max >= OPEN_FILES_MIN), "the minimum is 20"),
             ("snapshot_inline_bytes_max", inline <= SNAPSHOT_INLINE_BYTES_MAX, "the maximum is 67108864 (64 MiB)"),
             ("column_families", families.iter().all(is_name), "a name is empty, contains NUL, or is one of raft_rocks::COLUMN_FAMILIES, such as \"default\""),
             ("column_families", BTreeSet::from_iter(families).len() == families.len(), "list each name once"),
@@ -490,6 +539,10 @@ mod tests {
             "fsync"
         );
         assert_eq!(refused_field(|o| o.memtable_bytes = 1), "memtable_bytes");
+        assert_eq!(
+            refused_field(|o| o.open_files_max = Some(19)),
+            "open_files_max"
+        );
         assert_eq!(
             refused_field(|o| o.write_queue_bytes = 1),
             "write_queue_bytes"

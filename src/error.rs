@@ -8,6 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use nix::errno::Errno;
+use nix::unistd::{SysconfVar, sysconf};
+
 /// The result of an operation of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -96,6 +99,34 @@ fn io_remedy(error: &std::io::Error) -> &'static str {
     } else {
         "check the disk and its permissions"
     }
+}
+
+/// Returns the number of descriptors that this process may have, if it is limited.
+pub(crate) fn open_files_limit() -> Option<usize> {
+    sysconf(SysconfVar::OPEN_MAX).ok()??.try_into().ok()
+}
+
+/// Returns the remedy if a call has failed for lack of a descriptor. RocksDB passes on no error
+/// number, but only the system's text for it.
+fn descriptor_remedy(cause: &dyn fmt::Display) -> Option<String> {
+    let cause = cause.to_string();
+    let is = |errno: Errno| {
+        let text = io::Error::from(errno).to_string();
+        text.split(" (")
+            .next()
+            .is_some_and(|text| cause.contains(text))
+    };
+    if is(Errno::ENFILE) {
+        return Some("raise the system's limit of open files (fs.file-max)".to_owned());
+    }
+    let limit = open_files_limit().filter(|_| is(Errno::EMFILE))?;
+    Some(format!(
+        "raise the limit of {limit} open files (ulimit -n), or close other files"
+    ))
+}
+
+fn remedy_or(cause: &dyn fmt::Display, usual: &str) -> String {
+    descriptor_remedy(cause).unwrap_or_else(|| usual.to_owned())
 }
 
 fn leader_remedy(leader: Option<u64>) -> String {
@@ -231,7 +262,9 @@ impl Error {
             Reason::Io { source, .. } | Reason::SyncMarker { source, .. } => {
                 is_out_of_space(source)
             }
-            Reason::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::IOError,
+            Reason::Rocks { source, .. } => {
+                source.kind() == rocksdb::ErrorKind::IOError && descriptor_remedy(source).is_none()
+            }
             _ => false,
         }
     }
@@ -290,7 +323,7 @@ impl Error {
 #[non_exhaustive]
 pub enum Reason {
     /// A file operation outside RocksDB failed, such as reading a WAL or writing a snapshot.
-    #[error("cannot {op} {}: {source}; {}, then try again", path.display(), io_remedy(source))]
+    #[error("cannot {op} {}: {source}; {}, then try again", path.display(), remedy_or(source, io_remedy(source)))]
     Io {
         /// The operation, as a verb: `"create"`, `"sync"`.
         op: &'static str,
@@ -302,7 +335,7 @@ pub enum Reason {
 
     /// The sync marker could not be written or synced after a sync of the WAL. Whether the write is
     /// on disk is unknown; the store is poisoned.
-    #[error("cannot {op} the sync marker {}: {source}; stop the node, drop all handles of the store, then open it again", path.display())]
+    #[error("cannot {op} the sync marker {}: {source}; {}, drop all handles of the store, then open it again", path.display(), remedy_or(source, "stop the node"))]
     SyncMarker {
         /// The operation, as a verb.
         op: &'static str,
@@ -332,8 +365,9 @@ pub enum Reason {
 
     /// RocksDB failed. Whether a failed write reached the disk is known only after reopening.
     #[error(
-        "RocksDB cannot {op}: {source}; check the disk, and reopen the store after a failed write or sync; \
-         if the disk is full, also compact the logs or free space"
+        "RocksDB cannot {op}: {source}; {}, and reopen the store after a failed write or sync; \
+         if the disk is full, also compact the logs or free space",
+        remedy_or(source, "check the disk")
     )]
     Rocks {
         /// The operation.

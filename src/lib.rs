@@ -3,7 +3,7 @@
 //! raft-rs leaves it to the application to store the log, votes and snapshots. Raft is safe only if
 //! no node loses an acknowledged entry or vote. [`RaftMachineStorage`] implements
 //! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with one sync if Raft needs it, and at least two
-//! more for the file of a snapshot above [`StoreOptions::snapshot_inline_bytes_max`].
+//! more for the file of a snapshot above 64 KiB.
 //! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
 //! [`DurableNode`] runs a `RawNode` on this storage for your [`StateMachine`]. To keep your own

@@ -36,7 +36,7 @@ pub struct MemoryBudget {
 
 struct Shared {
     memtable_bytes: u64,
-    block_cache: Cache,
+    block_cache: Arc<BlockCache>,
     /// The part of `memtable_bytes` for each store.
     share: AtomicU64,
     /// The size of the memtables of each open store, when it last counted them.
@@ -68,7 +68,7 @@ impl MemoryBudget {
         MemoryBudget {
             shared: Arc::new(Shared {
                 memtable_bytes,
-                block_cache: Cache::new_lru_cache(block_cache_bytes),
+                block_cache: BlockCache::new(block_cache_bytes),
                 share: AtomicU64::new(memtable_bytes),
                 stores: Mutex::default(),
             }),
@@ -85,7 +85,7 @@ impl MemoryBudget {
         let usage = MemoryUsage {
             stores: sizes.len(),
             memtable_bytes: sizes.iter().sum(),
-            block_cache_bytes: self.shared.block_cache.get_usage() as u64,
+            block_cache_bytes: self.shared.block_cache.rocks().get_usage() as u64,
         };
         metrics::memory(usage.memtable_bytes, usage.block_cache_bytes);
         usage
@@ -95,8 +95,8 @@ impl MemoryBudget {
         self.shared.memtable_bytes
     }
 
-    pub(crate) fn block_cache(&self) -> &Cache {
-        &self.shared.block_cache
+    pub(crate) fn block_cache(&self) -> Arc<BlockCache> {
+        Arc::clone(&self.shared.block_cache)
     }
 
     /// Adds an open store until the drop of the result.
@@ -126,6 +126,30 @@ impl fmt::Debug for MemoryBudget {
             .field("memtable_bytes", &self.shared.memtable_bytes)
             .field("usage", &self.usage())
             .finish_non_exhaustive()
+    }
+}
+
+/// The cache for the blocks of all SST files of a store, or of the stores of a budget.
+pub(crate) struct BlockCache {
+    cache: Cache,
+    capacity: usize,
+}
+
+impl BlockCache {
+    pub(crate) fn new(capacity: usize) -> Arc<Self> {
+        let cache = Cache::new_lru_cache(capacity);
+        Arc::new(BlockCache { cache, capacity })
+    }
+
+    pub(crate) fn rocks(&self) -> &Cache {
+        &self.cache
+    }
+
+    /// Evicts all blocks that are not in use. Concurrent calls also end with the full capacity.
+    pub(crate) fn clear(&self) {
+        let mut cache = self.cache.clone();
+        cache.set_capacity(0);
+        cache.set_capacity(self.capacity);
     }
 }
 

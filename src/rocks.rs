@@ -13,6 +13,7 @@ mod group_map;
 mod live_logs;
 mod manifest;
 pub(crate) mod options;
+mod resources;
 mod rocksdb_version;
 pub(crate) mod segments;
 #[cfg(feature = "tools")]

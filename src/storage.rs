@@ -102,7 +102,7 @@ impl RaftStore {
             db,
             commits: Arc::new(commits),
             snapshots: Arc::new(snapshots),
-            cache_budget: Arc::new(CacheBudget::new(options.entry_cache_bytes)),
+            cache_budget: Arc::new(CacheBudget::new(options.entry_cache_capacity())),
             groups,
             options,
         };

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::error::{Error, Result};
+
 /// The most bytes between two syncs.
 const PART_LEN: usize = 4 << 20;
 
@@ -136,6 +138,18 @@ impl Write for IncrementalFile {
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
+}
+
+/// Copies a file into a directory.
+pub(crate) fn copy_into(file: &Path, dir: &Path) -> Result<()> {
+    copy(file, &dir.join(file.file_name().unwrap_or_default()))
+        .map_err(|e| Error::io("copy", file, e))
+}
+
+/// Links an immutable file into a directory, or copies it if that fails.
+pub(crate) fn link_into(file: &Path, dir: &Path) -> Result<()> {
+    std::fs::hard_link(file, dir.join(file.file_name().unwrap_or_default()))
+        .or_else(|_| copy_into(file, dir))
 }
 
 /// Copies a file with its permissions, and syncs the copy.

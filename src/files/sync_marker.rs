@@ -23,6 +23,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
@@ -97,6 +98,7 @@ struct Shared {
     changed: Condvar,
     /// The error of the failed sync. It is outside of the state, so that writes can check it during a sync.
     failure: OnceLock<io::Error>,
+    syncs: AtomicU64,
 }
 
 struct State {
@@ -104,7 +106,6 @@ struct State {
     /// The slot to write to; the other one is valid and synced.
     slot: Slot,
     dirty: bool,
-    syncs: u64,
     stopped: bool,
 }
 
@@ -186,7 +187,7 @@ impl SyncMarker {
 
     /// Returns the number of syncs of the file.
     pub(crate) fn syncs(&self) -> u64 {
-        self.shared.state.lock().syncs
+        self.shared.syncs.load(Ordering::Relaxed)
     }
 
     /// Returns a marker whose writes succeed and whose syncs fail.
@@ -236,11 +237,11 @@ impl Shared {
                 last,
                 slot: valid.other(),
                 dirty: false,
-                syncs: 0,
                 stopped: false,
             }),
             changed: Condvar::new(),
             failure: OnceLock::new(),
+            syncs: AtomicU64::new(0),
         }
     }
 
@@ -270,7 +271,7 @@ impl Shared {
             .map_err(|source| self.failed_sync(self.failure.get_or_init(|| source)))?;
         state.dirty = false;
         state.slot = state.slot.other();
-        state.syncs += 1;
+        self.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 

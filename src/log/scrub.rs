@@ -9,6 +9,7 @@
 //! 2. Corruption that any read has found starts a pass without pauses, which confirms it or clears it.
 //! 3. The position survives a restart, so that a node that restarts often still reads all its data.
 //! 4. A pass leaves later appends to the next one, so it ends even if they are faster than its reads.
+//! 5. A pass evicts each file from the caches before it reads the file.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and 0.23 and 0.24
 //! (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
 //!
-//! 0.23 and 0.24 accept no options as text, and their checkpoints always flush.
+//! 0.23 and 0.24 accept no options as text, cannot suspend deletions, and their checkpoints always flush.
 //! `foreign/table.rs` lists the options that only one version of RocksDB has. `scripts/rocksdb-version`
 //! runs the tests with a version.
 //!
@@ -26,7 +26,6 @@ const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "42949672
 mod calls {
     use std::path::Path;
 
-    use rocksdb::checkpoint::Checkpoint;
     use rocksdb::{DB, Options};
 
     use crate::error::{Error, Result, RocksOp};
@@ -62,11 +61,23 @@ mod calls {
     /// Sets the options that [`for_segments`] cannot set.
     pub(in crate::rocks) fn complete_segment_options(_: &DB, _family: &str) {}
 
-    /// Copies the database with its logs as they are.
-    pub(in crate::rocks) fn checkpoint(rocks: &DB, path: &Path) -> Result<()> {
-        Checkpoint::new(rocks)
-            .and_then(|checkpoint| checkpoint.create_checkpoint_with_log_size(path, u64::MAX))
-            .map_err(Error::rocks(RocksOp::Checkpoint))
+    /// RocksDB refuses FIFO compaction with both a time to live and a bound on the open files.
+    pub(in crate::rocks) fn allow_fifo(_database: &mut Options, family: &mut Options) {
+        family.set_ttl(0);
+    }
+
+    /// Copies the database with `copy_files`, during which RocksDB deletes and recycles no file.
+    pub(in crate::rocks) fn checkpoint(
+        rocks: &DB,
+        _path: &Path,
+        copy_files: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        rocks
+            .disable_file_deletions()
+            .map_err(Error::rocks(RocksOp::Checkpoint))?;
+        let copied = copy_files();
+        let enabled = rocks.enable_file_deletions();
+        copied.and(enabled.map_err(Error::rocks(RocksOp::Checkpoint)))
     }
 }
 
@@ -117,9 +128,23 @@ mod calls {
         }
     }
 
-    pub(in crate::rocks) fn checkpoint(rocks: &DB, path: &Path) -> Result<()> {
-        Checkpoint::new(rocks)
-            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
-            .map_err(Error::rocks(RocksOp::Checkpoint))
+    /// The time to live has no setter, so this open needs a descriptor for each SST file.
+    pub(in crate::rocks) fn allow_fifo(database: &mut Options, _family: &mut Options) {
+        database.set_max_open_files(-1);
+    }
+
+    /// Only RocksDB's own checkpoint can suspend deletions. It fails if a WAL is closed meanwhile.
+    pub(in crate::rocks) fn checkpoint(
+        rocks: &DB,
+        path: &Path,
+        _copy_files: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        const ATTEMPTS: usize = 5;
+        let create = || Checkpoint::new(rocks)?.create_checkpoint(path);
+        let mut created = create();
+        for _ in 1..ATTEMPTS {
+            created = created.or_else(|_| create());
+        }
+        created.map_err(Error::rocks(RocksOp::Checkpoint))
     }
 }

@@ -14,6 +14,7 @@ use rocksdb::{ColumnFamilyDescriptor, DB, DBCompactionStyle, WaitForCompactOptio
 use crate::config::StoreOptions;
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::rocks::check::list_families;
+use crate::rocks::compatibility;
 use crate::rocks::options::{database_error, database_options, rocks_options};
 
 /// The tables that a family had before its records were written again.
@@ -93,17 +94,22 @@ impl Drop for ReplacedTables {
 /// Opens the database at `path`, with its logs in `logs`, so that [`delete_oldest`] can delete tables.
 pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
     let options = StoreOptions::default().for_tools();
+    let mut database = database_options(&options, logs);
+    let mut fifo = rocks_options(&options);
+    compatibility::allow_fifo(&mut database, &mut fifo);
+    fifo.set_compaction_style(DBCompactionStyle::Fifo);
     let descriptors = list_families(path)?.into_iter().map(|name| {
-        let mut rocks = rocks_options(&options);
-        if name == family {
-            rocks.set_compaction_style(DBCompactionStyle::Fifo);
-        }
+        let rocks = if name == family {
+            fifo.clone()
+        } else {
+            rocks_options(&options)
+        };
         ColumnFamilyDescriptor::new(name, rocks)
     });
-    let mut rocks = database_options(&options, logs);
     // Otherwise a corrupt index or footer of a table prevents the open.
-    rocks.set_paranoid_checks(false);
-    DB::open_cf_descriptors(&rocks, path, descriptors).map_err(database_error(RocksOp::Open, path))
+    database.set_paranoid_checks(false);
+    DB::open_cf_descriptors(&database, path, descriptors)
+        .map_err(database_error(RocksOp::Open, path))
 }
 
 /// Deletes the oldest tables of a family until the others have at most `bytes_max` bytes.

@@ -135,7 +135,7 @@ fn is_file(path: &Path) -> Result<bool> {
 }
 
 /// Returns the path that `CURRENT` names; the file may be missing.
-fn current_manifest(path: &Path) -> Result<PathBuf> {
+pub(super) fn current_manifest(path: &Path) -> Result<PathBuf> {
     let name = read(&path.join("CURRENT"))?;
     Ok(path.join(String::from_utf8_lossy(&name).trim_end()))
 }

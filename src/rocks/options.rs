@@ -12,8 +12,9 @@ use crate::config::{
 };
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::format::keys;
-use crate::memory::MemoryBudget;
+use crate::memory::{BlockCache, MemoryBudget};
 use crate::rocks::compatibility;
+use crate::rocks::resources::{Resources, next_open_files};
 
 /// Reads cover many entries, so blocks larger than RocksDB's default of 4 KiB need fewer lookups.
 pub(super) const BLOCK_LEN: usize = 16 << 10;
@@ -72,9 +73,9 @@ pub(super) fn rocks_options(options: &StoreOptions) -> rocksdb::Options {
 fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::Options {
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
-    let mut table = table_options(options);
-    table.set_block_size(BLOCK_LEN);
-    rocks.set_block_based_table_factory(&table);
+    rocks.set_max_open_files(next_open_files(options));
+    // Each shard rounds its part of the open files up, and the default has 64 shards.
+    rocks.set_table_cache_num_shard_bits(1);
     // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier. The size
     // stays small because RocksDB 10 preallocates as much for each log.
     rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(3) / 2);
@@ -114,16 +115,24 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_stats_persist_period_sec(0);
     rocks.set_skip_stats_update_on_db_open(true);
     rocks.set_disable_auto_compactions(!options.compacts_tables);
-    if options.statistics {
-        rocks.enable_statistics();
-    }
     rocks
 }
 
-fn table_options(options: &StoreOptions) -> BlockBasedOptions {
+/// Returns the options of a family's SST files.
+fn table_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
-    if let Some(budget) = &options.memory {
-        table.set_block_cache(budget.block_cache());
+    table.set_block_cache(cache.rocks());
+    match family {
+        RAFT_COLUMN_FAMILY => {
+            table.set_block_size(BLOCK_LEN);
+            table.set_bloom_filter(FILTER_BITS, false);
+            table.set_whole_key_filtering(false);
+        }
+        STATE_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
+            table.set_block_size(BLOCK_LEN);
+        }
+        // Blocks of the default size: a lookup of the application reads a whole one.
+        _ => table.set_bloom_filter(FILTER_BITS, false),
     }
     table
 }
@@ -132,10 +141,6 @@ fn table_options(options: &StoreOptions) -> BlockBasedOptions {
 /// that are new: filters answer that without a search in the memtables and the files.
 fn application_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
-    // Blocks of the default size: a lookup reads a whole one.
-    let mut table = table_options(options);
-    table.set_bloom_filter(FILTER_BITS, false);
-    rocks.set_block_based_table_factory(&table);
     rocks.set_memtable_whole_key_filtering(true);
     // With a budget, a memtable is flushed long before it has its configured size.
     let budget = options
@@ -164,11 +169,6 @@ fn segment_options(options: &StoreOptions, hint: Option<usize>) -> rocksdb::Opti
 /// Returns the options of the snapshots and the metadata. Filters spare the reads for groups that have none.
 fn record_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
-    let mut table = table_options(options);
-    table.set_block_size(BLOCK_LEN);
-    table.set_bloom_filter(FILTER_BITS, false);
-    table.set_whole_key_filtering(false);
-    rocks.set_block_based_table_factory(&table);
     let prefixes = SliceTransform::create(keys::FILTER_PREFIX_NAME, keys::filter_prefix, None);
     rocks.set_prefix_extractor(prefixes);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
@@ -192,9 +192,15 @@ pub(super) fn open<'a>(
     rocks_options: &rocksdb::Options,
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
-) -> Result<DB> {
-    DB::open_cf_with_opts(rocks_options, path, family_options(options, families))
-        .map_err(database_error(RocksOp::Open, path))
+) -> Result<(DB, Resources)> {
+    let (resources, mut rocks_options) = (Resources::claim(options), rocks_options.clone());
+    rocks_options.set_max_open_files(resources.open_files);
+    let families = family_options(options, &resources.block_cache, families);
+    let rocks = DB::open_cf_with_opts(&rocks_options, path, families);
+    Ok((
+        rocks.map_err(database_error(RocksOp::Open, path))?,
+        resources,
+    ))
 }
 
 /// Opens the database at `path` only to convert its logs to tables. A compaction would delay the close.
@@ -204,7 +210,7 @@ pub(super) fn recover<'a>(
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
 ) -> Result<DB> {
-    let mut families = family_options(options, families);
+    let mut families = family_options(options, &options.block_cache(), families);
     families
         .iter_mut()
         .for_each(|(_, options)| options.set_disable_auto_compactions(true));
@@ -219,7 +225,7 @@ pub(super) fn open_read_only(
     options: &StoreOptions,
     families: &[String],
 ) -> Result<DB> {
-    let families = family_options(&options.for_tools(), families);
+    let families = family_options(&options.for_tools(), &options.block_cache(), families);
     DB::open_cf_with_opts_for_read_only(rocks_options, path, families, false)
         .map_err(database_error(RocksOp::Open, path))
 }
@@ -240,6 +246,7 @@ pub(super) fn database_error(op: RocksOp, path: &Path) -> impl FnOnce(rocksdb::E
 /// [`open_with_db`](crate::RaftStore::open_with_db).
 fn family_options<'a>(
     options: &StoreOptions,
+    cache: &BlockCache,
     families: impl IntoIterator<Item = &'a String>,
 ) -> Vec<(&'a str, rocksdb::Options)> {
     let others = families
@@ -256,7 +263,11 @@ fn family_options<'a>(
             _ => (name, application_options(options)),
         });
     let log = (RAFT_COLUMN_FAMILY, record_options(options));
-    std::iter::once(log).chain(others).collect()
+    let mut families: Vec<_> = std::iter::once(log).chain(others).collect();
+    for (name, rocks) in &mut families {
+        rocks.set_block_based_table_factory(&table_options(name, cache));
+    }
+    families
 }
 
 #[cfg(test)]
@@ -277,7 +288,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
         let rocks = rocks_options(&options);
-        let db = open(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
+        let (db, _) = open(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
         let family = db.cf_handle("rows").unwrap();
         db.put_cf(&family, b"a", b"1").unwrap();
         db.put_cf(&family, b"c", b"3").unwrap();

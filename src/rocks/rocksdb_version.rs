@@ -147,7 +147,7 @@ mod tests {
     fn supported_version_is_that_of_the_linked_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
-        let db = open(dir.path(), &rocks_options(&options), &options, []).unwrap();
+        let (db, _) = open(dir.path(), &rocks_options(&options), &options, []).unwrap();
         db.put("key", "value").unwrap();
         db.flush().unwrap();
         assert_eq!(last_version(dir.path()).unwrap(), parse(VERSION));
@@ -162,7 +162,7 @@ mod tests {
     fn explain_converts_unsupported_features_of_newer_version_only() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
-        let db = open(dir.path(), &rocks_options(&options), &options, []).unwrap();
+        let (db, _) = open(dir.path(), &rocks_options(&options), &options, []).unwrap();
         let unsupported = || {
             let source = db.merge("key", "without an operator").unwrap_err();
             let op = RocksOp::Read;

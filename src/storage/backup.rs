@@ -7,10 +7,10 @@ use std::path::Path;
 use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::error::{Error, Reason, Result, RocksOp};
+use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
     BACKUP_FILE, DATABASE_DIR, create_empty, create_whole, default_snapshot_dir, list, make_dir,
-    make_private, remove_dir, sync_dir,
+    make_private, sync_dir,
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
@@ -18,9 +18,6 @@ use crate::log::batch::Sync;
 use crate::log::recovery;
 use crate::rocks::contents::check_destination;
 use crate::rocks::db::Db;
-
-/// RocksDB may rename a recycled log while it is copied; then the copy starts again.
-const ATTEMPTS: usize = 5;
 
 impl RaftStore {
     /// Returns the store's identity: 16 random bytes, made at its creation. A restored backup gets
@@ -50,27 +47,17 @@ impl RaftStore {
         let dir = dir.as_ref();
         self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
-        create_whole(dir, "backup", |partial| {
-            let mut attempts = 1..ATTEMPTS;
-            loop {
-                match self.copy_to(partial) {
-                    Err(Error(Reason::Rocks { op, .. }))
-                        if op == RocksOp::Checkpoint && attempts.next().is_some() => {}
-                    copied => return copied,
-                }
-            }
-        })
+        create_whole(dir, "backup", |partial| self.copy_to(partial))
     }
 
     fn copy_to(&self, dir: &Path) -> Result<()> {
-        remove_dir(dir)?;
         make_dir(dir)?;
         self.inner.commits.barrier(Sync::Force)?;
         let synced = self.inner.db.wal.synced()?;
         // Keeps the files that the copied records refer to.
         let _hold = self.inner.snapshots.hold();
         self.inner.db.checkpoint(dir, &synced)?;
-        // RocksDB has created this directory, and it may move into one that others can read.
+        // RocksDB may have created this directory, and it may move into one that others can read.
         make_private(&dir.join(DATABASE_DIR))?;
         let snapshots = default_snapshot_dir(dir);
         make_dir(&snapshots)?;
@@ -97,16 +84,10 @@ fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
         if let Some(name) = file.file_name().and_then(|name| name.to_str())
             && is_final(name)
         {
-            link_or_copy(&file, &to.join(name))?;
+            incremental::link_into(&file, to)?;
         }
     }
     Ok(())
-}
-
-fn link_or_copy(from: &Path, to: &Path) -> Result<()> {
-    fs::hard_link(from, to)
-        .or_else(|_| incremental::copy(from, to))
-        .map_err(|e| Error::io("copy", from, e))
 }
 
 /// Checks that the copy opens and has the files of its records; deletes other files.

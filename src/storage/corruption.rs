@@ -85,8 +85,6 @@ impl RaftStore {
     /// returns the next one, or `None` at the end. RocksDB compares each block with its checksum. The
     /// [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at intervals.
     ///
-    /// Blocks in the page cache are not read from the disk.
-    ///
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): an SST file could not be read.

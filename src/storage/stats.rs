@@ -22,12 +22,11 @@ pub struct Stats {
     /// The number of times that a write has waited for queue capacity. If it grows, the queue is too small for the
     /// load, or the disk is too slow.
     pub stalls: u64,
-    /// All syncs of WALs as RocksDB counts them, including those of background work. It is 0 without
-    /// [`statistics`](crate::StoreOptions::statistics).
+    /// All syncs of the WAL that the store has requested, including those of background work.
     pub wal_syncs: u64,
-    /// The bytes that were written to WALs. It is 0 without [`statistics`](crate::StoreOptions::statistics).
+    /// The bytes of the batches that were written to WALs.
     pub wal_bytes: u64,
-    /// The syncs of the sync marker. It is 0 without [`statistics`](crate::StoreOptions::statistics).
+    /// The syncs of the sync marker.
     pub sync_marker_syncs: u64,
     /// The segments that were sealed. Each one starts a new WAL.
     pub segments_sealed: u64,

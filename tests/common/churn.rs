@@ -52,7 +52,7 @@ pub fn is_intact(store: &RaftStore) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the segments that a store with statistics has sealed, moved and dropped.
+/// Returns the segments that a store has sealed, moved and dropped.
 pub fn counts(store: &RaftStore) -> [u64; 3] {
     let counters = store.stats();
     [

@@ -72,6 +72,12 @@ pub fn start_node(
     RawNode::new(&config, storage.clone(), &logger)
 }
 
+/// Makes a store keep even the smallest snapshot in a file.
+pub fn with_snapshot_files(mut options: StoreOptions) -> StoreOptions {
+    options.snapshot_inline_bytes_max = 0;
+    options
+}
+
 /// Options without syncs, for small files.
 pub fn unsynced() -> StoreOptions {
     let mut options = small_files();

@@ -318,11 +318,20 @@ fn existing_store_is_synced_at_open() {
     });
     open(&db, &[]).unwrap();
     let before = statistics.get_ticker_count(Ticker::WalFileSynced);
-    let _store = open(&db, &[]).unwrap();
+    let store = open(&db, &[]).unwrap();
     assert_eq!(
         statistics.get_ticker_count(Ticker::WalFileSynced),
         before + 1
     );
+    // Other tests rely on the store's own count.
+    store
+        .group(0)
+        .unwrap()
+        .append(&crate::common::entries(1..2, 1))
+        .unwrap();
+    store.sync().unwrap();
+    let counted = statistics.get_ticker_count(Ticker::WalFileSynced) - before;
+    assert_eq!((store.stats().wal_syncs, counted), (2, 2));
 }
 
 /// The store sets this option after corruption.

@@ -53,7 +53,7 @@ pub struct Rocks {
 impl Rocks {
     fn open(path: PathBuf) -> raft_rocks::Result<RaftMachineStorage> {
         let mut options = small_files();
-        options.entry_cache_bytes = 16 << 10;
+        options.entry_cache_bytes = Some(16 << 10);
         options.snapshot_inline_bytes_max = 4 << 10;
         RaftMachineStorage::open_or_create(path, options)
     }

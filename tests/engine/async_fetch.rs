@@ -12,7 +12,7 @@ use raft_rocks::{RaftMachineStorage, RaftStore};
 /// Returns a storage with an empty cache, and the channel of its notifier.
 fn cold(dir: &std::path::Path, upto: u64) -> (RaftMachineStorage, Receiver<GetEntriesContext>) {
     let mut options = unsynced();
-    options.entry_cache_bytes = 0;
+    options.entry_cache_bytes = Some(0);
     let store = RaftStore::open_or_create(dir, options).unwrap();
     let storage = store.group(0).unwrap();
     storage.append(&entries(1..upto + 1, 1)).unwrap();

@@ -258,7 +258,7 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
     use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
     let dir = scratch().unwrap();
     let open =
-        || RaftStore::open_or_create(&dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
+        || RaftStore::open_or_create(&dir, crate::common::with_snapshot_files(unsynced())).unwrap();
     let store = open();
     for group in (0..20).map(|id| store.group(id).unwrap()) {
         group.append(&entries(1..3, 1)).unwrap();

@@ -21,7 +21,7 @@ const FAMILIES: [&str; 4] = raft_rocks::COLUMN_FAMILIES;
 /// Group 1 has a log and a snapshot file; group 2 has only voted.
 fn make_store(dir: &Path) -> RaftStore {
     let store =
-        RaftStore::open_or_create(dir, unsynced().with_snapshot_inline_bytes_max(0)).unwrap();
+        RaftStore::open_or_create(dir, crate::common::with_snapshot_files(unsynced())).unwrap();
     let one = store.group(1).unwrap();
     one.append(&entries(1..4, 1)).unwrap();
     one.create_snapshot(2, &conf_state(&[1]), b"state").unwrap();

@@ -1,5 +1,5 @@
-//! The number of syncs under each policy, as counted by RocksDB. A process kill would prove
-//! nothing, because the page cache survives it.
+//! The number of syncs under each policy. A process kill would prove nothing, because the page cache
+//! survives it. `tests/conformance/database_options.rs` compares the count with that of RocksDB.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,6 @@ use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
 fn open(dir: &std::path::Path, fsync: FsyncPolicy) -> RaftMachineStorage {
     let mut options = StoreOptions::default();
     options.fsync = fsync;
-    options.statistics = true;
     options.column_families = vec!["kv".to_owned()];
     options.snapshot_inline_bytes_max = 1024;
     RaftMachineStorage::open_or_create(dir, options).unwrap()

@@ -11,12 +11,6 @@ use raft::eraftpb::Snapshot;
 use raft_rocks::internal::{Reason, RocksOp};
 use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions};
 
-fn counted() -> StoreOptions {
-    let mut options = StoreOptions::default();
-    options.statistics = true;
-    options
-}
-
 /// Returns a callback and the receiver of its result.
 pub fn report() -> (
     impl FnOnce(Result<()>) + Send + 'static,
@@ -63,7 +57,7 @@ fn single_caller_writes_and_syncs_inline() {
 #[test]
 fn blocking_writes_of_many_groups_share_batches_and_syncs() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open_or_create(dir.path(), counted()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let (threads, mut next) = (16, 1);
     // One round is enough in practice; the scheduler decides which calls overlap.
     while store.stats().batches == store.stats().writes
@@ -89,7 +83,7 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
         next += 20;
     }
     drop(store);
-    let store = RaftStore::open_or_create(dir.path(), counted()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     for group in 0..threads as u64 {
         assert_eq!(store.group(group).unwrap().last_index().unwrap(), next - 1);
     }
@@ -159,7 +153,7 @@ fn queued_writes_share_a_batch_and_a_sync() {
 #[test]
 fn submitted_write_is_synced_before_its_callback() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open_or_create(dir.path(), counted()).unwrap();
+    let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let storage = store.group(3).unwrap();
     for index in 1..50 {
         let syncs = store.stats().wal_syncs;
@@ -177,7 +171,7 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     // Unpersisted entries stay in the cache regardless of its size.
-    options.entry_cache_bytes = 0;
+    options.entry_cache_bytes = Some(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     let release = hold_up(&storage);
@@ -208,7 +202,7 @@ fn submitted_write_is_readable_before_it_is_persisted() {
 fn submitted_truncation_is_effective_before_it_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
-    options.entry_cache_bytes = 0;
+    options.entry_cache_bytes = Some(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     let release = hold_up(&storage);
@@ -414,7 +408,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
     let mut options = unsynced();
-    options.entry_cache_bytes = 0;
+    options.entry_cache_bytes = Some(0);
     let store = unwritable(dir.path(), options);
 
     let (sender, reports) = mpsc::channel();

@@ -354,7 +354,7 @@ fn scrub_reports_nothing_while_groups_change() {
     let (options, reports) = watched(unsynced().with_entry_cache_bytes(0));
     let options = options.with_scrub_bytes_per_second(Some(u64::MAX));
     let store =
-        RaftStore::open_or_create(dir.path(), options.with_snapshot_inline_bytes_max(0)).unwrap();
+        RaftStore::open_or_create(dir.path(), crate::common::with_snapshot_files(options)).unwrap();
     let mut term = 0;
     while term < 200 || store.health().scrub_passes < 200 {
         term += 1;

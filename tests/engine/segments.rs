@@ -13,7 +13,7 @@ use raft_rocks_testkit::{GROUP_ZERO_FAMILY, SEGMENT_FAMILY, scratch, settle, unt
 const MIB: u64 = 1 << 20;
 
 fn options() -> StoreOptions {
-    unsynced().with_statistics(true).with_entry_cache_bytes(0)
+    unsynced().with_entry_cache_bytes(0)
 }
 
 fn seal(store: &RaftStore) {
@@ -465,8 +465,9 @@ fn quick_open_of_many_groups_reads_little() {
     store.close().unwrap();
     fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed()).shuffle(&mut ids);
     let before = common::bytes_read();
-    let store =
-        RaftStore::open_or_create(&dir, options().with_verify(VerifyOnOpen::Quick)).unwrap();
+    // Small groups share blocks. This is the cache of the default memtables.
+    let cached = options().with_block_cache_bytes(32 << 20);
+    let store = RaftStore::open_or_create(&dir, cached.with_verify(VerifyOnOpen::Quick)).unwrap();
     ids.iter()
         .for_each(|id| assert_eq!(store.group(*id).unwrap().log_range(), 1..13));
     let (read, size) = (

@@ -322,7 +322,7 @@ fn reads_are_independent_of_the_cache_budget() {
     for budget in [0, 10_000, 1 << 20] {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
-        options.entry_cache_bytes = budget;
+        options.entry_cache_bytes = Some(budget);
         let store = RaftStore::open_or_create(dir.path(), options).unwrap();
         for id in 0..4 {
             store
@@ -351,7 +351,7 @@ fn reads_are_independent_of_the_cache_budget() {
 fn readers_see_whole_states_during_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
-    options.entry_cache_bytes = 0;
+    options.entry_cache_bytes = Some(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..50, 1)).unwrap();
     std::thread::scope(|scope| {
@@ -440,7 +440,7 @@ fn families_of_a_database_are_separate_stores() {
 fn readers_see_the_whole_log_while_the_cache_shrinks() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
-    options.entry_cache_bytes = 1 << 20;
+    options.entry_cache_bytes = Some(1 << 20);
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let group = store.group(0).unwrap();
     let log: Vec<_> = (1..5001)

@@ -474,7 +474,6 @@ fn clear_marker_flag(db: &raft_rocks_testkit::Records) {
 fn strict_policy_syncs_the_marker_with_each_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
-    options.statistics = true;
     options.sync_marker = SyncMarkerPolicy::Strict;
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let syncs = || {

@@ -22,3 +22,4 @@ mod disk_full;
 mod disk_snapshot;
 mod io_faults;
 mod power_cut;
+mod resources;

@@ -142,7 +142,6 @@ impl Setup {
     fn open(&self) -> Result<RaftStore> {
         let mut options = StoreOptions::default();
         options.memtable_bytes = self.memtable_bytes;
-        options.statistics = true;
         options.recycle_wal = self.recycle_wal;
         // An existing file needs little writeback.
         options.reserve_bytes = 1 << 20;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::RaftLog;
 use crate::error::{Error, Reason, Result};
+use crate::files::fs::forget_file;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
 
@@ -111,6 +112,9 @@ impl LogCheck {
     fn read_snapshot(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let (log, dir) = (&self.log, &self.log.shared.snapshots);
         let open = |record: &Arc<SnapshotRecord>| {
+            if let Some(file) = &record.file {
+                forget_file(dir.file_path(file));
+            }
             let reader = SnapshotReader::open(dir, log.group, record)?;
             Ok((Arc::clone(record), reader))
         };

@@ -7,11 +7,11 @@ use super::Db;
 use super::suspensions::Suspensions;
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
-use crate::files::fs::{DATABASE_DIR, sync_dir};
-use crate::files::incremental;
+use crate::files::fs::{DATABASE_DIR, make_dir, sync_dir};
+use crate::files::incremental::{self, copy_into, link_into};
 use crate::files::sync_marker::{self, slot};
 use crate::rocks::check::Check;
-use crate::rocks::{compatibility, live_logs};
+use crate::rocks::{compatibility, foreign, live_logs, manifest};
 
 impl Db {
     /// Copies the database to the existing directory `dir`, with a sync marker for `synced`. The
@@ -20,19 +20,48 @@ impl Db {
         let _no_rewrite = self.space.compactions.checkpoint.lock();
         self.wal.check_poison()?;
         let path = dir.join(DATABASE_DIR);
-        let copy = || compatibility::checkpoint(&self.families.rocks, &path);
+        let copy =
+            || compatibility::checkpoint(&self.families.rocks, &path, || self.copy_files(&path));
         if compatibility::CHECKPOINT_FLUSHES {
             self.with_flushes(copy)?;
+            unlink_logs(&path)?;
         } else {
             copy()?;
         }
-        unlink_logs(&path)?;
         if !self.health.corruption().is_empty() {
             Suspensions::new(Some(dir)).create_file();
         }
-        // RocksDB copies the logs into the same directory as the tables.
+        // The copy has its logs in the same directory as the tables.
         let marker = slot::Record::new(synced.store_id, synced.sequence);
         sync_marker::write_new(dir, &marker)
+    }
+
+    /// Copies the files as a kill could leave them. RocksDB must delete none meanwhile.
+    ///
+    /// The MANIFEST comes first, so the WALs have all writes that its SST files lack. RocksDB's own
+    /// checkpoint notes the length of each WAL in advance, and fails when a close shortens the file.
+    fn copy_files(&self, to: &Path) -> Result<()> {
+        let from = self.families.path();
+        make_dir(to)?;
+        copy_into(&from.join("CURRENT"), to)?;
+        let name = manifest::current_manifest(to)?;
+        copy_into(&from.join(name.file_name().unwrap_or_default()), to)?;
+        let state = manifest::state(to)?;
+        // Between two writes, all WALs but the newest are complete.
+        let writer = self.wal.lock();
+        let logs = live_logs::list(self.wal.logs_dir().unwrap_or(from))?;
+        drop(writer);
+        if let Some(options) = foreign::newest_options(from)? {
+            copy_into(&options, to)?;
+        }
+        for (_, log) in logs.iter().filter(|(number, _)| *number >= state.min_log) {
+            copy_into(log, to)?;
+        }
+        for number in &state.added_tables {
+            let table = from.join(format!("{number:06}.sst"));
+            link_into(&table, to).or_else(|e| if table.exists() { Err(e) } else { Ok(()) })?;
+        }
+        sync_dir(to)
     }
 
     /// Runs a call of RocksDB that flushes.

@@ -12,8 +12,10 @@ use crate::config::{
     COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
 };
 use crate::error::{Error, Reason, Result, RocksOp};
+use crate::files::fs::forget_file;
 use crate::files::reserve;
 use crate::rocks::options::database_error;
+use crate::rocks::resources::Resources;
 
 /// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
 const READAHEAD_LEN: usize = 256 << 10;
@@ -25,6 +27,7 @@ const LONG_SCAN_RECORDS_MIN: u64 = 512;
 pub(super) enum Ownership {
     /// The store has opened the database for writing, with these column families.
     Owned {
+        resources: Resources,
         names: Vec<String>,
         memtable_bytes: u64,
     },
@@ -34,7 +37,7 @@ pub(super) enum Ownership {
     ReadOnly,
 }
 
-/// The open database. None of these methods reads a record or changes anything.
+/// The open database. None of these methods reads or changes a record.
 pub(crate) struct Families {
     pub(super) rocks: Arc<DB>,
     /// The family of the snapshots, the metadata and the entries outside the segments.
@@ -245,6 +248,20 @@ impl Families {
             .iter()
             .flatten()
             .any(|table| table.column_family_name == family && is_missing(table))
+    }
+
+    /// Makes later reads of these tables return what the device holds. The block cache comes last,
+    /// because a read could fill it from an old page.
+    pub(super) fn forget_tables(&self, tables: &[LiveFile]) {
+        tables
+            .iter()
+            .map(|table| self.path_of(table))
+            .for_each(forget_file);
+        if let Ownership::Owned { resources, .. } = &self.ownership
+            && !tables.is_empty()
+        {
+            resources.block_cache.clear();
+        }
     }
 
     pub(super) fn path_of(&self, table: &LiveFile) -> PathBuf {

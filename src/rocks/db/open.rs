@@ -201,12 +201,13 @@ impl Db {
             // RocksDB may have read other bytes than the check.
             check_recovered(&recovered, logs, last_logged)?;
         }
-        let rocks = open(path, &rocks_options, options, families.iter().copied())?;
+        let (rocks, resources) = open(path, &rocks_options, options, families.iter().copied())?;
         let others = || families.iter().filter(|name| **name != RAFT_COLUMN_FAMILY);
         let names = others()
             .map(|name| name.as_str())
             .chain([RAFT_COLUMN_FAMILY]);
         let ownership = Ownership::Owned {
+            resources,
             names: names.map(str::to_owned).collect(),
             memtable_bytes: options.memtable_bytes as u64,
         };
@@ -237,7 +238,6 @@ impl Db {
             switch: WalSwitch::new(options),
             length: WalLength::new(options, logs).into(),
             marker: open_marker(dir, marker, &format, options.sync_marker)?,
-            statistics: options.statistics.then_some(rocks_options),
         };
         // The open has put all recovered writes into synced tables, and callers may act on them.
         own.marker.record(families.rocks.latest_sequence_number())?;

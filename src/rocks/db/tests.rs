@@ -184,7 +184,6 @@ fn failed_sync_is_not_recorded() {
         dir: other.path().to_owned(),
         switch: WalSwitch::new(&StoreOptions::default()),
         marker: SyncMarker::create(other.path(), [0; 16], policy).unwrap(),
-        statistics: None,
         length: Default::default(),
     });
     assert!(db.families.rocks.latest_sequence_number() > 0);

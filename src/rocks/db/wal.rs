@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
-use rocksdb::statistics::Ticker;
 use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
 
 use super::claim;
@@ -33,7 +32,6 @@ use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
 const JOIN_CAPACITY_MAX: usize = 2 << 20;
 
 /// Counters since the store was opened.
-#[derive(Default)]
 pub(crate) struct Counters {
     /// Syncs of write-ahead logs.
     pub wal_syncs: u64,
@@ -75,6 +73,7 @@ pub(crate) struct Wal {
     syncing: Mutex<()>,
     /// The bytes written since the open.
     written_bytes: AtomicU64,
+    syncs: AtomicU64,
     poison: Poison,
     pub(crate) presence: Presence,
     pub(super) own: Option<OwnWal>,
@@ -87,7 +86,6 @@ pub(super) struct OwnWal {
     /// Only the writer locks it.
     pub length: Mutex<WalLength>,
     pub marker: SyncMarker,
-    pub statistics: Option<rocksdb::Options>,
 }
 
 #[derive(Default)]
@@ -210,6 +208,7 @@ impl Wal {
             joined: Mutex::default(),
             syncing: Mutex::default(),
             written_bytes: AtomicU64::new(0),
+            syncs: AtomicU64::new(0),
             poison: Poison::default(),
             presence,
             own,
@@ -225,21 +224,14 @@ impl Wal {
     }
 
     pub(crate) fn counters(&self) -> Counters {
-        let mut counters = Counters {
+        Counters {
+            wal_syncs: self.syncs.load(Ordering::Relaxed),
+            wal_bytes: self.written_bytes(),
+            sync_marker_syncs: self.own.as_ref().map_or(0, |own| own.marker.syncs()),
             segments_sealed: self.switches(),
             segments_moved: self.compactions.moves.load(Ordering::Relaxed),
             segments_dropped: self.compactions.drops.load(Ordering::Relaxed),
-            ..Counters::default()
-        };
-        if let Some(own) = &self.own
-            && let Some(options) = &own.statistics
-        {
-            counters.wal_syncs = options.get_ticker_count(Ticker::WalFileSynced);
-            counters.wal_bytes = options.get_ticker_count(Ticker::WalFileBytes);
-            // This waits for a sync of the marker, so it is not done by default.
-            counters.sync_marker_syncs = own.marker.syncs();
         }
-        counters
     }
 
     /// Returns the last record of the sync marker.
@@ -315,6 +307,7 @@ impl Wal {
                 None => Ok(()),
             })
             .map_err(|e| self.fail(e))?;
+        self.syncs.fetch_add(1, Ordering::Relaxed);
         // Otherwise a move, which syncs after each step, could pass a waiting append several times.
         MutexGuard::unlock_fair(syncing);
         Ok(())

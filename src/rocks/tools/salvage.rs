@@ -65,7 +65,7 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     // The MANIFEST lists the former lengths of cut logs. This option deletes those entries.
     rocks_options.set_track_and_verify_wals_in_manifest(false);
     rocks_options.create_if_missing(false);
-    let rocks = options::open(&path, &rocks_options, &options, &families)?;
+    let (rocks, _resources) = options::open(&path, &rocks_options, &options, &families)?;
     let db = Db::read_only(rocks)?;
     let mut format = format_record::generate()?;
     format.has_sync_marker = true;

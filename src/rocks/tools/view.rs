@@ -272,7 +272,7 @@ fn open_without_logs(path: &Path, logs: &Path, families: &[String]) -> Result<DB
     make(logs)?;
     let mut rocks_options = lenient(logs);
     rocks_options.set_track_and_verify_wals_in_manifest(false);
-    options::open(path, &rocks_options, &StoreOptions::default(), families)
+    options::open(path, &rocks_options, &StoreOptions::default(), families).map(|(rocks, _)| rocks)
 }
 
 fn lenient(logs: &Path) -> rocksdb::Options {

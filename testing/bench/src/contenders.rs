@@ -35,7 +35,7 @@ pub enum System {
     RaftRocksBatch,
     /// This project with a corruption callback, so that it opens without reading the applied entries.
     RaftRocksQuick,
-    /// This project without `StoreOptions::recycle_wal`.
+    /// This project without recycled WALs.
     RaftRocksPlain,
     /// This project with one `MemoryBudget` for several stores.
     RaftRocksBudget,
@@ -139,7 +139,11 @@ pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>
             // The scrub never ends, so a wait for the end of background I/O would not either.
             ours(options.with_scrub_bytes_per_second(Some(0)))?
         }
-        Store::RaftRocksPlain => ours(StoreOptions::default().with_recycle_wal(false))?,
+        Store::RaftRocksPlain => {
+            let mut options = StoreOptions::default();
+            options.recycle_wal = false;
+            ours(options)?
+        }
         Store::RaftEngine => Arc::new(raft_engine::RaftEngine::open(dir, setup)?),
         Store::RaftEngineWriter => {
             Arc::new(raft_engine_writer::RaftEngineWriter::open(dir, setup)?)

@@ -33,7 +33,8 @@ pub fn run(args: &GroupsArgs) -> Result<()> {
 }
 
 fn create(dir: &Path, count: u64) -> Result<()> {
-    let options = StoreOptions::default().with_snapshot_inline_bytes_max(0);
+    let mut options = StoreOptions::default();
+    options.snapshot_inline_bytes_max = 0;
     let store = RaftStore::open_or_create(dir, options)?;
     let mut entries = Vec::new();
     Source::new(Noise::new(1), 0).fill(&mut entries, 10, 256);

@@ -145,7 +145,6 @@ impl Job {
                 .unwrap(),
         };
         let mut options = self.setup.options(&self.root);
-        options.statistics = self.task == Task::Reclaim;
         if self.task == Task::Open && self.setup.has_wal_dir {
             // Moves the logs of an earlier task.
             options.wal_dir = Some(self.root.join("moved-logs"));

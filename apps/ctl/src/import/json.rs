@@ -102,6 +102,8 @@ impl Json<'_> {
         let scratch = common.create_scratch()?;
         let mut options = rocksdb::Options::default();
         options.set_db_log_dir(scratch.path());
+        // The source may have more SST files than this process may open.
+        options.set_max_open_files(64);
         ensure!(
             source.join("CURRENT").exists(),
             "no RocksDB in {}",

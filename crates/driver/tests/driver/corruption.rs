@@ -118,7 +118,7 @@ async fn leader_without_successor_replaces_its_corrupt_snapshot() {
 #[tokio::test]
 async fn leader_stops_at_a_corrupt_entry_that_is_not_committed() {
     let mut cluster = with_lagging_node(1000).await;
-    cluster.store_options.entry_cache_bytes = 0;
+    cluster.store_options.entry_cache_bytes = Some(0);
     cluster.reopen(3).await;
     let commit = cluster.node(1).status().await.unwrap().raft.commit;
     status_when(&cluster.node(3), "its entries", |status| {

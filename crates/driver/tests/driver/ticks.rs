@@ -43,7 +43,7 @@ async fn watched() -> Watched {
 
 async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
     let mut cluster = Cluster::empty();
-    cluster.store_options.entry_cache_bytes = 0;
+    cluster.store_options.entry_cache_bytes = Some(0);
     cluster.adapt = Box::new(move |options| {
         adapt(options);
         options.host.tick = TICK;

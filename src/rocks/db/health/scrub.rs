@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rocksdb::{DBRawIterator, properties};
+use rocksdb::{DBRawIterator, LiveFile, properties};
 
 use super::Health;
 use crate::config::STATE_COLUMN_FAMILY;
-use crate::error::{Result, RocksOp};
+use crate::error::Result;
 use crate::rocks::db::families::scan_options;
 
 /// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every table of level 0.
@@ -41,17 +41,16 @@ impl Health {
         rows.status().map_err(|e| self.read_failed(name, e))
     }
 
+    /// Reads about `bytes_max` bytes, and returns the next position. Each table leaves the caches
+    /// when the position reaches its first key, so a pass verifies the contents of the device.
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,
         bytes_max: u64,
     ) -> Result<Option<ScrubPosition>> {
-        let files = self
-            .families
-            .rocks
-            .live_files()
-            .map_err(self.families.failed(RocksOp::Read))?;
-        let families = files.into_iter().map(|file| file.column_family_name);
+        let mut files = self.families.tables()?;
+        files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        let families = files.iter().map(|file| file.column_family_name.clone());
         // A corrupt family may have lost all of its tables since.
         let corrupt = self
             .corruption()
@@ -70,30 +69,47 @@ impl Health {
             } else {
                 u64::MAX
             };
-            let Some(mut rows) = self.scrub_rows(family, count) else {
-                // Dropped meanwhile.
-                continue;
-            };
             let low: &[u8] = if *family == from.family {
                 &from.key
             } else {
                 &[]
             };
-            if low.is_empty() {
-                rows.seek_to_first();
-            } else {
-                rows.seek(low);
-            }
-            while let Some((key, value)) = rows.item() {
-                if bytes >= bytes_max && !has_states {
-                    self.record_intact(family, low, Some(key));
-                    let (family, key) = (family.clone(), key.to_vec());
-                    return Ok(Some(ScrubPosition { family, key }));
+            // A caller's family may order its keys in another way.
+            let is_one_part =
+                has_states || (self.families.is_borrowed() && !self.families.has_records(family));
+            let is_ahead = |file: &mut LiveFile| {
+                file.column_family_name == *family
+                    && (low.is_empty() || (!is_one_part && first_key(file) >= low))
+            };
+            let ahead: Vec<_> = files.extract_if(.., is_ahead).collect();
+            let (mut ahead, mut next) = (ahead.as_slice(), Some(low));
+            while let Some(start) = next {
+                let reached;
+                (reached, ahead) = ahead.split_at(
+                    ahead.partition_point(|file| is_one_part || first_key(file) <= start),
+                );
+                self.families.forget_tables(reached);
+                next = ahead.first().map(first_key);
+                let Some(mut rows) = self.scrub_rows_below(family, count, next) else {
+                    // Dropped meanwhile.
+                    break;
+                };
+                if start.is_empty() {
+                    rows.seek_to_first();
+                } else {
+                    rows.seek(start);
                 }
-                bytes += (key.len() + value.len()) as u64;
-                rows.next();
+                while let Some((key, value)) = rows.item() {
+                    if bytes >= bytes_max && !has_states {
+                        self.record_intact(family, low, Some(key));
+                        let (family, key) = (family.clone(), key.to_vec());
+                        return Ok(Some(ScrubPosition { family, key }));
+                    }
+                    bytes += (key.len() + value.len()) as u64;
+                    rows.next();
+                }
+                rows.status().map_err(|e| self.read_failed(family, e))?;
             }
-            rows.status().map_err(|e| self.read_failed(family, e))?;
             self.record_intact(family, low, None);
         }
         Ok(None)
@@ -121,17 +137,33 @@ impl Health {
 
     /// Returns an iterator for about `count` records, unless the family was dropped. It also reads the records in
     /// deleted ranges: a compaction reads them, and fails if they are corrupt.
-    #[allow(
-        deprecated,
-        reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
-    )]
     pub(in crate::rocks::db) fn scrub_rows(
         &self,
         family: &str,
         count: u64,
     ) -> Option<DBRawIterator<'_>> {
+        self.scrub_rows_below(family, count, None)
+    }
+
+    #[allow(
+        deprecated,
+        reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
+    )]
+    fn scrub_rows_below(
+        &self,
+        family: &str,
+        count: u64,
+        end: Option<&[u8]>,
+    ) -> Option<DBRawIterator<'_>> {
         let (handle, mut options) = (self.families.rocks.cf_handle(family)?, scan_options(count));
         options.set_ignore_range_deletions(true);
+        if let Some(end) = end {
+            options.set_iterate_upper_bound(end);
+        }
         Some(self.families.rocks.raw_iterator_cf_opt(&handle, options))
     }
+}
+
+fn first_key(table: &LiveFile) -> &[u8] {
+    table.start_key.as_deref().unwrap_or_default()
 }

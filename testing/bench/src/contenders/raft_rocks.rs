@@ -15,13 +15,9 @@ pub struct RaftRocks {
     groups: Vec<RaftMachineStorage>,
 }
 
-/// Size of RocksDB's default block cache.
-const BLOCK_CACHE_BYTES: u64 = 32 << 20;
-
-/// Returns the configured memory of a store.
+/// Returns the configured memory of a store: the memtables, and two caches of half their size.
 pub fn budget_bytes() -> u64 {
-    let options = StoreOptions::default();
-    (options.entry_cache_bytes + options.memtable_bytes) as u64 + BLOCK_CACHE_BYTES
+    2 * StoreOptions::default().memtable_bytes as u64
 }
 
 impl RaftRocks {

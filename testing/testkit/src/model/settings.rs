@@ -42,7 +42,7 @@ macro_rules! options {
 
 // Files are small, because the directory may be in memory, where allocation is slow.
 options! { |dir|
-    entry_cache_bytes: [32 << 20, 0, 400, 4_000],
+    entry_cache_bytes: [None, Some(0), Some(400), Some(4_000), Some(32 << 20)],
     verify: [VerifyOnOpen::Full, VerifyOnOpen::Quick, VerifyOnOpen::Auto],
     snapshot_inline_bytes_max: [100, 0, 100, 64 << 10],
     snapshot_payload: [Inline, Inline, Inline, Reference],
@@ -57,7 +57,7 @@ options! { |dir|
     wal_dir: [None, None, None, None, Some(dir.join("logs")), Some(dir.join("other-logs"))],
     recycle_wal: [true, false],
     reserve_bytes: [0, 64 << 10],
-    statistics: [false, true],
+    block_cache_bytes: [None, Some(0)],
     corruption_policy: [CorruptionPolicy::Stop, CorruptionPolicy::Continue],
     scrub_bytes_per_second: [None, None, Some(32 << 20)],
     // The recovery options matter only after corruption, and the last name must have no effect.
@@ -66,6 +66,7 @@ options! { |dir|
         names(&["wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
     ],
     on_corruption: [None, Some(CorruptionCallback::new(|_| {}))],
+    open_files_max: [None, Some(20)],
     // Private fields.
     ; excused: compacts_tables
 }

@@ -117,7 +117,7 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
 /// raft-rs reads committed entries in `ready`, which ran on the one thread of all groups.
 #[tokio::test]
 async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
-    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
+    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = Some(0));
     hosts.create_group(0, &[1]).await;
     hosts.add_learner(2, 0).await;
     let node = hosts
@@ -140,7 +140,7 @@ async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
 /// The store reads these in place after a failure in the background, as at a bad sector.
 #[tokio::test]
 async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
-    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = 0);
+    let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = Some(0));
     hosts.create_group(0, &[1]).await;
     // The learner stays live without responses.
     hosts.options.peer.election_ticks = 100_000;

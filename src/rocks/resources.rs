@@ -1,0 +1,88 @@
+//! The resources that a store takes from its process: descriptors, threads and a block cache.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use rocksdb::{DB, Env, Options};
+
+use crate::config::{OPEN_FILES_MIN, StoreOptions};
+use crate::error::open_files_limit;
+use crate::memory::BlockCache;
+
+/// The most open files by default. Each open SST file also keeps its index and filter in memory.
+const OPEN_FILES_MAX: usize = 512;
+
+/// The number of values of [`Resources`].
+static STORES: AtomicUsize = AtomicUsize::new(0);
+
+/// The number of databases for which RocksDB's pools have threads.
+static POOLED: AtomicUsize = AtomicUsize::new(0);
+
+/// The resources of a writable database. The caller keeps them until the database is closed.
+///
+/// Invariants:
+/// 1. All column families share one block cache.
+/// 2. The n-th oldest open store has at most the n-th [share](default_open_files) of descriptors,
+///    unless its options set their number. The crate `rocksdb` cannot change it after the open.
+/// 3. RocksDB's pools, which serve the whole process, can run the jobs of all stores at once. A
+///    store on a hanging disk therefore delays no other.
+pub(crate) struct Resources {
+    pub block_cache: Arc<BlockCache>,
+    pub open_files: i32,
+}
+
+impl Resources {
+    pub(super) fn claim(options: &StoreOptions) -> Self {
+        let stores = STORES.fetch_add(1, Ordering::Relaxed) + 1;
+        // The application may have a database of its own.
+        grow_pools(stores + 1);
+        Resources {
+            block_cache: options.block_cache(),
+            open_files: open_files(options, stores),
+        }
+    }
+}
+
+impl Drop for Resources {
+    fn drop(&mut self) {
+        STORES.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Returns `max_open_files` for a database that is open only for a check or a tool.
+pub(super) fn next_open_files(options: &StoreOptions) -> i32 {
+    open_files(options, STORES.load(Ordering::Relaxed) + 1)
+}
+
+fn open_files(options: &StoreOptions, nth: usize) -> i32 {
+    let files = options
+        .open_files_max
+        .unwrap_or_else(|| default_open_files(nth));
+    i32::try_from(files).unwrap_or(i32::MAX)
+}
+
+/// Returns the share of the `nth` store, from 1. Above the minimum, 30 shares are half the limit.
+fn default_open_files(nth: usize) -> usize {
+    let limit = open_files_limit().unwrap_or(usize::MAX);
+    (limit / 8 / nth).clamp(OPEN_FILES_MIN, OPEN_FILES_MAX)
+}
+
+/// Provides threads for a flush, an automatic compaction and a manual one in each database.
+///
+/// The setters of `Env` would shrink a pool that the application has enlarged, and there are no
+/// getters. An open only enlarges the pools (`SanitizeOptions`), even if it finds no database.
+#[allow(
+    deprecated,
+    reason = "`max_background_jobs` cannot size the pools separately"
+)]
+fn grow_pools(databases: usize) {
+    if POOLED.fetch_max(databases, Ordering::Relaxed) < databases
+        && let (Ok(in_memory), Ok(count)) = (Env::mem_env(), i32::try_from(databases))
+    {
+        let mut options = Options::default();
+        options.set_env(&in_memory);
+        options.set_max_background_flushes(count);
+        options.set_max_background_compactions(count.saturating_mul(2));
+        drop(DB::open(&options, "/"));
+    }
+}

@@ -1,0 +1,334 @@
+//! Descriptors, threads and caches, which a store shares with its process and its machine.
+
+use std::fs::{self, File};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::thread;
+
+use raft_rocks::{RaftMachineStorage, RaftStore, Result, StoreOptions, tools};
+use raft_rocks_testkit::environment::skip;
+use raft_rocks_testkit::{scratch, settle, until_blocking};
+
+use crate::common::{self, conf_state, entry, unsynced};
+use crate::disk::{Disk, FileSystem};
+use crate::process::{test_name, test_process};
+
+const FAMILY: &str = "rows";
+
+fn options() -> StoreOptions {
+    common::with_snapshot_files(unsynced())
+        .with_column_families([FAMILY])
+        .with_entry_cache_bytes(0)
+        .with_scrub_bytes_per_second(Some(0))
+}
+
+/// Runs a test in a process of its own, whose end does not wait for RocksDB's threads.
+#[expect(unsafe_code, reason = "`_exit` has no precondition")]
+fn isolated(name: &str, test: impl FnOnce(&Path)) {
+    const DIR: &str = "ISOLATED_TEST_DIR";
+    let Some(dir) = std::env::var_os(DIR) else {
+        let dir = scratch().unwrap();
+        return assert!(
+            test_process(name)
+                .env(DIR, dir.path())
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        unsafe { libc::_exit(1) }
+    }));
+    test(Path::new(&dir));
+    unsafe { libc::_exit(0) }
+}
+
+#[expect(unsafe_code, reason = "the pointer is valid during the call")]
+fn limit_open_files(max: u64) {
+    let limit = libc::rlimit {
+        rlim_cur: max,
+        rlim_max: max,
+    };
+    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &limit) }, 0);
+}
+
+fn append(group: &RaftMachineStorage, len: usize) -> Result<()> {
+    group.append(&[entry(group.log_range().end, 1, vec![7; len])])
+}
+
+fn scrub(store: &RaftStore) {
+    let passes = store.health().scrub_passes;
+    assert!(store.request_scrub());
+    until_blocking("a pass", || {
+        (store.health().scrub_passes > passes).then_some(())
+    });
+}
+
+/// Regression: a store with more SST files than descriptors was poisoned, and did not open again.
+#[test]
+fn stores_and_tools_work_with_more_files_than_descriptors() {
+    const LIMIT: u64 = 120;
+    isolated(test_name!(), |root| {
+        limit_open_files(LIMIT);
+        let dirs = [0, 1, 2].map(|number| root.join(number.to_string()));
+        let open =
+            |dir| RaftStore::open_or_create(dir, options().with_memtable_bytes(64 << 10)).unwrap();
+        let stores = dirs.each_ref().map(open);
+        for (id, store) in (0..).zip(&stores) {
+            // The store would merge smaller SST files.
+            for _ in 0..LIMIT + 5 {
+                append(&store.group(id).unwrap(), 256 << 10).unwrap();
+                settle(store);
+            }
+            assert!(common::tables(store.database().path()).len() as u64 > LIMIT);
+        }
+        for group in (10..10 + LIMIT).map(|id| stores[0].group(id).unwrap()) {
+            append(&group, 1).unwrap();
+            group
+                .create_snapshot(1, &conf_state(&[1]), b"state")
+                .unwrap();
+        }
+        drop(stores);
+        let stores = dirs.each_ref().map(open);
+        for store in &stores {
+            for id in store.groups().unwrap() {
+                let group = store.group(id).unwrap();
+                group.read_entries(group.log_range(), None).unwrap();
+            }
+            scrub(store);
+            assert!(store.health().is_ok(), "{:?}", store.health());
+        }
+        stores[0].backup(root.join("backup")).unwrap();
+        let restored = common::restored(&root.join("backup"));
+        fs::create_dir(root.join("view")).unwrap();
+        let view = tools::View::open(&restored, None, &root.join("view")).unwrap();
+        view.check_group(0).unwrap();
+        view.families()
+            .iter()
+            .for_each(|family| view.check_sst_files(family).unwrap());
+    });
+}
+
+/// Regression: the error advised to check the disk.
+#[test]
+fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
+    isolated(test_name!(), |root| {
+        limit_open_files(100);
+        let open = || RaftMachineStorage::open_or_create(root.join("store"), options());
+        let mut end = 1;
+        // Each step runs with ever more free descriptors, until it succeeds.
+        for step in 0..4 {
+            for free in 0.. {
+                let group = open().unwrap();
+                assert!(group.log_range().end >= end);
+                append(&group, 100).unwrap();
+                group.sync().unwrap();
+                end = group.log_range().end;
+                settle(group.store());
+                let group = (step > 0).then_some(group);
+                let mut taken: Vec<_> =
+                    std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
+                taken.truncate(taken.len() - free);
+                let result = match (step, &group) {
+                    (_, None) => open().map(drop),
+                    (1, Some(group)) => group
+                        .create_snapshot(end - 1, &conf_state(&[1]), b"state")
+                        .map(drop),
+                    (2, Some(group)) => group.store().backup(root.join(free.to_string())),
+                    (_, Some(group)) => {
+                        group.store().seal_segment().and_then(|()| append(group, 1))
+                    }
+                };
+                let Err(error) = result else { break };
+                let is_named = error.to_string().contains("limit of 100 open files");
+                assert!(
+                    is_named && !error.is_corruption(),
+                    "step {step}, {free} free: {error}"
+                );
+            }
+        }
+    });
+}
+
+/// Regression: each family had a block cache of 32 MiB.
+#[test]
+fn families_share_a_block_cache_that_follows_the_memtables() {
+    let families = ["a", "b", "c", "d"];
+    let options = unsynced()
+        .with_memtable_bytes(1 << 20)
+        .with_column_families(families);
+    for (options, capacity) in [
+        (options.clone(), 512 << 10),
+        (options.with_block_cache_bytes(100_000), 100_000),
+    ] {
+        let dir = scratch().unwrap();
+        let group = RaftMachineStorage::create(&dir, options).unwrap();
+        let (store, db) = (group.store(), group.store().raw_database());
+        for key in 0..200 {
+            group.batch().put("a", [key], [key; 4096]).write().unwrap();
+        }
+        store.seal_segment().unwrap();
+        // The scrub empties the cache by a change of its capacity.
+        store.scrub(&Default::default(), u64::MAX).unwrap();
+        assert_eq!(store.database().scan("a", ..).unwrap().count(), 200);
+        for family in families.iter().chain(&raft_rocks::COLUMN_FAMILIES) {
+            let usage = db
+                .property_int_value_cf(&db.cf_handle(family).unwrap(), "rocksdb.block-cache-usage");
+            let usage = usage.unwrap().unwrap();
+            assert!(
+                (capacity / 2..=capacity).contains(&usage),
+                "{family}: {usage}"
+            );
+        }
+    }
+}
+
+/// Regression: all stores of a process shared one thread for flushes and one for compactions.
+#[test]
+fn stalled_flushes_and_compactions_stop_no_other_store() {
+    fn flush(group: &RaftMachineStorage, family: &str) {
+        let batch = group.batch().put(family, "a", "").put(family, "z", "");
+        batch.write().unwrap();
+        group.store().seal_segment().unwrap();
+    }
+    isolated(test_name!(), |root| {
+        // The jobs of each store must start although those of all earlier ones never end.
+        for number in 0..6 {
+            let options = options().with_column_families([FAMILY, "other"]);
+            let group = RaftMachineStorage::create(root.join(number.to_string()), options).unwrap();
+            let group: &RaftMachineStorage = Box::leak(Box::new(group));
+            let db = group.store().raw_database();
+            let writer = thread::spawn(move || (0..2).for_each(|_| flush(group, FAMILY)));
+            until_blocking("two flushes", || writer.is_finished().then_some(()));
+            // The open of a pipe waits for a reader.
+            for file in 0..200 {
+                let _ = nix::unistd::mkfifo(
+                    &db.path().join(format!("{file:06}.sst")),
+                    nix::sys::stat::Mode::S_IRWXU,
+                );
+            }
+            let runs = |jobs: &str| {
+                until_blocking(jobs, || {
+                    db.property_int_value(jobs)
+                        .unwrap()
+                        .filter(|count| *count > 0)
+                })
+            };
+            thread::spawn(move || {
+                db.compact_range_cf(&db.cf_handle(FAMILY).unwrap(), None::<&[u8]>, None::<&[u8]>)
+            });
+            runs("rocksdb.num-running-compactions");
+            thread::spawn(move || flush(group, "other"));
+            runs("rocksdb.num-running-flushes");
+        }
+    });
+}
+
+/// Regression: RocksDB's checkpoint failed when the close of a WAL shortened the file.
+#[test]
+#[cfg_attr(rocksdb_10, ignore = "these versions repeat RocksDB's checkpoint")]
+#[expect(unsafe_code, reason = "the calls take no pointers")]
+fn backup_that_outlasts_its_wal_needs_one_attempt() {
+    isolated(test_name!(), |backups| {
+        // The holder of a lease gets this signal.
+        unsafe { libc::signal(libc::SIGIO, libc::SIG_IGN) };
+        for has_wal_dir in [false, true] {
+            let root = tempfile::tempdir().unwrap();
+            let mut own = options();
+            own.wal_dir = has_wal_dir.then(|| root.path().join("wal"));
+            let group = RaftMachineStorage::create(root.path().join("store"), own).unwrap();
+            let (store, backup) = (group.store(), backups.join(has_wal_dir.to_string()));
+            let fill_wals = || {
+                for _ in 0..5 {
+                    store.seal_segment().unwrap();
+                    append(&group, 100_000).unwrap();
+                }
+            };
+            fill_wals();
+            // A lease holds the backup up when it opens this file, after it has listed the WALs.
+            let files = fs::read_dir(store.database().path())
+                .unwrap()
+                .map(|file| file.unwrap().path());
+            let newest = files
+                .filter(|file| file.to_string_lossy().contains("OPTIONS-"))
+                .max();
+            let leased = File::open(newest.unwrap()).unwrap();
+            let lease =
+                |command, kind: i32| unsafe { libc::fcntl(leased.as_raw_fd(), command, kind) };
+            if lease(libc::F_SETLEASE, libc::F_WRLCK) != 0 {
+                return skip(
+                    "the test needs file leases",
+                    &std::io::Error::last_os_error().to_string(),
+                );
+            }
+            thread::scope(|scope| {
+                scope.spawn(|| store.backup(&backup).unwrap());
+                until_blocking("the backup", || {
+                    (lease(libc::F_GETLEASE, 0) != libc::F_WRLCK).then_some(())
+                });
+                fill_wals();
+                lease(libc::F_SETLEASE, libc::F_UNLCK);
+            });
+            // A second attempt would have the later entries.
+            let restored = RaftMachineStorage::open(common::restored(&backup), options()).unwrap();
+            assert_eq!(restored.log_range(), 1..6);
+        }
+    });
+}
+
+/// Regression: the scrub verified the page cache and the block cache.
+#[test]
+fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
+    let disk = match Disk::new(FileSystem::Ext4, 32 << 20) {
+        Ok(disk) => disk,
+        Err(error) => return skip("a device needs root and loop devices", &error),
+    };
+    let image = File::options()
+        .write(true)
+        .open(disk.outside("image"))
+        .unwrap();
+    let places = ["group 0", "group 1", "row", "snapshot"];
+    let mut missed = Vec::new();
+    for (place, mark) in places.into_iter().zip(0xa1_u8..) {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        let data =
+            |of: &str, is_last: bool| vec![if of == place && is_last { mark } else { 1 }; 8192];
+        let [zero, one] = [0, 1].map(|id| store.group(id).unwrap());
+        // The corruption is in the second SST file of its family.
+        for index in [1, 2] {
+            zero.append(&[entry(index, 1, data("group 0", index == 2))])
+                .unwrap();
+            one.append(&[entry(index, 1, data("group 1", index == 2))])
+                .unwrap();
+            one.batch()
+                .put(FAMILY, [index as u8], data("row", index == 2))
+                .write()
+                .unwrap();
+            store.seal_segment().unwrap();
+        }
+        one.create_snapshot(2, &conf_state(&[1]), &data("snapshot", true))
+            .unwrap();
+        settle(&store);
+        scrub(&store);
+        store.database().get(FAMILY, [2]).unwrap();
+        assert!(store.health().is_ok());
+        for (number, sector) in (0..).zip(fs::read(disk.outside("image")).unwrap().chunks(512)) {
+            if sector == [mark; 512] {
+                image.write_all_at(&[0], number * 512).unwrap();
+            }
+        }
+        scrub(&store);
+        missed.extend(
+            store
+                .health()
+                .confirmed_corruption
+                .is_none()
+                .then_some(place),
+        );
+        drop((zero, one, store));
+        fs::remove_dir_all(disk.store()).unwrap();
+    }
+    assert!(missed.is_empty(), "{missed:?}");
+}
