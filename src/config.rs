@@ -273,9 +273,6 @@ pub struct StoreOptions {
     /// database without this file, whose options are then unchecked. The guarantees of the store may not
     /// hold with them. Values that are known to lose data stay refused. Default: none.
     pub accepted_db_options: Vec<String>,
-
-    /// Whether RocksDB compacts tables. A compaction that finds a corrupt one stops all writes.
-    pub(crate) compacts_tables: bool,
 }
 
 impl Default for StoreOptions {
@@ -302,7 +299,6 @@ impl Default for StoreOptions {
             recycle_wal: true,
             reserve_bytes: 136 << 20,
             accepted_db_options: Vec::new(),
-            compacts_tables: true,
         }
     }
 }
@@ -432,13 +428,6 @@ impl StoreOptions {
     ) -> Self {
         self.accepted_db_options = names.into_iter().map(Into::into).collect();
         self
-    }
-
-    /// Returns these options for a database that is only read or edited.
-    pub(crate) fn for_tools(&self) -> Self {
-        let mut options = self.clone();
-        options.compacts_tables = false;
-        options
     }
 
     pub(crate) fn continues_after_corruption(&self) -> bool {

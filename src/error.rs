@@ -161,7 +161,7 @@ impl Error {
             | Reason::Machine { .. }
             | Reason::NodeStopped { .. } => ErrorKind::Failed,
             Reason::UnsupportedFormat { .. }
-            | Reason::OutdatedFormat { .. }
+            | Reason::OutdatedFormat
             | Reason::UnsupportedRocksDb { .. } => ErrorKind::Unsupported,
             Reason::Corruption { .. }
             | Reason::AcknowledgedWritesLost { .. }
@@ -528,12 +528,9 @@ pub enum Reason {
 
     /// The store has a format from before the first release. The open changed no data.
     #[error(
-        "outdated store format {found}, which no release reads; upgrade the store by opening it once with commit a7b9baf of raft-rocks"
+        "outdated store format: a build before the first release wrote this store; run that build, or replace the node"
     )]
-    OutdatedFormat {
-        /// The format on disk.
-        found: u32,
-    },
+    OutdatedFormat,
 
     /// A newer version of RocksDB has written to the database, and the checks of this version fail.
     /// This is no sign of corruption. The open changed no file.

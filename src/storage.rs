@@ -814,7 +814,6 @@ mod tests {
         group.create_snapshot(1, &voters, &data).unwrap();
         drop((group, store));
         let mut db = Db::open(dir, &options).unwrap();
-        db.tables.load_states().unwrap();
         db.wal.break_sync_marker(dir);
         let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
         RaftStore::start(db, snapshots, options).unwrap()

@@ -30,15 +30,15 @@ use crate::format::record::SnapshotRecord;
 use crate::format::write_batch::BatchEncoder;
 use crate::log::metadata;
 use crate::log::recovery::{self, Depth};
-use crate::rocks::contents::{check_destination, require_store};
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
+use crate::rocks::open::contents::{check_destination, require_store};
 use crate::rocks::tools::salvage;
 use crate::rocks::tools::view::{self, write_current};
 use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{CorruptEntries, HealError};
-pub use crate::rocks::contents::{Contents, classify};
+pub use crate::rocks::open::contents::{Contents, classify};
 pub use crate::rocks::tools::foreign_wal::{ForeignWal, WalTail};
 pub use crate::rocks::tools::view::Current;
 
@@ -92,13 +92,8 @@ impl View {
         scratch: &Path,
         lock: Option<Lock>,
     ) -> Result<View> {
-        let mut view = view::View::open(dir, scratch)?;
-        if let (None, Some(db)) = (&view.refusal, &view.db) {
-            // The last check of an open.
-            view.refusal = db.tables.groups().err();
-        }
         Ok(View {
-            view,
+            view: view::View::open(dir, scratch)?,
             dir: dir.to_path_buf(),
             snapshots: snapshots_of(dir, snapshots),
             _lock: lock,
@@ -109,6 +104,12 @@ impl View {
     /// open. A backup counts as restored. [`View::check_group`] checks the groups.
     pub fn refusal(&self) -> Option<&Error> {
         self.view.refusal.as_ref()
+    }
+
+    /// Describes the changes with which the store would open: cuts of torn writes, deletions of
+    /// unused SST files, and the replay of the WAL. The text is for people.
+    pub fn open_plan(&self) -> &[String] {
+        &self.view.steps
     }
 
     /// Returns the state of the file `CURRENT`, and its probable content if it is missing.
@@ -142,7 +143,12 @@ impl View {
     /// corruption.
     pub fn wal_cuts(&self) -> Vec<WalCut> {
         let cuts = self.view.cuts.iter().map(|cut| WalCut {
-            name: cut.name.to_string_lossy().into_owned(),
+            name: cut
+                .path
+                .file_name()
+                .unwrap_or_default()
+                .display()
+                .to_string(),
             kept: cut.kept,
             len: cut.len,
         });
@@ -195,7 +201,7 @@ impl View {
         high: &[u8],
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        self.db()?.tables.scan_with_states(low, high, visit)
+        self.db()?.tables.scan(low, high, visit)
     }
 
     /// Checks a group and its snapshot file.
@@ -300,7 +306,8 @@ impl Locked {
         require_store(dir)?;
         let dir = &canonical(dir)?;
         // The original of a copy may be using the logs. The view reports their other problems.
-        if let Err(e @ Error(Reason::Locked { .. })) = wal_dir::lock(dir) {
+        let logs = wal_dir::find(dir).and_then(|logs| wal_dir::lock(dir, &logs).map(drop));
+        if let Err(e @ Error(Reason::Locked { .. })) = logs {
             return Err(e);
         }
         Ok(Locked {

@@ -12,7 +12,7 @@ pub(crate) const DATABASE_DIR: &str = "db";
 /// The file that an open store keeps locked.
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The file that exists while a table is known to be corrupt.
-pub(crate) const CORRUPTION_FILE: &str = "damaged";
+pub(crate) const CORRUPTION_FILE: &str = "corrupt";
 /// The empty file that marks a backup until it is restored.
 pub(crate) const BACKUP_FILE: &str = "unrestored-backup";
 /// The only entry in the root of a new ext4 file system.

@@ -212,7 +212,7 @@ impl SnapshotDir {
     /// Returns the path of the empty file that makes an open verify the whole group. It is here because a store in
     /// a caller's database has no other directory, and needs no free block.
     fn corruption_mark(&self, group: u64) -> PathBuf {
-        self.path.join(format!("{group:016x}.damaged"))
+        self.path.join(format!("{group:016x}.corrupt"))
     }
 
     pub(crate) fn mark_corrupt(&self, group: u64) {

@@ -33,11 +33,11 @@ use parking_lot::{Condvar, Mutex};
 use crate::config::SyncMarkerPolicy;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::write_whole;
+use crate::format::record::STORE_VERSION;
 use crate::thread::spawn;
 use slot::{FILE_LEN, RECORD_LEN, Record, Slot};
 
-/// The name dates from format 1, which calls the sync marker "witness".
-const FILE: &str = "witness";
+const FILE: &str = "sync-marker";
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the path of a store's sync marker.
@@ -61,7 +61,7 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
         if let Some(found) = Record::newer_version(&bytes) {
             return Error(Reason::UnsupportedFormat {
                 found: found.into(),
-                supported: slot::VERSION_WITH_WAL_DIR.into(),
+                supported: STORE_VERSION,
             });
         }
         let found = format!("{} bytes without one", bytes.len());
@@ -74,6 +74,14 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
         )
     });
     newest.map(Some)
+}
+
+/// Returns whether `dir` has the marker of a build before the first release. Its store must not be
+/// taken for a corrupt one, which a supervisor would replace.
+pub(crate) fn is_outdated(dir: &Path) -> bool {
+    let mut magic = [0; 6];
+    let read = File::open(dir.join("witness")).and_then(|file| file.read_exact_at(&mut magic, 0));
+    read.is_ok() && magic == *b"RRWITN"
 }
 
 /// Creates or replaces the file atomically and durably.
@@ -110,9 +118,12 @@ struct State {
 }
 
 impl SyncMarker {
-    /// Creates the file of a store that has none.
+    #[cfg(test)]
     pub(crate) fn create(dir: &Path, store_id: [u8; 16], policy: SyncMarkerPolicy) -> Result<Self> {
-        let record = Record::new(store_id, 0);
+        let record = Record {
+            store_id,
+            ..Record::of_creation()
+        };
         write_new(dir, &record)?;
         SyncMarker::open(dir, (record, Slot::First), policy)
     }
@@ -195,14 +206,14 @@ impl SyncMarker {
     pub(crate) fn unsyncable(policy: SyncMarkerPolicy) -> Result<Self> {
         let path = PathBuf::from("/dev/null");
         let file = File::create(&path).map_err(|e| Error::io("open", &path, e))?;
-        let last = (Record::new([0; 16], 0), Slot::First);
+        let last = (Record::of_creation(), Slot::First);
         SyncMarker::start(Shared::new(file, path, last, policy))
     }
 
     /// Returns a marker whose writes fail.
     #[cfg(test)]
     pub(crate) fn read_only(dir: &Path, policy: SyncMarkerPolicy) -> Result<Self> {
-        let record = Record::new([0; 16], 0);
+        let record = Record::of_creation();
         write_new(dir, &record)?;
         let path = path(dir);
         let file = File::open(&path).map_err(|e| Error::io("open", &path, e))?;
@@ -418,7 +429,7 @@ mod tests {
     #[test]
     fn read_reports_newer_format_without_corruption() {
         let dir = tempfile::tempdir().unwrap();
-        write_new(dir.path(), &Record::new([7; 16], 5)).unwrap();
+        write_new(dir.path(), &Record::of_creation()).unwrap();
         let mut bytes = fs::read(path(dir.path())).unwrap();
         bytes[slot::VERSION_OFFSET] = 9;
         fs::write(path(dir.path()), bytes).unwrap();

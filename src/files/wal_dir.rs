@@ -11,9 +11,7 @@
 //!    mistaken for the present logs.
 //! 3. The logs name their store by the identity of its directory ([`Owner`]). A copy of the store cannot use
 //!    them: it would take the last writes from the original.
-//! 4. While the file exists, the sync marker has a version that older releases refuse: they would not find
-//!    the logs.
-//! 5. Both files end with a checksum, so that corruption is not mistaken for a missing device or a copy.
+//! 4. Both files end with a checksum, so that corruption is not mistaken for a missing device or a copy.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -28,7 +26,6 @@ use crate::files::fs::{
     DATABASE_DIR, Lock, canonical, list_if_present, make_dir, remove_dir, remove_file, sync_dir,
     write_whole,
 };
-use crate::files::sync_marker::{self, slot::Record};
 
 /// The file that names the directory.
 pub(crate) const FILE: &str = "wal-dir";
@@ -53,14 +50,13 @@ pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Locks the logs if they are outside of the store's directory, whose lock a copy does not share.
+/// Locks the `logs` if they are outside of the store's directory, whose lock a copy does not share.
 ///
 /// # Errors
-/// [`Reason::Locked`]; otherwise as [`find`].
-pub(crate) fn lock(dir: &Path) -> Result<Option<Lock>> {
-    outside(dir)?
-        .map(|_| Lock::directory(&find(dir)?))
-        .transpose()
+/// [`Reason::Locked`], [`Reason::Io`].
+pub(crate) fn lock(dir: &Path, logs: &Path) -> Result<Option<Lock>> {
+    let is_outside = logs != dir.join(DATABASE_DIR);
+    is_outside.then(|| Lock::directory(logs)).transpose()
 }
 
 /// Returns the directory of the logs if it is not that of the database. It may be missing.
@@ -92,30 +88,36 @@ pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
     Ok(wanted.join(name).is_dir() || canonical(wanted).is_ok_and(|wanted| wanted.ends_with(name)))
 }
 
-/// Returns the directory to which the logs have to move, `None` if they are where `wanted` says. Finds
-/// them again after their device was mounted elsewhere.
+/// Returns the directory of the logs as [`find`] does, and also after their device was mounted at
+/// `wanted`. Writes nothing.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`]: the logs are outside, but `wanted` names no directory. Otherwise as
 /// [`find`].
-pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<PathBuf>> {
-    let outside = outside(dir)?;
-    let Some(wanted) = wanted else {
-        return outside.map_or(Ok(None), |path| Err(not_named(dir, &path)));
-    };
-    if let Some(path) = &outside
-        && !is_dir(path)?
-    {
+pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
+    if let Some(path) = outside(dir)? {
+        let wanted = wanted.ok_or_else(|| not_named(dir, &path))?;
         let moved = wanted.join(path.file_name().unwrap_or_default());
-        if !is_dir(&moved)? {
-            return Err(Error(Reason::WalDirMissing { path: path.clone() }));
+        if !is_dir(&path)? && is_dir(&moved)? {
+            Owner::of(dir)?.check(&moved)?;
+            return canonical(&moved);
         }
-        Owner::of(dir)?.claim(&moved)?;
-        write(dir, &canonical(&moved)?)?;
-        return Ok(None);
     }
-    if let Some(path) = &outside {
-        Owner::of(dir)?.claim(path)?;
+    find(dir)
+}
+
+/// Records the present paths of the store and of its `logs`, which are located and locked. Returns
+/// the directory to which the logs have to move, `None` if they are where `wanted` says.
+///
+/// # Errors
+/// As [`find`].
+pub(crate) fn destination(dir: &Path, logs: &Path, wanted: &Path) -> Result<Option<PathBuf>> {
+    let outside = outside(dir)?;
+    if let Some(recorded) = &outside {
+        Owner::of(dir)?.claim(logs)?;
+        if recorded != logs {
+            return write(dir, logs).map(|()| None);
+        }
     }
     make_dir(wanted)?;
     let wanted = canonical(wanted)?;
@@ -128,12 +130,12 @@ pub(crate) fn destination(dir: &Path, wanted: Option<&Path>) -> Result<Option<Pa
     Ok((!is_there).then_some(wanted))
 }
 
-/// Makes the store use logs in `to`, the result of [`destination`]. The store is closed, its logs hold no
-/// writes, and `marker` is the last record of its sync marker.
+/// Makes the store use logs in `to`, the result of [`destination`]. The store is closed, and its
+/// logs hold no writes.
 ///
 /// # Errors
 /// [`Reason::Io`], [`Reason::RandomSource`]: the store uses the old directory or the new one.
-pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
+pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     let (old, database) = (outside(dir)?, dir.join(DATABASE_DIR));
     if is_database(dir, to)? {
         // Those of an interrupted move.
@@ -157,11 +159,6 @@ pub(crate) fn change(dir: &Path, to: &Path, marker: &Record) -> Result<()> {
             );
         }
         owner.write(&path)?;
-        let marker = Record {
-            has_wal_dir: true,
-            ..*marker
-        };
-        sync_marker::write_new(dir, &marker)?;
         write(dir, &path)?;
     }
     match old {
@@ -226,7 +223,6 @@ impl Owner {
         if self.check(logs)?.as_ref() == Some(&self.path) {
             return Ok(());
         }
-        let _unused = Lock::directory(logs)?;
         self.write(logs)
     }
 

@@ -50,7 +50,7 @@ pub enum Meta {
     FirstIndex,
     /// The last index and its term.
     LastIndex,
-    /// Term, vote and commit index.
+    /// Term and vote, with the commit index at their last change.
     HardState,
     /// The configuration and the applied index it belongs to.
     ConfState,
@@ -185,9 +185,9 @@ pub(crate) fn set_index(entry_key: &mut [u8], index: u64) {
     }
 }
 
-/// Returns the key under which a segment stores an entry. Group 0 and segment 0 have no number in their keys.
+/// Returns the key under which a segment stores an entry. Group 0 has no number in its keys.
 pub fn entry_in_segment(segment: u64, group: u64, index: u64) -> Vec<u8> {
-    if group == 0 || segment == 0 {
+    if group == 0 {
         return entry(group, index);
     }
     [&segment.to_be_bytes(), &*entry_buf(group, index)].concat()
@@ -198,7 +198,7 @@ pub fn entry_in_segment(segment: u64, group: u64, index: u64) -> Vec<u8> {
 pub(crate) fn set_segment(key: &mut [u8], group: u64, segment: u64) {
     if let Some(key) = key
         .last_chunk_mut::<{ SEGMENT_LEN + KEY_LEN_MAX }>()
-        .filter(|_| group != 0 && segment != 0)
+        .filter(|_| group != 0)
     {
         key[..SEGMENT_LEN].copy_from_slice(&segment.to_be_bytes());
     }
@@ -208,7 +208,7 @@ pub(crate) fn set_segment(key: &mut [u8], group: u64, segment: u64) {
 #[inline]
 pub(crate) fn has_other_segment(key: &[u8], group: u64, segment: u64) -> bool {
     let key = key.last_chunk::<{ SEGMENT_LEN + KEY_LEN_MAX }>();
-    group != 0 && segment != 0 && key.is_some_and(|key| segment_of(key) != Some(segment))
+    group != 0 && key.is_some_and(|key| segment_of(key) != Some(segment))
 }
 
 /// Returns the number with which a key of a segment begins.
@@ -225,6 +225,7 @@ pub(crate) fn group_zero_index_of(key: &[u8]) -> Option<u64> {
 }
 
 /// Returns the first index of a group whose key is not below `bound`, or `u64::MAX` if there is none.
+#[cfg(any(test, feature = "tools"))]
 pub(crate) fn first_index_from(group: u64, bound: &[u8]) -> u64 {
     let prefix = [&group_floor(group), ENTRY].concat();
     let Some(rest) = bound.strip_prefix(&*prefix) else {
@@ -235,6 +236,7 @@ pub(crate) fn first_index_from(group: u64, bound: &[u8]) -> u64 {
 }
 
 /// Returns the group if `[low, high)` has the keys of no other.
+#[cfg(any(test, feature = "tools"))]
 pub(crate) fn only_group_in(low: &[u8], high: &[u8]) -> Option<u64> {
     group_of(low).filter(|group| *high <= *group_range(*group).end)
 }
@@ -342,11 +344,10 @@ pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
 /// The name of [`filter_prefix`] in the tables. Another function needs another name.
 pub(crate) const FILTER_PREFIX_NAME: &str = "raft-rocks.1";
 
-/// Returns the part of a key that the filter of a table records: that of an entry without its last byte, that of a
-/// metadata record without the name, and all of any other key.
+/// Returns the part of a key that the filter of a table records: that of a metadata record without
+/// the name, and all of any other key.
 pub(crate) fn filter_prefix(key: &[u8]) -> &[u8] {
     let len = match parse(key) {
-        Some(Key::Entry(..)) => key.len() - 1,
         Some(Key::Metadata(_, name)) => key.len() - name.len(),
         _ => key.len(),
     };
@@ -447,7 +448,6 @@ mod tests {
         let mut keys = vec![FORMAT.to_vec()];
         for group in [0, 1, 256, u64::MAX] {
             keys.extend(Meta::ALL.map(|m| meta(group, m)));
-            keys.extend([0, 255, 256, 511].map(|index| entry(group, index)));
             keys.extend(["", "a", "b"].map(|name| metadata(group, name.as_bytes())));
         }
         keys.sort();
@@ -455,7 +455,7 @@ mod tests {
         assert!(prefixes.is_sorted());
         assert!(prefixes.iter().all(|of| filter_prefix(of) == *of));
         prefixes.dedup();
-        assert_eq!(prefixes.len(), 1 + 4 * (Meta::ALL.len() + 2 + 1));
+        assert_eq!(prefixes.len(), 1 + 4 * (Meta::ALL.len() + 1));
     }
 
     #[test]

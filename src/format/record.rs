@@ -41,11 +41,10 @@ use crate::format::write_batch::for_varint;
 /// The version of the envelope and of entries.
 pub const FORMAT_VERSION: u8 = 1;
 
-/// The version of stores. An open upgrades an older store before its first write, because older
-/// versions would misread the new records ([Storage format]).
+/// The version of stores ([Storage format]). An open refuses any other.
 ///
 /// [Storage format]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/format.md
-pub const STORE_VERSION: u32 = 6;
+pub const STORE_VERSION: u32 = 7;
 
 /// The length of the envelope before a payload, in bytes.
 pub const ENVELOPE_LEN: usize = 8;
@@ -108,8 +107,7 @@ pub struct LastIndex {
     /// The term at the last index.
     #[prost(uint64, tag = "2")]
     pub last_term: u64,
-    /// The last index known to be committed, if it is higher than that of the hard state. It is here
-    /// because most writes that raise it change the last index too.
+    /// The commit index. A repair restores [`UncommitIndex`] from this copy, and the reverse.
     #[prost(uint64, tag = "3")]
     pub commit: u64,
 }
@@ -157,7 +155,7 @@ pub struct AppliedConfState {
     /// The applied index.
     #[prost(uint64, tag = "2")]
     pub applied: u64,
-    /// Absent or zero in a group from before format 4. A record of its own would stay in the oldest
+    /// Absent or zero in an imported group. A record of its own would stay in the oldest
     /// SST file, and each lookup of it would read a block of entries in all newer ones.
     #[prost(message, optional, tag = "3")]
     pub creation_id: Option<CreationId>,
@@ -166,7 +164,7 @@ pub struct AppliedConfState {
 /// The payload of `/raft/uncommit_index`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct UncommitIndex {
-    /// The first index after the commit of the hard state.
+    /// The first index that is not known to be committed.
     #[prost(uint64, tag = "1")]
     pub uncommit_index: u64,
 }
@@ -237,18 +235,9 @@ pub struct StoreFormat {
     /// The identity of the store: 16 random bytes, generated at its creation.
     #[prost(bytes = "vec", tag = "2")]
     pub store_id: Vec<u8>,
-    /// Whether the store has a sync marker, so that a missing file is detected. False in stores
-    /// that are older than sync markers, and in databases of the application.
+    /// Whether the database is the store's own, with a sync marker and segments.
     #[prost(bool, tag = "3")]
-    pub has_sync_marker: bool,
-    /// Whether the [states](Meta::STATES) are in `STATE_COLUMN_FAMILY`. False in
-    /// databases of the application, and in older stores until an open has moved them.
-    #[prost(bool, tag = "4")]
-    pub has_state_family: bool,
-    /// Whether the segment map says where the entries are. False in databases of the application, and in older stores
-    /// until an open has found the bounds of all their logs intact.
-    #[prost(bool, tag = "5")]
-    pub has_segments: bool,
+    pub owns_database: bool,
 }
 
 /// The payload of a record of the segment map: consecutive entries of a group, from the index in its key on.
@@ -451,35 +440,45 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
     append_envelope(kind_of(R::META), group, record, out);
 }
 
-/// The bytes of [`append_meta`] for a last index, on the stack. Every append needs them, and `prost` checks the
-/// room for each byte.
-pub(crate) struct EncodedLastIndex {
+/// The bytes of [`append_meta`] for a last or uncommit index, on the stack. Appends need them, and
+/// `prost` checks the capacity for each byte.
+pub(crate) struct EncodedIndex {
     /// A field has a tag of one byte and at most ten more.
     bytes: [u8; ENVELOPE_LEN + 3 * 11],
     len: usize,
 }
 
-impl EncodedLastIndex {
+impl EncodedIndex {
     #[inline(always)]
-    pub(crate) fn new(group: u64, record: &LastIndex) -> Self {
+    pub(crate) fn last(group: u64, record: &LastIndex) -> Self {
+        let fields = [record.last_index, record.last_term, record.commit];
+        Self::new(group, Meta::LastIndex, fields)
+    }
+
+    #[inline(always)]
+    pub(crate) fn uncommit(group: u64, uncommit_index: u64) -> Self {
+        Self::new(group, Meta::UncommitIndex, [uncommit_index, 0, 0])
+    }
+
+    #[inline(always)]
+    fn new(group: u64, meta: Meta, fields: [u64; 3]) -> Self {
         let (mut bytes, mut len) = ([0; ENVELOPE_LEN + 3 * 11], ENVELOPE_LEN);
         let mut push = |byte| {
             bytes.get_mut(len).into_iter().for_each(|at| *at = byte);
             len += 1;
         };
-        let fields = [record.last_index, record.last_term, record.commit];
         for (tag, value) in [0x08, 0x10, 0x18].into_iter().zip(fields) {
             if value != 0 {
                 push(tag);
                 for_varint(value, &mut push);
             }
         }
-        let prefix = [FORMAT_VERSION, kind_of(Meta::LastIndex), 0, 0];
+        let prefix = [FORMAT_VERSION, kind_of(meta), 0, 0];
         let payload = bytes.get(ENVELOPE_LEN..len).unwrap_or_default();
         let crc = checksum(prefix, group, 0, payload);
         bytes[..CRC_OFFSET].copy_from_slice(&prefix);
         bytes[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
-        EncodedLastIndex { bytes, len }
+        EncodedIndex { bytes, len }
     }
 
     #[inline]

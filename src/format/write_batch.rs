@@ -118,13 +118,17 @@ pub(crate) enum EntryOp {
     },
     Delete,
     /// The last index changes without the entries.
+    #[cfg_attr(
+        not(feature = "tools"),
+        allow(dead_code, reason = "only tools do this")
+    )]
     Close,
 }
 
 type EntryChanges = SmallVec<[EntryChange; 1]>;
 
-/// Most writes change only the last index.
-type StateChanges = SmallVec<[StateChange; 1]>;
+/// Most writes change only the last index and the uncommit index.
+type StateChanges = SmallVec<[StateChange; 2]>;
 
 /// A builder of the encoded changes of one atomic write.
 ///
@@ -183,6 +187,16 @@ impl BatchEncoder {
         Ok(start..self.bytes.len())
     }
 
+    /// Adds a put of a value that is shorter than 4 GiB, and returns the position of the value.
+    #[inline(always)]
+    pub(crate) fn put_bytes(&mut self, key: &PutKey, value: &[u8]) -> Range<usize> {
+        self.bytes.extend_from_slice(&key.0);
+        put_varint(&mut self.bytes, value.len());
+        self.bytes.extend_from_slice(value);
+        self.count += 1;
+        self.bytes.len() - value.len()..self.bytes.len()
+    }
+
     /// Lists a put or deletion that was just added for [`EncodedBatch::states`].
     #[inline]
     pub(crate) fn list_state(&mut self, change: StateChange) {
@@ -221,9 +235,11 @@ impl BatchEncoder {
         }
     }
 
-    /// Returns the group of each listed change of entries.
+    /// Returns the group of each listed change.
+    #[cfg(any(test, feature = "tools"))]
     pub(crate) fn groups(&self) -> impl Iterator<Item = u64> {
-        self.entries.iter().map(|change| change.group)
+        let states = self.states.iter().map(|change| change.group);
+        states.chain(self.entries.iter().map(|change| change.group))
     }
 
     /// Returns a batch with the records of an encoded one.
@@ -324,7 +340,8 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     let bytes = batches.clone().map(|batch| batch.bytes.len());
     let mut joined = BatchEncoder::with_capacity(bytes.sum());
     joined.entries.reserve_exact(batches.len());
-    joined.states.reserve_exact(batches.len());
+    let states = batches.clone().map(|batch| batch.states.len());
+    joined.states.reserve_exact(states.sum());
     for batch in batches {
         let shift = joined.bytes.len() - HEADER_LEN;
         let shifted = |at: &Range<usize>| at.start + shift..at.end + shift;
@@ -451,53 +468,6 @@ impl<'a> Joined<'a> {
         set_count(self.bytes, self.count);
         self.uncopied.unwrap_or(self.bytes)
     }
-}
-
-/// The effect of batches on one key.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum KeyChange {
-    #[default]
-    None,
-    /// The last value that was put.
-    Put(Vec<u8>),
-    /// A deletion, an invalid batch, or a record that no store writes. Later batches do not change this result.
-    Other,
-}
-
-impl KeyChange {
-    /// Returns the effect of this change and a later one.
-    pub(crate) fn then(self, later: KeyChange) -> KeyChange {
-        match (self, later) {
-            (earlier @ KeyChange::Other, _) | (earlier, KeyChange::None) => earlier,
-            (_, later) => later,
-        }
-    }
-}
-
-/// Returns the effect of `batch` on `key` in the default column family (`ValueType` in `db/dbformat.h`).
-pub(crate) fn change_of(batch: &[u8], key: &[u8]) -> KeyChange {
-    let decode = || {
-        let mut change = KeyChange::None;
-        let (header, mut rest) = batch.split_first_chunk::<HEADER_LEN>()?;
-        for _ in 0..count_of(header) {
-            let tag = *rest.split_off_first()?;
-            let has_family = matches!(tag, 0x4 | 0x5 | 0xe);
-            let is_default = !has_family || take_varint(&mut rest)? == 0;
-            let first = take_field(&mut rest)?;
-            let (changes, value) = match tag {
-                // A deletion, a put and a range deletion, each without and with a family.
-                0x0 | 0x4 => (first == key, None),
-                0x1 | 0x5 => (first == key, Some(take_field(&mut rest)?)),
-                0xf | 0xe => ((first..take_field(&mut rest)?).contains(&key), None),
-                _ => return None,
-            };
-            if changes && is_default {
-                change = KeyChange::Put(value?.to_vec());
-            }
-        }
-        rest.is_empty().then_some(change)
-    };
-    decode().unwrap_or(KeyChange::Other)
 }
 
 #[inline]

@@ -21,7 +21,6 @@ use smallvec::SmallVec;
 use self::ready::Expectations;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::writer::StagedSnapshot;
-use crate::format::keys;
 use crate::format::record::{
     self, AppliedConfState, ConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
@@ -860,6 +859,8 @@ impl Draft<'_> {
         let vote_of = |state: &GroupState| (state.hard_state.term, state.hard_state.vote);
         if all || vote_of(next) != vote_of(old) {
             metas.put(&next.hard_state)?;
+        }
+        if all || next.commit() != old.commit() {
             metas.put(&UncommitIndex {
                 uncommit_index: next.commit() + 1,
             })?;
@@ -904,7 +905,6 @@ impl MetaWriter<'_> {
 /// Returns the changes that delete all records of a group.
 pub(crate) fn stage_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
     let mut changes = BatchEncoder::default();
-    let all = keys::group_range(group);
-    db.tables.delete_range(&mut changes, &all.start, &all.end)?;
+    db.tables.delete_group(&mut changes, group)?;
     Ok(Arc::new(changes.finish()))
 }

@@ -18,7 +18,7 @@ use crate::log::term_index::TermIndex;
 /// 3. The term at the truncated index is 0 if that index is 0, and above 0 otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupState {
-    /// `None` until the group has records on disk; zero if it is older than format 4.
+    /// `None` until the group has records on disk; zero if it was imported.
     pub creation_id: Option<CreationId>,
     pub terms: TermIndex,
     pub hard_state: HardState,

@@ -22,16 +22,17 @@ pub(crate) fn stage(
     let key = keys::metadata(group, name);
     check_len("name", key.len())?;
     match value {
-        Some(value) => db
-            .tables
-            .put(changes, &key, &record::encode_metadata(group, name, value)),
-        None => db.tables.delete(changes, &key),
+        Some(value) => {
+            db.tables
+                .put_record(changes, &key, &record::encode_metadata(group, name, value))
+        }
+        None => db.tables.delete_record(changes, &key),
     }
 }
 
 /// Returns the verified value of a record.
 pub(crate) fn get(db: &Db, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let bytes = db.tables.get(&keys::metadata(group, name))?;
+    let bytes = db.tables.record(&keys::metadata(group, name))?;
     let value = bytes.map(|bytes| decode(group, name, &bytes).map(<[u8]>::to_vec));
     value.transpose()
 }

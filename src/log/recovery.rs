@@ -12,7 +12,7 @@ use raft::eraftpb::EntryType;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
-use crate::format::keys::{self, Key, Meta};
+use crate::format::keys::{self, Meta};
 use crate::format::record::{
     self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotFile,
     SnapshotRecord, UncommitIndex,
@@ -98,6 +98,7 @@ fn load_with(
     let mut hard_state: HardState = read_required(db, group)?;
     let applied: AppliedConfState = read_required(db, group)?;
     let uncommit: UncommitIndex = read_required(db, group)?;
+    hard_state.commit = hard_state.commit.max(last.commit);
     if Some(uncommit.uncommit_index) != hard_state.commit.checked_add(1) {
         return Err(corrupt(
             group,
@@ -106,7 +107,6 @@ fn load_with(
             uncommit.uncommit_index.to_string(),
         ));
     }
-    hard_state.commit = hard_state.commit.max(last.commit);
     let before = TermIndex::new(first.truncated_index, first.truncated_term);
     let Scanned { terms, mut changes } = read_terms(before, &last, applied.applied)?;
     changes.retain(|index| *index > applied.applied);
@@ -158,14 +158,16 @@ fn corrupt(group: u64, meta: Meta, expected: impl Into<String>, found: impl Into
 }
 
 fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
-    let key = keys::meta(group, R::META);
-    let Some(bytes) = db.tables.get(&key)? else {
+    let Some(bytes) = db.tables.meta(group, R::META)? else {
         return Ok(None);
     };
     let decoded = record::decode_meta(group, &bytes);
     decoded.map(Some).map_err(|corruption| {
         corruption
-            .at(CorruptionKind::StateRecord, keys::display(&key))
+            .at(
+                CorruptionKind::StateRecord,
+                keys::display(&keys::meta(group, R::META)),
+            )
             .located(group, None)
     })
 }
@@ -201,14 +203,16 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
         let found = format!("none, but a record at {}", keys::display(key));
         corrupt(group, Meta::FirstIndex, "a record", found)
     };
-    for key in Meta::STATES.map(|meta| keys::meta(group, meta)) {
-        if db.tables.get(&key)?.is_some() {
-            return Err(missing(&key));
+    for meta in Meta::STATES {
+        if db.tables.meta(group, meta)?.is_some() {
+            return Err(missing(&keys::meta(group, meta)));
         }
     }
-    let all = keys::group_range(group);
-    db.tables
-        .scan(&all.start, Some(&all.end), |key, _| Err(missing(key)))
+    let (all, tables) = (keys::group_range(group), &db.tables);
+    tables.scan_records(&all.start, Some(&all.end), 0, |key, _| Err(missing(key)))?;
+    tables.scan_stored_entries(group, 0..u64::MAX, 0, |index, _| {
+        Err(missing(&keys::entry(group, index)))
+    })
 }
 
 fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> {
@@ -259,13 +263,12 @@ fn scan_log(
         changes: Vec::new(),
         term_of,
     };
-    let end = keys::entries_end(group);
     loop {
-        let next = keys::entry(group, log.terms.last() + 1);
+        let rest = log.terms.last() + 1..u64::MAX;
         let count = last.last_index.saturating_sub(log.terms.last());
         match db
             .tables
-            .scan_counted(&next, Some(&end), count, |key, value| log.visit(key, value))
+            .scan_stored_entries(group, rest, count, |index, value| log.visit(index, value))
         {
             Err(e) if is_unreadable(&e) && log.terms.last() < last.last_index => {
                 log.push(Err(e))?;
@@ -292,14 +295,10 @@ struct LogScan<'a, F> {
 }
 
 impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
-    fn visit(&mut self, key: &[u8], value: &[u8]) -> Result<ControlFlow<()>> {
-        let found = match keys::parse(key) {
-            Some(Key::Entry(group, index)) if group == self.group => Some(index),
-            _ => None,
-        };
+    fn visit(&mut self, index: u64, value: &[u8]) -> Result<ControlFlow<()>> {
         while self.terms.last() < self.last.last_index {
             let expected = self.terms.last() + 1;
-            if found == Some(expected) {
+            if index == expected {
                 let entry = verify_entry(self.group, expected, value);
                 if entry
                     .as_ref()
@@ -310,13 +309,10 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
                 self.push(entry.map(|entry| entry.term))?;
                 return Ok(ControlFlow::Continue(()));
             }
-            let missing = missing_entry(self.group, expected, &keys::display(key));
-            if found.is_none() {
-                return Err(missing);
-            }
-            self.push(Err(missing))?;
+            let found = keys::display(&keys::entry(self.group, index));
+            self.push(Err(missing_entry(self.group, expected, &found)))?;
         }
-        Err(past_the_end(key, self.last).located(self.group, found))
+        Err(past_the_end(&keys::entry(self.group, index), self.last).located(self.group, index))
     }
 
     /// Adds the term of the next entry, or the corruption found there.
@@ -342,7 +338,7 @@ fn is_unreadable(error: &Error) -> bool {
 }
 
 fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
-    let read = db.tables.get(&keys::entry(group, index));
+    let read = db.tables.entry(group, index);
     read.map_err(|e| e.located(group, index))
 }
 

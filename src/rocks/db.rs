@@ -1,12 +1,12 @@
 //! The database of a store, made of parts that each own their state.
 
+pub(crate) mod assemble;
 mod backup;
 mod claim;
 mod close;
 pub(crate) mod families;
 pub(crate) mod health;
 mod lost_tables;
-mod open;
 pub(crate) mod reader;
 pub(crate) mod reclaim;
 pub(crate) mod segments;
@@ -38,7 +38,6 @@ use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
 use crate::rocks::fifo::ReplacedTables;
 use crate::rocks::live_logs::StaleLogs;
-use crate::rocks::segments::map::UNSEGMENTED;
 
 /// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;
@@ -61,14 +60,14 @@ pub(crate) struct Db {
 
 /// The locks of a store that owns its directory.
 #[derive(Default)]
-struct Locks {
+pub(super) struct Locks {
     /// Protects logs in another directory from a copy of the store that was not recognised as one.
-    _logs: Option<Lock>,
-    _store: Option<Lock>,
+    pub _logs: Option<Lock>,
+    pub _store: Option<Lock>,
 }
 
 impl Db {
-    fn new(wal: Wal, tables: Tables, reserves: Vec<Reserve>, locks: Locks) -> Db {
+    pub(super) fn new(wal: Wal, tables: Tables, reserves: Vec<Reserve>, locks: Locks) -> Db {
         Db {
             families: Arc::clone(&tables.families),
             health: Arc::clone(&tables.health),
@@ -96,7 +95,7 @@ impl Db {
         const RECORD_OVERHEAD_BYTES: usize = 12;
         let mut bytes = 0;
         self.tables
-            .scan_unsegmented(low, high, u64::MAX, |key, value| {
+            .scan_records(low, high, u64::MAX, |key, value| {
                 bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
                 if self.space.compactions.is_cancelled.load(Ordering::Relaxed) {
                     bytes = u64::MAX;
@@ -107,20 +106,14 @@ impl Db {
         Ok(bytes)
     }
 
-    /// Returns the size that these entries have in tables, or will have. Reads only those outside the segments.
+    /// Returns the size that these entries have in tables, or will have. Reads them only without segments.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
-        let scan = |first, end| {
-            self.scan_live_bytes(&keys::entry(group, first), Some(&keys::entry(group, end)))
-        };
         let Some(segments) = &self.tables.segments else {
-            return scan(indexes.start, indexes.end);
+            let [low, high] = [indexes.start, indexes.end].map(|index| keys::entry(group, index));
+            return self.scan_live_bytes(&low, Some(&high));
         };
-        let parts: Vec<_> = segments.map.lock().parts(group, indexes).collect();
-        let sizes = parts.iter().map(|part| match part.segment {
-            UNSEGMENTED => scan(part.first, part.end),
-            _ => Ok(part.bytes),
-        });
-        sizes.sum()
+        let map = segments.map.lock();
+        Ok(map.parts(group, indexes).map(|part| part.bytes).sum())
     }
 
     /// Closes the database and returns its lock.

@@ -13,8 +13,8 @@ use rocksdb::{ColumnFamilyDescriptor, DB, DBCompactionStyle, WaitForCompactOptio
 
 use crate::config::StoreOptions;
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
-use crate::rocks::check::list_families;
 use crate::rocks::compatibility;
+use crate::rocks::open::manifest::Manifest;
 use crate::rocks::options::{database_error, database_options, rocks_options};
 
 /// The tables that a family had before its records were written again.
@@ -93,12 +93,13 @@ impl Drop for ReplacedTables {
 
 /// Opens the database at `path`, with its logs in `logs`, so that [`delete_oldest`] can delete tables.
 pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
-    let options = StoreOptions::default().for_tools();
+    let options = StoreOptions::default();
+    let families = Manifest::current(path)?.state.family_names();
     let mut database = database_options(&options, logs);
     let mut fifo = rocks_options(&options);
     compatibility::allow_fifo(&mut database, &mut fifo);
     fifo.set_compaction_style(DBCompactionStyle::Fifo);
-    let descriptors = list_families(path)?.into_iter().map(|name| {
+    let descriptors = families.into_iter().map(|name| {
         let rocks = if name == family {
             fifo.clone()
         } else {

@@ -1,125 +1,25 @@
-//! The write-ahead logs of a closed database: their content, and the cutting of torn writes.
-//!
-//! [`wal_scan`] finds the valid prefix of each log. The rest may be a torn write or corruption; the sync
-//! marker decides which. A torn write is cut off before RocksDB reads the log.
+//! The files of a database's WALs.
 
 use std::fs::File;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{Error, Result, RocksOp};
 use crate::files::fs;
-use crate::rocks::wal_scan::{self, Corruption, ValidPrefix};
-
-/// A write-ahead log and the result of its scan.
-pub(crate) struct Log {
-    pub number: u64,
-    pub path: PathBuf,
-    pub len: usize,
-    scanned: std::result::Result<ValidPrefix, Corruption>,
-}
-
-/// Reads the logs from number `first` on, oldest first, before RocksDB does. Corruption is no error yet, because recovery may
-/// not need the log: a power cut can restore deleted logs, and the first records of a recycled log
-/// under its old name.
-pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
-    let mut logs = Vec::new();
-    for (number, path) in list(dir)?
-        .into_iter()
-        .filter(|(number, _)| *number >= first)
-    {
-        let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
-        let log = Log {
-            number,
-            path,
-            len: bytes.len(),
-            scanned: wal_scan::check(&bytes, number),
-        };
-        if let Some(offset) = wal_scan::hangs_rocksdb_at(&bytes, log.prefix().end) {
-            let (expected, found) = wal_scan::HANGS;
-            return Err(log.corrupt(offset, expected, found));
-        }
-        let end = log.prefix().end;
-        if wal_scan::has_foreign_record(&bytes, number, end) {
-            // Nothing may cut it off as a torn write.
-            return Err(log.corrupt(
-                end,
-                "records of RocksDB 11.8",
-                "a record of an unknown type",
-            ));
-        }
-        logs.push(log);
-    }
-    Ok(logs)
-}
-
-/// Returns whether a log has a valid record of a type that RocksDB 11.8 does not write.
-pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
-    for (number, path) in list(dir)? {
-        let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
-        if wal_scan::has_foreign_record(&bytes, number, 0) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
 
 /// Returns numbers and paths of the logs, oldest first.
 pub(crate) fn list(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
     fs::list_numbered(dir, ".log")
 }
 
-impl Log {
-    pub(super) fn prefix(&self) -> &ValidPrefix {
-        match &self.scanned {
-            Ok(prefix) => prefix,
-            Err(corruption) => &corruption.prefix,
-        }
-    }
-
-    /// Returns whether anything follows the valid prefix.
-    pub(crate) fn has_tail(&self) -> bool {
-        self.len > self.prefix().end
-    }
-
-    /// Returns whether the log never held a batch.
-    pub(crate) fn is_blank(&self) -> bool {
-        matches!(&self.scanned, Ok(prefix) if prefix.sequences.is_none())
-    }
-
-    fn corruption(&self) -> Option<Error> {
-        let corruption = self.scanned.as_ref().err()?;
-        let next = corruption.prefix.sequences.as_ref().map_or_else(
-            || "the first sequence number".to_owned(),
-            |sequences| format!("sequence number {}", sequences.end),
-        );
-        let expected = format!("{next}, or a torn write at the end of the WAL");
-        Some(self.corrupt(corruption.offset, &expected, corruption.reason))
-    }
-
-    fn corrupt(&self, offset: usize, expected: &str, found: &str) -> Error {
-        let key = format!("byte {offset} of {}", self.path.display());
-        Error::corruption(CorruptionKind::Wal, key, expected, found)
-    }
-
-    /// Cuts off everything after the valid prefix, durably. A crash leaves the file cut or as it
-    /// was; the next open handles both.
-    pub(crate) fn cut_tail(&self) -> Result<()> {
-        if !self.has_tail() {
-            return Ok(());
-        }
-        let ValidPrefix { sequences, end, .. } = self.prefix();
-        log::info!(
-            "{}: cut off {} bytes of unused space or unsynced writes after byte {end}, sequence \
-             numbers {sequences:?}",
-            self.path.display(),
-            self.len - end
-        );
-        set_lens(&self.path, &[*end as u64])
-    }
+/// Returns the number of the first log that recovery reads.
+pub(super) fn min_log_number(rocks: &rocksdb::DB) -> Result<u64> {
+    let property = rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
+    let number = rocks.property_int_value(property);
+    Ok(number.map_err(Error::rocks(RocksOp::Read))?.unwrap_or(0))
 }
 
+/// Gives a file these lengths one after the other, and syncs it.
 pub(super) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
     let cut = || {
         let file = File::options().write(true).open(path)?;
@@ -166,59 +66,4 @@ impl Drop for StaleLogs {
             log::warn!("the next open will read old WALs: {e}");
         }
     }
-}
-
-/// The batches that recovery can read from several logs.
-pub(crate) struct Recoverable {
-    /// Their contiguous sequence numbers; `None` without a batch.
-    pub sequences: Option<Range<u64>>,
-    /// The probable corruption after them.
-    pub corruption: Option<Error>,
-}
-
-/// Joins the logs of one recovery. The MANIFEST lists tables with all writes up to sequence number
-/// `flushed`.
-///
-/// # Errors
-/// [`Reason::Corruption`]: a gap that no power cut leaves. Each log is synced before the next one
-/// gets a record, so only the last one can be torn. A log is deleted only after the MANIFEST has
-/// durably recorded the tables with its writes.
-pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Result<Recoverable> {
-    let mut sequences: Option<Range<u64>> = None;
-    let mut blank: Option<&Log> = None;
-    let mut corruption = None;
-    for log in logs {
-        // Only the newest log may be new, or torn within its first record.
-        if log.is_blank() {
-            blank = blank.or((log.len > 0).then_some(log));
-            continue;
-        }
-        if let Some(corruption) = corruption {
-            return Err(corruption);
-        }
-        if let Some(blank) = blank {
-            return Err(blank.corrupt(0, "a record", "none, but a later WAL"));
-        }
-        if let Some(next) = &log.prefix().sequences {
-            // The first log may overlap with the flushed sequence numbers.
-            let (start, expected, is_gap) = match &sequences {
-                Some(joined) => (joined.start, joined.end, next.start != joined.end),
-                None => (
-                    next.start,
-                    flushed.saturating_add(1),
-                    next.start.saturating_sub(1) > flushed,
-                ),
-            };
-            if is_gap {
-                let expected = format!("sequence number {expected}");
-                return Err(log.corrupt(0, &expected, &next.start.to_string()));
-            }
-            sequences = Some(start..next.end);
-        }
-        corruption = log.corruption();
-    }
-    Ok(Recoverable {
-        sequences,
-        corruption,
-    })
 }

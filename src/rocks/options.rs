@@ -100,6 +100,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
         rocks.set_recycle_log_file_num(0);
     }
     rocks.set_track_and_verify_wals_in_manifest(true);
+    rocks.set_write_dbid_to_manifest(true);
     rocks.set_paranoid_checks(true);
     // Halves the time to open a small store: no threads for its few files, and little preallocation
     // for its MANIFEST.
@@ -114,7 +115,8 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_stats_dump_period_sec(0);
     rocks.set_stats_persist_period_sec(0);
     rocks.set_skip_stats_update_on_db_open(true);
-    rocks.set_disable_auto_compactions(!options.compacts_tables);
+    // Only `open` switches them on.
+    rocks.set_disable_auto_compactions(true);
     rocks
 }
 
@@ -175,15 +177,20 @@ fn record_options(options: &StoreOptions) -> rocksdb::Options {
     rocks
 }
 
-/// Returns the options of the states. Tools, which compact nothing, read each state from RocksDB and so need a
-/// sorted memtable.
+/// Returns the options of the states. They are read from a copy in memory, so their memtable need
+/// not be sorted.
 fn state_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
-    if options.compacts_tables {
-        rocks.set_memtable_factory(MemtableFactory::Vector);
-    }
+    rocks.set_memtable_factory(MemtableFactory::Vector);
     rocks
+}
+
+/// Whether RocksDB starts compactions by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AutoCompactions {
+    On,
+    Off,
 }
 
 /// Opens the database at `path` for writing.
@@ -192,10 +199,14 @@ pub(super) fn open<'a>(
     rocks_options: &rocksdb::Options,
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
+    compactions: AutoCompactions,
 ) -> Result<(DB, Resources)> {
     let (resources, mut rocks_options) = (Resources::claim(options), rocks_options.clone());
     rocks_options.set_max_open_files(resources.open_files);
-    let families = family_options(options, &resources.block_cache, families);
+    let mut families = family_options(options, &resources.block_cache, families);
+    for (_, family) in &mut families {
+        family.set_disable_auto_compactions(compactions == AutoCompactions::Off);
+    }
     let rocks = DB::open_cf_with_opts(&rocks_options, path, families);
     Ok((
         rocks.map_err(database_error(RocksOp::Open, path))?,
@@ -203,17 +214,15 @@ pub(super) fn open<'a>(
     ))
 }
 
-/// Opens the database at `path` only to convert its logs to tables. A compaction would delay the close.
+/// Opens the database at `path` for a moment, as to convert its WALs to SST files. A compaction
+/// would delay the close.
 pub(super) fn recover<'a>(
     path: &Path,
     rocks_options: &rocksdb::Options,
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
 ) -> Result<DB> {
-    let mut families = family_options(options, &options.block_cache(), families);
-    families
-        .iter_mut()
-        .for_each(|(_, options)| options.set_disable_auto_compactions(true));
+    let families = family_options(options, &options.block_cache(), families);
     DB::open_cf_with_opts(rocks_options, path, families)
         .map_err(database_error(RocksOp::Open, path))
 }
@@ -225,7 +234,7 @@ pub(super) fn open_read_only(
     options: &StoreOptions,
     families: &[String],
 ) -> Result<DB> {
-    let families = family_options(&options.for_tools(), &options.block_cache(), families);
+    let families = family_options(options, &options.block_cache(), families);
     DB::open_cf_with_opts_for_read_only(rocks_options, path, families, false)
         .map_err(database_error(RocksOp::Open, path))
 }
@@ -288,7 +297,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
         let rocks = rocks_options(&options);
-        let (db, _) = open(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
+        let db = recover(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
         let family = db.cf_handle("rows").unwrap();
         db.put_cf(&family, b"a", b"1").unwrap();
         db.put_cf(&family, b"c", b"3").unwrap();

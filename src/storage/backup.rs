@@ -16,8 +16,8 @@ use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::batch::Sync;
 use crate::log::recovery;
-use crate::rocks::contents::check_destination;
 use crate::rocks::db::Db;
+use crate::rocks::open::contents::check_destination;
 
 impl RaftStore {
     /// Returns the store's identity: 16 random bytes, made at its creation. A restored backup gets

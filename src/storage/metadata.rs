@@ -10,7 +10,7 @@ impl RaftMachineStorage {
     ///
     /// A group that is destroyed and written again gets another id. A backup keeps it, so identify
     /// a replica by this id and the [store id](super::RaftStore::store_id) together. The id of a
-    /// group from before format 4, or from `raft-rocks-ctl import`, is zero.
+    /// group from `raft-rocks-ctl import` is zero.
     pub fn creation_id(&self) -> Option<[u8; 16]> {
         let id = self.group.log.state(|state| state.creation_id);
         id.map(CreationId::to_bytes)

@@ -15,8 +15,10 @@ use crate::files::fs::{
 };
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::recovery;
-use crate::rocks::contents::{self, IfMissing};
+use crate::rocks::db::assemble::Purpose;
 use crate::rocks::db::{Database, Db};
+use crate::rocks::open::apply::Planned;
+use crate::rocks::open::contents::{self, IfMissing};
 
 /// The file in a [`StoreOptions::snapshot_dir`] with the id of its store.
 const OWNER_FILE: &str = "store-id";
@@ -81,8 +83,9 @@ impl RaftStore {
     /// log. A new `dir` gets the mode 0700, and its new parents follow the umask.
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`]: `dir` has a store with Raft state. It was opened and closed,
-    /// and no record has changed. Otherwise as [`open`](Self::open).
+    /// [`ErrorKind::AlreadyExists`]: `dir` has a store with Raft state. No file has changed,
+    /// unless the store had to be recovered from a torn write before it could be read.
+    /// Otherwise as [`open`](Self::open).
     pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, Expected::New)
     }
@@ -100,7 +103,7 @@ impl RaftStore {
     /// Opens the store in a column family of a database that the caller opened. No other code may
     /// write to this family. This store has no sync marker, and the checks before a writable open
     /// are skipped, so the caller's recovery mode decides what corruption is detected. A database that
-    /// [`create`](Self::create) has made needs all of [`COLUMN_FAMILIES`](crate::COLUMN_FAMILIES) open.
+    /// [`create`](Self::create) has made is refused.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// ([Durability]). They are checked once: later calls of `set_options` and families that
@@ -170,8 +173,13 @@ impl RaftStore {
         }
         check_restored(dir)?;
         check_snapshot_dir(&options, Some(dir))?;
-        let mut db = Db::open_or(dir, &options, expected.if_missing())?;
-        db.tables.load_states()?;
+        let planned = Planned::new(dir, &options, expected.if_missing())?;
+        if expected == Expected::New
+            && let Some(db) = planned.preview()
+        {
+            expected.check(&db, dir, "open")?;
+        }
+        let db = planned.apply(&options, Purpose::Store)?;
         expected.check(&db, dir, "open")?;
         let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
         let snapshots = open_snapshot_dir(&db, &options, default)?;
@@ -202,8 +210,9 @@ impl RaftStore {
             opened => opened?,
         };
         expected.check(&db, &db.families.path().join(family), "open_with_db")?;
-        let snapshots =
-            open_snapshot_dir(&db, &options, default_of_family(db.families.path(), family))?;
+        // The directory must not depend on the spelling of the path.
+        let path = canonical(db.families.path()).unwrap_or_else(|_| db.families.path().to_owned());
+        let snapshots = open_snapshot_dir(&db, &options, snapshot_dir_of_family(&path, family))?;
         RaftStore::start(db, snapshots, options)
     }
 }
@@ -260,23 +269,6 @@ fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()
     named.map_or(Ok(()), |dir| {
         contents::check_beside("snapshot_dir", dir, store)
     })
-}
-
-/// Returns the default snapshot directory of a column family, which does not depend on the spelling of `database`.
-/// That of earlier versions did, and stays in use while it has files.
-fn default_of_family(database: &Path, family: &str) -> PathBuf {
-    let resolved = canonical(database).unwrap_or_else(|_| database.to_owned());
-    let default = snapshot_dir_of_family(&resolved, family);
-    let spellings = [
-        &resolved,
-        &resolved.join(""),
-        database.components().as_path(),
-    ];
-    let mut dirs = spellings
-        .map(|path| snapshot_dir_of_family(path, family))
-        .into_iter();
-    let is_in_use = |dir: &PathBuf| snapshot_files(dir).is_ok_and(|names| !names.is_empty());
-    dirs.find(is_in_use).unwrap_or(default)
 }
 
 /// Opens the snapshot directory. The store deletes files without a record there, so it refuses a directory from the

@@ -68,8 +68,8 @@ impl RaftStore {
     /// Returns up to `count` groups with the largest logs, by descending SST bytes and then entries: those
     /// to compact when the disk fills. Groups without entries, and those whose bounds are corrupt, are left out.
     ///
-    /// Covers each stored group, open or not. Reads nothing from the disk, except the entries from before format 6, and
-    /// all entries after [`open_with_db`](Self::open_with_db).
+    /// Covers each stored group, open or not. Reads nothing from the disk, except the entries
+    /// after [`open_with_db`](Self::open_with_db).
     ///
     /// # Errors
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed), [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.

@@ -272,7 +272,7 @@ pub(super) fn supply(
         if !(first.first_index..=last.last_index).contains(&index) {
             return None;
         }
-        let bytes = db.tables.get(&keys::entry(group, index)).ok()??;
+        let bytes = db.tables.entry(group, index).ok()??;
         Some((term_of(group, index, &bytes).ok()?, bytes))
     };
     let (mut records, mut bytes) = (Vec::new(), 0);
@@ -368,8 +368,8 @@ pub(super) fn discard_unneeded(
             let kind = CorruptionKind::Entry;
             return Err(Error::corruption(kind, key, expected, "corrupt ones"));
         }
-        let (low, high) = (keys::entry(group, 0), keys::entry(group, index + 1));
-        db.tables.delete_range(&mut changes, &low, &high)?;
+        db.tables
+            .delete_entries(&mut changes, group, 0..index + 1, 0)?;
         let first = FirstIndex {
             first_index: index + 1,
             truncated_index: index,
@@ -407,10 +407,9 @@ pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
             copies.add(&keys::meta(group, meta))?;
         }
         let metadata = keys::metadata_range(group, b"");
-        db.tables
-            .scan(&metadata.start, Some(&metadata.end), |key, _| {
-                copies.add(key).map(ControlFlow::Continue)
-            })?;
+        db.tables.scan_metadata(&metadata, |key, _| {
+            copies.add(key).map(ControlFlow::Continue)
+        })?;
         // Fails unless every entry can be read.
         let state = recovery::load_despite_corruption(&db, group, |_, found| found.map(Some))?;
         for index in state.first_index()..=state.last_index() {

@@ -50,7 +50,7 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 ];
 
 /// Codecs and indexes, without I/O and clock.
-const PURE: [&str; 12] = [
+const PURE: [&str; 13] = [
     "rocks/segments/map.rs",
     "rocks/segments/plan.rs",
     "format/write_batch.rs",
@@ -61,8 +61,9 @@ const PURE: [&str; 12] = [
     "log/entry_cache/budget.rs",
     "log/group_state.rs",
     "log/term_index.rs",
-    "rocks/version_edit.rs",
-    "rocks/wal_scan.rs",
+    "rocks/open/version_edit.rs",
+    "rocks/open/wal_scan.rs",
+    "rocks/open/plan.rs",
 ];
 const IMPURE: [&str; 4] = ["std::fs", "std::io", "std::time", "crate::rocks::db"];
 

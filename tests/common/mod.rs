@@ -85,16 +85,20 @@ pub fn unsynced() -> StoreOptions {
     options
 }
 
-/// Opens the store in `dir` read-only, so that all writes fail like on a broken disk.
-pub fn unwritable(dir: &Path, options: StoreOptions) -> RaftStore {
-    let path = database_dir(dir);
-    let read_only = DB::open_cf_for_read_only(
-        &rocksdb::Options::default(),
-        path,
-        raft_rocks::COLUMN_FAMILIES,
-        false,
-    );
-    RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", options).unwrap()
+/// Opens the store in `dir`, and makes all writes to its WAL fail.
+pub fn with_failing_wal(dir: &Path, options: StoreOptions) -> RaftStore {
+    let store = RaftStore::open_or_create(dir, options).unwrap();
+    raft_rocks_testkit::fail_wal_writes(&store).unwrap();
+    store
+}
+
+/// Opens a database of the application with these column families, and creates them if necessary.
+pub fn application_database(path: &Path, families: &[&str]) -> Arc<DB> {
+    let mut options = rocksdb::Options::default();
+    options.create_if_missing(true);
+    options.create_missing_column_families(true);
+    let families = families.iter().chain(&["default"]);
+    Arc::new(DB::open_cf(&options, path, families).unwrap())
 }
 
 /// Returns the RocksDB directory of a store.
@@ -120,7 +124,7 @@ pub fn wal_files_in(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the path of the sync marker.
 pub fn sync_marker_file(store: &Path) -> PathBuf {
-    store.join("witness")
+    store.join("sync-marker")
 }
 
 /// Copies an open store as a kill would leave it, after background work has ended.
@@ -210,19 +214,6 @@ pub fn stop_without_flush(storage: RaftMachineStorage) {
 pub fn bytes_read() -> u64 {
     let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap();
     counts.split_whitespace().nth(1).unwrap().parse().unwrap()
-}
-
-/// Gives a store of an older format the version 5 and changes no other record, as an open of that version did on a
-/// nearly full disk.
-pub fn raise_to_format_5(store: &Path) {
-    use raft_rocks::{keys, record};
-    let (options, path) = (rocksdb::Options::default(), database_dir(store));
-    let db = DB::open_cf(&options, &path, DB::list_cf(&options, &path).unwrap()).unwrap();
-    let mut format = record::decode_format(&db.get(keys::FORMAT).unwrap().unwrap()).unwrap();
-    format.version = 5;
-    db.put(keys::FORMAT, record::encode_format(&format))
-        .unwrap();
-    db.flush().unwrap();
 }
 
 /// Restores a backup to a directory next to it, and returns that directory.

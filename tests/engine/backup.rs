@@ -265,8 +265,8 @@ fn failed_backup_overwrites_and_leaves_nothing() {
 #[test]
 fn backup_refuses_a_database_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
-    drop(RaftStore::open_or_create(dir.path(), common::unsynced()).unwrap());
-    let store = common::unwritable(dir.path(), common::unsynced());
+    let db = common::application_database(&dir.path().join("db"), &[]);
+    let store = RaftStore::create_with_db(db, "default", common::unsynced()).unwrap();
     let error = store.backup(dir.path().join("backup")).unwrap_err();
     assert!(
         matches!(

@@ -15,8 +15,8 @@ use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::until_blocking;
 
 use crate::common::{
-    conf_state, copy_store, entries, hard_state, snapshot_files, sync_marker_file, unsynced,
-    wal_files,
+    application_database as database, conf_state, copy_store, entries, hard_state, snapshot_files,
+    sync_marker_file, unsynced, wal_files,
 };
 use crate::process::{test_name, test_process};
 
@@ -54,7 +54,7 @@ fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Runs, SystemTime)> {
 }
 
 /// Returns the error of a call that changes nothing in `root`.
-fn refusal<T>(root: &Path, call: impl FnOnce() -> raft_rocks::Result<T>) -> Error {
+pub fn refusal<T>(root: &Path, call: impl FnOnce() -> raft_rocks::Result<T>) -> Error {
     let before = fingerprint(root);
     let error = call().map(drop).expect_err("the call was not refused");
     assert!(fingerprint(root) == before, "files have changed: {error}");
@@ -86,14 +86,6 @@ fn assert_invalid(error: &Error, expected: &str) {
         matches!(error, Error(Reason::InvalidArgument { field, .. }) if *field == expected),
         "{error}"
     );
-}
-
-fn database(path: &Path, families: &[&str]) -> Arc<DB> {
-    let mut options = Options::default();
-    options.create_if_missing(true);
-    options.create_missing_column_families(true);
-    let families = families.iter().chain(&["default"]);
-    Arc::new(DB::open_cf(&options, path, families).unwrap())
 }
 
 /// Creates a database of an application, with a vote in `family` if there is one.
@@ -199,8 +191,8 @@ fn other_logs_and_taken_names_are_refused_without_changes() {
         ("db", TakenName),
         ("db/users.sqlite", TakenName),
         ("reserve", TakenName),
-        ("witness", TakenName),
-        ("damaged", TakenName),
+        ("sync-marker", TakenName),
+        ("corrupt", TakenName),
         ("snapshots", TakenName),
     ] {
         let root = tempfile::tempdir().unwrap();
@@ -321,20 +313,6 @@ fn store_without_database_and_marker_is_not_created_again() {
     assert!(error.is_corruption(), "{error}");
 }
 
-/// Earlier versions wrote the sync marker after the database.
-#[test]
-fn interrupted_creation_without_a_marker_is_completed() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(database(&dir.path().join("db"), &[STATE_COLUMN_FAMILY]));
-    fs::write(dir.path().join("lock"), "").unwrap();
-    let error = refusal(dir.path(), || RaftStore::open(&dir, unsynced()));
-    assert!(
-        matches!(error, Error(Reason::StoreMissing { .. })),
-        "{error}"
-    );
-    make_store(dir.path(), unsynced());
-}
-
 #[test]
 fn open_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
@@ -424,16 +402,6 @@ fn with_db_finds_its_snapshots_under_every_spelling_of_the_path() {
     ["s/", "s/.", "./s//", "link", "link/", "s/../s"]
         .into_iter()
         .for_each(check);
-    // The places of earlier versions.
-    let (inner, beside) = ("s/.raft-snapshots-raft", "link.raft-snapshots-raft");
-    fs::rename(
-        root.path().join("s.raft-snapshots-raft"),
-        root.path().join(inner),
-    )
-    .unwrap();
-    ["s", "s/"].into_iter().for_each(check);
-    fs::rename(root.path().join(inner), root.path().join(beside)).unwrap();
-    check("link");
 }
 
 /// Runs a test in a new process, with `dir` as its working directory.

@@ -112,7 +112,7 @@ fn scrub_does_not_sort_many_states_in_each_pass() {
     let reads_states = || counted(PerfMetric::BlockReadCount, scrub) > 0;
     assert!(reads_states() && reads_states());
     let two = store.group(2).unwrap();
-    for term in 8..2100 {
+    for term in 8..4200 {
         two.set_hard_state(&hard_state(term, 3, 0)).unwrap();
     }
     assert!(!reads_states());
@@ -171,23 +171,28 @@ fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
     assert_eq!(view.groups().unwrap(), [1, 2]);
 }
 
+/// Its writes would pass the sync marker, and a store without the states would vote again.
 #[test]
-fn caller_that_opens_a_stores_database_needs_both_families() {
+fn own_database_of_a_store_cannot_be_borrowed() {
     let dir = scratch().unwrap();
     drop(make_store(dir.path()));
     let (options, path) = (Options::default(), database_dir(dir.path()));
-    let db = DB::open_for_read_only(&options, &path, false).unwrap();
-    let error = RaftStore::open_or_create_with_db(Arc::new(db), "default", unsynced()).unwrap_err();
-    assert!(
-        matches!(error, Error(Reason::InvalidArgument { .. })),
-        "{error}"
-    );
-    let db = Arc::new(DB::open_cf(&options, path, FAMILIES).unwrap());
-    let open =
-        || RaftStore::open_or_create_with_db(Arc::clone(&db), "default", unsynced()).unwrap();
-    let vote = hard_state(8, 1, 0);
-    open().group(2).unwrap().set_hard_state(&vote).unwrap();
-    assert_eq!(open().group(2).unwrap().hard_state(), vote);
+    let part = DB::open_cf_for_read_only(&options, &path, ["default"], false).unwrap();
+    let whole = crate::common::application_database(&path, &[&FAMILIES[1..], &["kv"]].concat());
+    for (db, family) in [
+        (Arc::new(part), "default"),
+        (Arc::clone(&whole), "default"),
+        (whole, "kv"),
+    ] {
+        let before = db.latest_sequence_number();
+        let opened = RaftStore::open_or_create_with_db(Arc::clone(&db), family, unsynced());
+        crate::defaults::assert_refused(
+            opened,
+            raft_rocks::ErrorKind::InvalidInput,
+            "RaftStore::open",
+        );
+        assert_eq!(db.latest_sequence_number(), before);
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{self, entries, entry, hard_state, unsynced, unwritable};
+use crate::common::{self, entries, entry, hard_state, unsynced, with_failing_wal};
 use raft::Storage;
 use raft::eraftpb::Snapshot;
 use raft_rocks::internal::{Reason, RocksOp};
@@ -327,7 +327,7 @@ fn failed_unsynced_write_poisons_the_store() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
-    let store = unwritable(dir.path(), unsynced());
+    let store = with_failing_wal(dir.path(), unsynced());
     let storage = store.group(0).unwrap();
     let failed = storage.batch().set_applied(2).write_unsynced().unwrap_err();
     assert!(
@@ -409,7 +409,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
     drop(storage);
     let mut options = unsynced();
     options.entry_cache_bytes = Some(0);
-    let store = unwritable(dir.path(), options);
+    let store = with_failing_wal(dir.path(), options);
 
     let (sender, reports) = mpsc::channel();
     // An empty write, which cannot fail.

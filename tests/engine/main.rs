@@ -33,9 +33,11 @@ mod metadata;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod open_checks;
+mod open_plan;
 mod plain_cluster;
 mod poison;
 mod quick_open;
+mod raw_keys;
 mod remedies;
 mod rocksdb_version;
 mod scenarios;

@@ -5,15 +5,14 @@ use std::ops::Range;
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use crate::common::{database_dir, entries, entry, unsynced};
+use crate::common::{entries, entry, unsynced};
 use crate::process::{test_name, test_process};
 use metrics::{Key, KeyName, SharedString};
 use metrics_util::MetricKind;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use raft::{GetEntriesContext, Storage};
 use raft_rocks::metrics::{Kind, METRICS, Metric};
-use raft_rocks::rocksdb::{self, DB};
-use raft_rocks::{MemoryBudget, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks::{MemoryBudget, RaftMachineStorage, Result, StoreOptions};
 
 /// Metrics recorded since the last call.
 struct Recorded(Snapshotter);
@@ -197,18 +196,7 @@ fn reads(recorded: &Recorded) {
 
 fn poisoning(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
-    drop(RaftStore::open_or_create(dir.path(), unsynced()).unwrap());
-    // A database opened for reading refuses writes, like a failing disk.
-    let path = database_dir(dir.path());
-    let read_only = DB::open_cf_for_read_only(
-        &rocksdb::Options::default(),
-        path,
-        raft_rocks::COLUMN_FAMILIES,
-        false,
-    );
-    let store =
-        RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", unsynced())
-            .unwrap();
+    let store = crate::common::with_failing_wal(dir.path(), unsynced());
     let storage = store.group(0).unwrap();
     recorded.take();
     for _ in 0..3 {

@@ -280,49 +280,28 @@ fn read_detects_corruption_that_the_quick_open_skips() {
 }
 
 #[test]
-fn open_refuses_a_newer_format_without_changes() {
+fn open_refuses_a_newer_format_record() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     tamper(dir.path(), |db| {
         let newer = record::StoreFormat {
             version: record::STORE_VERSION + 1,
             store_id: vec![7; 16],
-            has_sync_marker: true,
-            has_state_family: true,
-            has_segments: true,
+            owns_database: true,
         };
         db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
     });
-    let before = listing(dir.path());
     let error = open(dir.path(), VerifyOnOpen::Full).unwrap_err();
     assert!(
         matches!(
             error,
             Error(Reason::UnsupportedFormat {
-                found: 7,
-                supported: 6
+                found: 8,
+                supported: 7
             })
         ),
         "{error}"
     );
-    assert_eq!(listing(dir.path()), before, "a refused store was changed");
-}
-
-/// Returns each file with its length, except RocksDB's text logs.
-fn listing(store: &Path) -> Vec<(String, u64)> {
-    let mut files: Vec<(String, u64)> = std::fs::read_dir(database_dir(store))
-        .unwrap()
-        .map(|file| file.unwrap())
-        .map(|file| {
-            (
-                file.file_name().into_string().unwrap(),
-                file.metadata().unwrap().len(),
-            )
-        })
-        .filter(|(name, _)| !name.starts_with("LOG"))
-        .collect();
-    files.sort();
-    files
 }
 
 #[test]

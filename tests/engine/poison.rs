@@ -1,6 +1,6 @@
 //! A failed write poisons the store until it is reopened.
 
-use crate::common::{entries, hard_state, unsynced, unwritable};
+use crate::common::{entries, hard_state, unsynced, with_failing_wal};
 use raft::Storage;
 use raft_rocks::internal::{Reason, RocksOp};
 use raft_rocks::{Error, RaftMachineStorage};
@@ -12,7 +12,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
 
-    let store = unwritable(dir.path(), unsynced());
+    let store = with_failing_wal(dir.path(), unsynced());
     let (one, two) = (store.group(0).unwrap(), store.group(2).unwrap());
 
     let first = one.append(&entries(4..6, 1)).unwrap_err();

@@ -50,7 +50,7 @@ fn lose_entry(dir: &Path, group: u64, index: u64) {
 }
 
 fn corruption_mark(dir: &Path, group: u64) -> PathBuf {
-    dir.join(format!("snapshots/{group:016x}.damaged"))
+    dir.join(format!("snapshots/{group:016x}.corrupt"))
 }
 
 fn flip_bit(path: &Path, offset: impl Fn(usize) -> usize) {

@@ -48,7 +48,7 @@ fn set_newer_version(dir: &Path) {
 }
 
 /// Returns a record of a log or MANIFEST (`db/log_format.h`).
-fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
+pub fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
     let masked = crc.rotate_right(15).wrapping_add(0xa282_ead8);
     let mut record = masked.to_le_bytes().to_vec();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::common::{database_dir, entries, unsynced};
 use raft_rocks::internal::ScrubPosition;
-use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions, DB, Options};
+use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, settle, until_blocking};
 
@@ -218,21 +218,22 @@ fn compactions_resume_once_the_whole_family_is_intact() {
         fill_memtables(&storage, 1);
         assert!(corrupt(&storage).is_empty());
         assert!(tables(&storage, FAMILY) < 10);
-        assert!(!dir.path().join("damaged").exists());
+        assert!(!dir.path().join("corrupt").exists());
     }
 }
 
 #[test]
 fn known_corruption_does_not_stop_writes_to_a_callers_database() {
     let dir = tempfile::tempdir().unwrap();
-    make_store(dir.path());
+    let database = crate::common::application_database(&database_dir(dir.path()), &[FAMILY]);
+    let family = database.cf_handle(FAMILY).unwrap();
+    for row in 0..ROWS {
+        database
+            .put_cf(&family, row.to_be_bytes(), [7; 100])
+            .unwrap();
+    }
+    database.flush_cf(&family).unwrap();
     corrupt_largest_table(dir.path());
-    let database = DB::open_cf(
-        &Options::default(),
-        database_dir(dir.path()),
-        raft_rocks::COLUMN_FAMILIES.into_iter().chain([FAMILY]),
-    );
-    let database = Arc::new(database.unwrap());
     let store =
         RaftStore::open_or_create_with_db(Arc::clone(&database), "default", unsynced()).unwrap();
     assert!(scrub_fails(&store));
@@ -253,7 +254,7 @@ fn query_of_corruption_does_not_wait_for_its_record() {
     corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     // The creation of this file blocks until the pipe has a reader.
-    let record = dir.path().join("damaged");
+    let record = dir.path().join("corrupt");
     nix::unistd::mkfifo(&record, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let latest_options = || {
         let files = std::fs::read_dir(database_dir(dir.path())).unwrap();

@@ -3,10 +3,13 @@
 use std::thread;
 
 use raft_rocks::internal::{Reason, RocksOp};
+use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreBatch};
 use raft_rocks_testkit::small_files;
 
-use crate::common::{conf_state, entries, snapshot, snapshot_files, unsynced, unwritable};
+use crate::common::{
+    application_database, conf_state, entries, snapshot, snapshot_files, unsynced,
+};
 use crate::group_commit::{hold_up, report};
 
 fn groups<const N: usize>(store: &RaftStore) -> [RaftMachineStorage; N] {
@@ -195,10 +198,14 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
 #[test]
 fn failed_batch_changes_no_group() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+    let path = dir.path().join("db");
+    let open = |db| RaftStore::open_or_create_with_db(db, "default", unsynced()).unwrap();
+    let storage = open(application_database(&path, &[])).group(0).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
-    let store = unwritable(dir.path(), unsynced());
+    // Unlike a failing WAL, this database refuses a write before its memtable has it.
+    let read_only = DB::open_cf_for_read_only(&Options::default(), path, ["default"], false);
+    let store = open(read_only.unwrap().into());
     let [a, b] = groups(&store);
     let fill = || {
         let mut batch = store.batch();

@@ -7,16 +7,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::common::sync_marker_file;
 use crate::common::{
     copy_live, copy_store, database_dir, entries, entry, hard_state, unsynced, wal_files,
 };
-use crate::common::{sync_marker_file, tamper};
 use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{
     Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions, SyncMarkerPolicy,
-    keys, record,
 };
 use raft_rocks_testkit::environment::some_of;
 
@@ -407,67 +406,35 @@ fn open_refuses_a_marker_without_its_database() {
     );
 }
 
-/// Creation can be interrupted between marker and first record.
-#[test]
-fn open_continues_after_a_marker_without_a_sync() {
-    let dir = tempfile::tempdir().unwrap();
-    // The layout in `docs/internals/format.md`.
-    let mut slot = b"RRWITN\0\x01an id of 16 byte".to_vec();
+/// Writes the marker with which a creation begins, in the layout of `docs/internals/format.md`.
+fn write_marker_of_creation(dir: &Path) {
+    let mut slot = [&b"RRSYNC\0\x07"[..], &[0; 16 + 36]].concat();
     slot.extend(1u64.to_be_bytes());
     slot.extend(0u64.to_be_bytes());
     slot.extend(crc32c::crc32c(&slot).to_be_bytes());
     slot.resize(2 * PAGE, 0);
-    fs::write(sync_marker_file(dir.path()), slot).unwrap();
-    for last in [0, 1, 2] {
-        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-        assert_eq!(storage.last_index().unwrap(), last);
-        storage.append(&entries(last + 1..last + 2, 1)).unwrap();
-    }
+    fs::write(sync_marker_file(dir), slot).unwrap();
 }
 
-/// Older stores have no marker. The first open creates it, and later ones require it.
 #[test]
-fn open_adds_a_marker_to_an_old_store() {
-    // A crash can leave the file without the record that mentions it.
-    for has_file in BOTH {
-        let dir = closed_store();
-        tamper(dir.path(), clear_marker_flag);
-        if !has_file {
-            fs::remove_file(sync_marker_file(dir.path())).unwrap();
+fn creation_continues_before_and_after_its_format_record() {
+    for has_record in BOTH {
+        let dir = tempfile::tempdir().unwrap();
+        if has_record {
+            drop(RaftStore::create(&dir, unsynced()).unwrap());
+            fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
         }
-        let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-        assert_eq!(storage.last_index().unwrap(), 10);
-        drop(storage);
-        fs::remove_file(sync_marker_file(dir.path())).unwrap();
-        assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerMissing);
+        write_marker_of_creation(dir.path());
+        let error = RaftStore::open(&dir, unsynced()).unwrap_err();
+        assert!(matches!(error.0, Reason::StoreMissing { .. }), "{error}");
+        for last in [0, 1, 2] {
+            let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+            assert_eq!(storage.last_index().unwrap(), last);
+            storage.append(&entries(last + 1..last + 2, 1)).unwrap();
+        }
+        write_marker_of_creation(dir.path());
+        assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerForeign);
     }
-}
-
-/// Without a marker any corruption may hit synced writes.
-#[test]
-fn open_refuses_corruption_without_a_marker() {
-    let dir = closed_store();
-    tamper(dir.path(), |db| {
-        clear_marker_flag(db);
-        (0..4u8).for_each(|n| db.put([b'z', n], vec![n; 3 * PAGE]).unwrap());
-    });
-    fs::remove_file(sync_marker_file(dir.path())).unwrap();
-    let log = wal_files(dir.path()).pop().unwrap();
-    let mut corrupt = fs::read(&log).unwrap();
-    corrupt[4 * PAGE..5 * PAGE].fill(0);
-    fs::write(&log, corrupt).unwrap();
-    let error = open_error(dir.path());
-    assert!(is_log_corruption(&error), "{error}");
-}
-
-/// Rewrites the format record as an older version without markers wrote it.
-fn clear_marker_flag(db: &raft_rocks_testkit::Records) {
-    let bytes = db.get(keys::FORMAT).unwrap().unwrap();
-    let mut format = record::decode_format(&bytes).unwrap();
-    assert!(format.has_sync_marker);
-    format.has_sync_marker = false;
-    db.put(keys::FORMAT, record::encode_format(&format))
-        .unwrap();
 }
 
 #[test]
@@ -535,5 +502,5 @@ fn database_of_the_application_has_no_marker() {
         .unwrap()
         .map(|file| file.unwrap().file_name())
         .collect();
-    assert!(!names.iter().any(|name| name == "witness"), "{names:?}");
+    assert!(!names.iter().any(|name| name == "sync-marker"), "{names:?}");
 }

@@ -288,10 +288,8 @@ fn open_refuses_a_short_log_before_another() {
 
     let mut zeroed = whole.clone();
     zeroed[cut..].fill(0);
-    for (corrupt, expected) in [
-        (&whole[..cut], CorruptionKind::Database),
-        (&zeroed[..], CorruptionKind::Wal),
-    ] {
+    let expected = CorruptionKind::Wal;
+    for corrupt in [&whole[..cut], &zeroed] {
         std::fs::write(log, corrupt).unwrap();
         let error = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap_err();
         assert!(

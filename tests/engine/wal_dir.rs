@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::common::{copy_store, entries, hard_state, sync_marker_file, unsynced, wal_files};
+use crate::common::{copy_store, entries, hard_state, unsynced, wal_files};
 use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::tools::{Locked, View, restore};
@@ -266,17 +266,6 @@ fn lost_log_is_noticed() {
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"
     );
-}
-
-/// Earlier versions would look for the logs next to the tables. They check the sync marker's version first.
-#[test]
-fn earlier_versions_refuse_the_store() {
-    const VERSION: usize = 7;
-    let devices = Devices::new();
-    let version = || std::fs::read(sync_marker_file(&devices.path("store"))).unwrap()[VERSION];
-    assert_eq!(version(), 2);
-    drop(devices.open(Some("store/db")));
-    assert_eq!(version(), 1);
 }
 
 #[test]

@@ -282,7 +282,7 @@ fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
 /// Returns the last sequence number that a sync has covered; docs/internals/format.md has the layout.
 fn synced_sequence(store: &Path) -> u64 {
     let marker = std::fs::read(sync_marker_file(store)).unwrap();
-    let sequence = |slot: &[u8]| u64::from_be_bytes(slot[32..40].try_into().unwrap());
+    let sequence = |slot: &[u8]| u64::from_be_bytes(slot[68..76].try_into().unwrap());
     marker.chunks(4096).map(sequence).max().unwrap()
 }
 
@@ -392,6 +392,10 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
         database.latest_sequence_number() > before,
         "no sequence number was used"
     );
+    // The open would refuse the ingested file itself.
+    let mut rewrite = rocksdb::CompactOptions::default();
+    rewrite.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
+    database.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &rewrite);
     put(2);
     storage.store().sync().unwrap();
     copy_live(storage.store(), live.path(), dir.path());

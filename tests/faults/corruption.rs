@@ -350,9 +350,7 @@ fn check_variety(seen: &Seen) {
     let kinds: std::collections::BTreeSet<_> =
         seen.ends.keys().map(|(_, corruption)| corruption).collect();
     assert!(kinds.len() >= 10, "{kinds:?}");
-    for file in [
-        "log", "sst", "MANIFEST", "CURRENT", "witness", "snap", "wal",
-    ] {
+    for file in ["log", "sst", "MANIFEST", "CURRENT", "sync", "snap", "wal"] {
         let refused = seen.ends.iter().filter(|((kind, _), _)| kind == file);
         let refused = refused.flat_map(|(_, ends)| ends.keys());
         let refused = refused.filter(|end| matches!(end, End::Refused(_))).count();

@@ -83,7 +83,8 @@ impl States {
     pub fn commit(&self) -> Option<u64> {
         let hard_state = self.hard_state.as_ref().ok()?;
         let last = self.last.as_ref().map_or(0, |last| last.commit);
-        Some(hard_state.commit.max(last))
+        let uncommit = self.uncommit.as_ref().map_or(0, |of| of.uncommit_index);
+        Some(hard_state.commit.max(last).max(uncommit.saturating_sub(1)))
     }
 
     /// Returns the number of entries between the recorded bounds, 0 if a bound is faulty.

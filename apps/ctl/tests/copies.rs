@@ -76,8 +76,8 @@ fn restore_keeps_data_and_renews_identity() {
     );
     // The sync marker of one store is refused in the other.
     fs::copy(
-        places.store.join("witness"),
-        places.restored.join("witness"),
+        places.store.join("sync-marker"),
+        places.restored.join("sync-marker"),
     )
     .unwrap();
     assert_eq!(
@@ -143,7 +143,7 @@ fn restore_refuses_incomplete_backup() {
     type Corruption = fn(&Path);
     let corruptions: [(&str, Corruption); 4] = [
         ("no sync marker", |backup| {
-            fs::remove_file(backup.join("witness")).unwrap()
+            fs::remove_file(backup.join("sync-marker")).unwrap()
         }),
         ("no snapshots", |backup| {
             fs::remove_dir_all(backup.join("snapshots")).unwrap()
@@ -269,29 +269,17 @@ fn commands_find_logs_on_another_device() {
     );
 }
 
-/// A backup before an upgrade left two stores that the running version refused.
-#[test]
-fn backup_does_not_upgrade_a_store() {
-    let places = Places::new();
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-5");
-    common::copy_store(Path::new(fixture), &places.store);
-    let refused = places.backup();
-    assert!(refused.stderr.contains("has format 5"), "{refused}");
-    assert_eq!(
-        on(&places.store, &["inspect", "--json"]).json()["format"],
-        5
-    );
-    assert!(!places.backup.exists());
-}
-
 #[test]
 fn outdated_store_is_neither_repaired_nor_taken_for_corrupt() {
     let places = Places::new();
-    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-3");
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-6");
     common::copy_store(Path::new(fixture), &places.store);
     for command in [&["repair", "--yes"][..], &["verify"], &["doctor"]] {
         let refused = on(&places.store, command);
-        assert!(refused.to_string().contains("a7b9baf"), "{refused}");
+        assert!(
+            refused.to_string().contains("outdated store format"),
+            "{refused}"
+        );
         assert!(!refused.to_string().contains("corrupt"), "{refused}");
         assert_eq!(refused.code, 1, "{refused}");
     }

@@ -32,7 +32,11 @@ fn check(name: &str) {
         "{verified}"
     );
     let findings = verified.json()["findings"].as_array().unwrap().clone();
-    let is_place = |at: &Value| at.as_str().unwrap().ends_with(corruption.at);
+    let is_place = |at: &Value| {
+        let at = at.as_str().unwrap();
+        let unnumbered = at.trim_end_matches(char::is_numeric);
+        at.ends_with(corruption.at) || unnumbered.ends_with(corruption.at)
+    };
     assert!(
         findings.iter().any(|finding| is_place(&finding["at"])),
         "{verified}"

@@ -60,17 +60,17 @@ fn commands_that_doctor_quotes_repair_the_store() {
 fn own_sync_marker_completes_a_copy() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (store, copy) = (new_store(dir.path()), dir.path().join("copy"));
-    let (dump, marker) = (on(&store, &["dump"]).stdout, copy.join("witness"));
+    let (dump, marker) = (on(&store, &["dump"]).stdout, copy.join("sync-marker"));
     copy_store(&store, &copy);
     fs::remove_file(&marker).unwrap();
     assert!(choices(&copy).remove(0).ends_with("copy that too"));
-    fs::copy(new_store(other.path()).join("witness"), &marker).unwrap();
+    fs::copy(new_store(other.path()).join("sync-marker"), &marker).unwrap();
     assert!(
         choices(&copy)
             .remove(0)
-            .ends_with("own file `witness` back")
+            .ends_with("own file `sync-marker` back")
     );
-    fs::copy(store.join("witness"), &marker).unwrap();
+    fs::copy(store.join("sync-marker"), &marker).unwrap();
     assert_sound(&copy, &dump);
 }
 
@@ -112,7 +112,7 @@ fn unreadable_store_is_not_given_up() {
     let store = new_store(dir.path());
     let (dump, marker, moved) = (
         on(&store, &["dump"]).stdout,
-        store.join("witness"),
+        store.join("sync-marker"),
         dir.path().join("moved"),
     );
     // Unlike permissions, a directory in place of the file also stops root.
@@ -144,13 +144,13 @@ fn undo_copy_replaces_a_store_with_a_wal_directory() {
     let dir = tempfile::tempdir().unwrap();
     let (store, undo) = (new_store(dir.path()), dir.path().join("undo"));
     let wal = move_wal(&store);
-    let marker = fs::read(store.join("witness")).unwrap();
-    fs::remove_file(store.join("witness")).unwrap();
+    let marker = fs::read(store.join("sync-marker")).unwrap();
+    fs::remove_file(store.join("sync-marker")).unwrap();
     let repair = ["repair", "--yes", "--accept-loss", "--undo", text(&undo)];
     assert_eq!(on(&store, &repair).code, 0);
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&undo, &store).unwrap();
-    fs::write(store.join("witness"), marker).unwrap();
+    fs::write(store.join("sync-marker"), marker).unwrap();
     let opened = RaftStore::open_or_create(&store, small_files().with_wal_dir(wal)).unwrap();
     assert_eq!(opened.group(7).unwrap().log_range(), 1..9);
 }

@@ -84,7 +84,7 @@ async fn corrupt_entries_are_copied_from_others() {
 
     cluster.start(3).await;
     assert_eq!(cluster.nodes[&3].node().id(), 3);
-    assert!(!dir.join("store.damaged").exists());
+    assert!(!dir.join("store.corrupt").exists());
     cluster.start(2).await;
     cluster.until_voter(3).await;
     let mut client = cluster.client(3).await;
@@ -222,7 +222,7 @@ async fn error_of_a_corrupt_majority_names_the_way_back() {
             .map(drop)
             .unwrap_err()
             .to_string();
-        assert!(dir.join("store/witness").exists());
+        assert!(dir.join("store/sync-marker").exists());
     }
     let (_, rest) = error.split_once("`--force-new-cluster ").unwrap();
     let (old, rest) = rest.split_once('`').unwrap();

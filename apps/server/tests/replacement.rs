@@ -68,7 +68,7 @@ async fn node_replaces_corrupt_or_lost_store() {
     let corruptions: [(Corruption, &str); 5] = [
         (corrupt_current, "a corrupt database"),
         (
-            |dir| fs::remove_file(dir.join("store/witness")).unwrap(),
+            |dir| fs::remove_file(dir.join("store/sync-marker")).unwrap(),
             "no sync marker",
         ),
         (
@@ -110,7 +110,7 @@ async fn node_replaces_corrupt_or_lost_store() {
             .settings(3)
             .config
             .dir
-            .join("store.damaged")
+            .join("store.corrupt")
             .exists()
     );
     // The ids are in the stores.
@@ -132,7 +132,7 @@ async fn corrupt_store_stays_without_others_or_on_request() {
         let refused = Instance::start(settings).await.map(drop).unwrap_err();
         let corruption = refused.downcast_ref::<raft_rocks::Error>().unwrap();
         assert!(corruption.is_corruption(), "{refused:#}");
-        assert!(!dir.join("store.damaged").exists());
+        assert!(!dir.join("store.corrupt").exists());
     };
     cluster.kill(3).await;
     corrupt_current(&cluster.settings(3).config.dir);
@@ -159,7 +159,7 @@ async fn store_that_was_set_aside_is_not_opened_again() {
     .await;
     cluster.kill(3).await;
     fs::remove_dir_all(dir.join("store")).unwrap();
-    fs::rename(dir.join("store.damaged"), dir.join("store")).unwrap();
+    fs::rename(dir.join("store.corrupt"), dir.join("store")).unwrap();
     fs::write(dir.join("store/db/CURRENT"), current).unwrap();
     let mut settings = cluster.settings(3);
     settings.config.on_corruption = OnCorruption::Refuse;
@@ -205,7 +205,7 @@ async fn corrupt_store_of_removed_node_stays() {
         first.membership().is_retired(3).then_some(())
     })
     .await;
-    fs::create_dir(dir.join("store.damaged")).unwrap();
+    fs::create_dir(dir.join("store.corrupt")).unwrap();
     corrupt_current(&dir);
     let refused = Instance::start(cluster.settings(3)).await.map(drop);
     let refused = refused.unwrap_err();
@@ -213,7 +213,7 @@ async fn corrupt_store_of_removed_node_stays() {
         refused.downcast_ref::<raft_rocks::Error>().is_some(),
         "{refused:#}"
     );
-    assert!(dir.join("store/witness").exists());
+    assert!(dir.join("store/sync-marker").exists());
     cluster.shutdown().await;
 }
 
@@ -246,7 +246,7 @@ async fn incomplete_store_does_not_replace_the_one_set_aside() {
     corrupt_current(&dir);
     cluster.start(3).await;
     assert_eq!(cluster.nodes[&3].node().id(), 2_000_000_003);
-    assert!(dir.join("store.damaged/original").exists());
+    assert!(dir.join("store.corrupt/original").exists());
     cluster.shutdown().await;
 }
 
@@ -259,7 +259,7 @@ async fn store_of_a_lower_id_than_recorded_is_kept() {
     let former =
         "id = 1000000003\npeers = [\"former:1\"]\ncluster = \"00\"\nvoter_id = 1000000003\n";
     fs::write(dir.join("member.toml"), former).unwrap();
-    fs::create_dir(dir.join("store.damaged")).unwrap();
+    fs::create_dir(dir.join("store.corrupt")).unwrap();
     cluster.start(3).await;
     until("the lower id in the record", || async {
         let record = fs::read_to_string(dir.join("member.toml")).unwrap();
@@ -270,7 +270,7 @@ async fn store_of_a_lower_id_than_recorded_is_kept() {
     corrupt_current(&dir);
     fs::write(dir.join("store/current"), "").unwrap();
     cluster.start(3).await;
-    assert!(dir.join("store.damaged/current").exists());
+    assert!(dir.join("store.corrupt/current").exists());
     cluster.shutdown().await;
 }
 
@@ -384,7 +384,7 @@ fn two_corrupt_nodes_of_three_keep_serving() {
 fn node_whose_store_cannot_be_set_aside_serves_again() {
     let (cluster, _) = cluster_with_tables();
     let node = &cluster.nodes[2];
-    std::os::unix::fs::symlink("missing", node.dir.join("store.damaged")).unwrap();
+    std::os::unix::fs::symlink("missing", node.dir.join("store.corrupt")).unwrap();
     corrupt_table(&node.dir, false);
     node.wait_for_line("the node continues with its corrupt store", 1);
     cluster.assert_serving();

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::thread;
 
 use machine::{Put, TypeConfig};
@@ -11,7 +10,6 @@ use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, LogState, RaftLogReader, StorageError, Vote,
 };
 use raft_rocks_openraft::LogStorage;
-use raft_rocks_openraft::raft_rocks::rocksdb::{DB, Options};
 use raft_rocks_openraft::raft_rocks::{self, ErrorKind, RaftStore};
 use raft_rocks_testkit::{scratch, small_files};
 
@@ -301,18 +299,8 @@ async fn entries_of_another_type_are_refused() {
 #[tokio::test]
 async fn nothing_is_acknowledged_after_a_failed_write() {
     let dir = scratch().unwrap();
-    drop(Log::open_or_create(dir.path(), small_files()).unwrap());
-    // All writes to a read-only database fail, as on a broken disk.
-    let path = dir.path().join("db");
-    let read_only = DB::open_cf_for_read_only(
-        &Options::default(),
-        path,
-        raft_rocks::COLUMN_FAMILIES,
-        false,
-    );
-    let store =
-        RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", small_files())
-            .unwrap();
+    let store = RaftStore::create(dir.path(), small_files()).unwrap();
+    raft_rocks_testkit::fail_wal_writes(&store).unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
     let first = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
     assert!(

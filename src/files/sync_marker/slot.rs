@@ -2,23 +2,20 @@
 //!
 //! ```text
 //! file    slot: 4096 | slot: 4096
-//! slot    "RRWITN" 0x00 | version: 1 | store id: 16 | counter: 8 | sequence number: 8
-//!         | CRC-32C of these 40: 4 | zeros
+//! slot    "RRSYNC" 0x00 | format version: 1 | store id: 16 | database id: 36 | counter: 8
+//!         | sequence number: 8 | CRC-32C of these 76: 4 | zeros
 //! ```
 //! A power cut can tear a write to one slot; the other one stays valid. Each slot has a page of its
 //! own, so that no sector holds parts of both.
-//!
-//! Version 2 has the same fields. It keeps releases that do not know `StoreOptions::wal_dir` from opening a
-//! store whose logs they would not find.
 
 use byteorder::{BigEndian, ByteOrder};
 
-const MAGIC: [u8; 7] = *b"RRWITN\0";
+use crate::format::record::STORE_VERSION;
+
+const MAGIC: [u8; 7] = *b"RRSYNC\0";
 pub(crate) const VERSION_OFFSET: usize = MAGIC.len();
-const VERSION: u8 = 1;
-/// The newest version of the format that this module reads.
-pub(crate) const VERSION_WITH_WAL_DIR: u8 = 2;
-const CHECKED_LEN: usize = 40;
+const VERSION: u8 = STORE_VERSION as u8;
+const CHECKED_LEN: usize = 76;
 /// The length of a record; zeros fill the rest of its slot.
 pub(crate) const RECORD_LEN: usize = CHECKED_LEN + 4;
 const SLOT_LEN: usize = 4096;
@@ -49,44 +46,53 @@ impl Slot {
     }
 }
 
+/// RocksDB's id of a database, a UUID as text. An id of another length is cut or filled with zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DatabaseId([u8; 36]);
+
+impl DatabaseId {
+    pub(crate) fn new(id: &[u8]) -> Self {
+        DatabaseId(std::array::from_fn(|at| id.get(at).copied().unwrap_or(0)))
+    }
+}
+
 /// The content of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     /// The id of the store.
     pub store_id: [u8; 16],
+    /// Both ids are zeros while the store [is being created](Record::is_of_creation).
+    pub database_id: DatabaseId,
     /// Grows with every write; the slot with the higher counter is newer.
     pub counter: u64,
     /// The last of RocksDB's sequence numbers that a completed sync covered.
     pub sequence: u64,
-    /// Whether the WALs may be outside of the store's directory.
-    pub has_wal_dir: bool,
 }
 
 impl Record {
-    /// Returns the first record of a file.
-    pub(crate) fn new(store_id: [u8; 16], sequence: u64) -> Record {
+    /// Returns the record that precedes the database of a new store.
+    pub(crate) fn of_creation() -> Record {
         Record {
-            store_id,
+            store_id: [0; 16],
+            database_id: DatabaseId::new(b""),
             counter: 1,
-            sequence,
-            has_wal_dir: false,
+            sequence: 0,
         }
+    }
+
+    /// Returns whether the creation of the store is incomplete, so that no caller has written to it.
+    pub(crate) fn is_of_creation(&self) -> bool {
+        self.sequence == 0
     }
 
     pub(crate) fn encode(&self) -> [u8; RECORD_LEN] {
         let mut out = [0; RECORD_LEN];
+        out[..VERSION_OFFSET].copy_from_slice(&MAGIC);
+        out[VERSION_OFFSET] = VERSION;
+        out[8..24].copy_from_slice(&self.store_id);
+        out[24..60].copy_from_slice(&self.database_id.0);
+        BigEndian::write_u64_into(&[self.counter, self.sequence], &mut out[60..CHECKED_LEN]);
         let (checked, crc) = out.split_at_mut(CHECKED_LEN);
-        let (head, numbers) = checked.split_at_mut(VERSION_OFFSET + 1 + self.store_id.len());
-        let (magic, rest) = head.split_at_mut(VERSION_OFFSET);
-        let (version, id) = rest.split_at_mut(1);
-        magic.copy_from_slice(&MAGIC);
-        version.fill(if self.has_wal_dir {
-            VERSION_WITH_WAL_DIR
-        } else {
-            VERSION
-        });
-        id.copy_from_slice(&self.store_id);
-        BigEndian::write_u64_into(&[self.counter, self.sequence], numbers);
         BigEndian::write_u32(crc, crc32c::crc32c(checked));
         out
     }
@@ -94,15 +100,15 @@ impl Record {
     fn decode(slot: &[u8]) -> Option<Record> {
         let (checked, rest) = slot.split_at_checked(CHECKED_LEN)?;
         let crc = BigEndian::read_u32(rest.get(..4)?);
-        let (version, rest) = checked.strip_prefix(&MAGIC)?.split_first()?;
-        let (store_id, numbers) = rest.split_first_chunk::<16>()?;
+        let rest = checked.strip_prefix(&MAGIC)?.strip_prefix(&[VERSION])?;
+        let (store_id, rest) = rest.split_first_chunk()?;
+        let (database_id, numbers) = rest.split_first_chunk()?;
         let (counter, sequence) = numbers.split_at_checked(8)?;
-        let is_known = (VERSION..=VERSION_WITH_WAL_DIR).contains(version);
-        (is_known && crc32c::crc32c(checked) == crc).then(|| Record {
+        (crc32c::crc32c(checked) == crc).then(|| Record {
             store_id: *store_id,
+            database_id: DatabaseId(*database_id),
             counter: BigEndian::read_u64(counter),
             sequence: BigEndian::read_u64(sequence),
-            has_wal_dir: *version == VERSION_WITH_WAL_DIR,
         })
     }
 
@@ -117,7 +123,7 @@ impl Record {
     /// Returns the format version of a file that a newer version of this crate wrote.
     pub(crate) fn newer_version(file: &[u8]) -> Option<u8> {
         let found = file.strip_prefix(&MAGIC)?.first()?;
-        (*found > VERSION_WITH_WAL_DIR).then_some(*found)
+        (*found > VERSION).then_some(*found)
     }
 }
 
@@ -128,7 +134,8 @@ mod tests {
     fn record(counter: u64) -> Record {
         Record {
             counter,
-            ..Record::new(*b"0123456789abcdef", 1000 + counter)
+            sequence: 1000 + counter,
+            ..Record::of_creation()
         }
     }
 
@@ -182,10 +189,13 @@ mod tests {
     fn encode_returns_documented_bytes() {
         let record = Record {
             counter: 2,
-            ..Record::new([0x11; 16], 300)
+            sequence: 300,
+            store_id: [0x11; 16],
+            database_id: DatabaseId([0x22; 36]),
         };
-        let mut expected = b"RRWITN\0\x01".to_vec();
+        let mut expected = b"RRSYNC\0\x07".to_vec();
         expected.extend([0x11; 16]);
+        expected.extend([0x22; 36]);
         expected.extend([0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 1, 0x2c]);
         let crc = crc32c::crc32c(&expected);
         expected.extend(crc.to_be_bytes());

@@ -181,7 +181,7 @@ fn last_index_on_the_stack_equals_that_of_prost() {
             commit,
         };
         assert_eq!(
-            EncodedLastIndex::new(7, &record).bytes(),
+            EncodedIndex::last(7, &record).bytes(),
             encode_meta(7, &record)
         );
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::{Effect, INDEX_MAX, Staged, Sync, Write, is_conf_change};
 use crate::format::keys::Meta;
-use crate::format::record::{self, EncodedLastIndex, LastIndex};
+use crate::format::record::{self, EncodedIndex, LastIndex};
 use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, Joined, PutKey};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
@@ -23,6 +23,7 @@ pub(crate) struct Keys {
     group: u64,
     entry: PutKey,
     last_index: PutKey,
+    uncommit_index: PutKey,
 }
 
 impl Keys {
@@ -31,14 +32,21 @@ impl Keys {
             group,
             entry: db.tables.entry_key(group),
             last_index: db.tables.meta_key(group, Meta::LastIndex),
+            uncommit_index: db.tables.meta_key(group, Meta::UncommitIndex),
         }
     }
+}
+
+/// The end of a log after an extension.
+pub(crate) struct End {
+    last: LastIndex,
+    raises_commit: bool,
 }
 
 /// Returns the end of the log after `write`, if that only extends it. [`stage`] checks the entries between the first and
 /// the last one.
 #[inline]
-pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LastIndex> {
+pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
     let (first, last) = write.entries.first().zip(write.entries.last())?;
     let old = &state.hard_state;
     let new = write.hard_state.as_ref().unwrap_or(old);
@@ -53,23 +61,25 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LastInd
         && first.index == state.last_index() + 1
         && end.last_term != 0
         && (end.commit..=INDEX_MAX).contains(&end.last_index);
-    extends.then_some(end)
+    extends.then_some(End {
+        raises_commit: end.commit > old.commit,
+        last: end,
+    })
 }
 
 /// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of another term, a
 /// configuration change, or to be compressed.
 #[inline]
-pub(crate) fn stage(
-    db: &Db,
-    keys: &mut Keys,
-    write: &Write<'_>,
-    end: &LastIndex,
-) -> Option<Staged> {
+pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> Option<Staged> {
     let (group, entries) = (keys.group, &*write.entries);
-    let last_index = EncodedLastIndex::new(group, end);
+    let (raises_commit, end) = (end.raises_commit, &end.last);
+    let uncommit = raises_commit.then(|| EncodedIndex::uncommit(group, end.commit + 1));
+    let uncommit = uncommit.as_ref().map(EncodedIndex::bytes);
+    let last_index = EncodedIndex::last(group, end);
     let last_index = last_index.bytes();
     let kept_last = entries.first()?.index - 1;
     let (mut index, mut bytes) = (kept_last, keys.last_index.put_len(last_index.len()));
+    bytes += uncommit.map_or(0, |record| keys.uncommit_index.put_len(record.len()));
     for entry in entries {
         let len = record::entry_len(entry, None);
         index = index.checked_add(1)?;
@@ -96,13 +106,14 @@ pub(crate) fn stage(
         key_end: keys.entry.key_end(),
     };
     changes.list_entries(group, kept_last + 1..end.last_index + 1, op, HEADER_LEN);
-    let copy = |out: &mut Vec<u8>| {
-        out.extend_from_slice(last_index);
-        Ok(())
+    let mut put = |key, meta, record| {
+        let place = changes.put_bytes(key, record);
+        db.tables.list_meta(&mut changes, group, meta, place);
     };
-    let place = changes.put(&keys.last_index, last_index.len(), copy).ok()?;
-    db.tables
-        .list_meta(&mut changes, group, Meta::LastIndex, place);
+    put(&keys.last_index, Meta::LastIndex, last_index);
+    if let Some(record) = uncommit {
+        put(&keys.uncommit_index, Meta::UncommitIndex, record);
+    }
     Some(Staged {
         changes: Arc::new(changes.finish()),
         sync: Sync::ByPolicy,
@@ -146,7 +157,10 @@ pub(crate) fn equals_general(
 }
 
 /// Returns the batch of a write with all of its entries in this segment.
-fn bytes_in_segment(staged: &Staged, segment: u64) -> Vec<u8> {
+fn bytes_in_segment(staged: &Staged, segment: Option<u64>) -> Vec<u8> {
+    let Some(segment) = segment else {
+        return staged.changes.bytes().to_vec();
+    };
     let mut buffer = Vec::new();
     let mut joined = Joined::new(&mut buffer);
     let mut rest = joined.begin(&staged.changes);

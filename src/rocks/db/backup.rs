@@ -5,13 +5,12 @@ use std::path::Path;
 
 use super::Db;
 use super::suspensions::Suspensions;
-use crate::config::StoreOptions;
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, make_dir, sync_dir};
 use crate::files::incremental::{self, copy_into, link_into};
 use crate::files::sync_marker::{self, slot};
-use crate::rocks::check::Check;
-use crate::rocks::{compatibility, foreign, live_logs, manifest};
+use crate::rocks::open::manifest::Manifest;
+use crate::rocks::{compatibility, foreign, live_logs};
 
 impl Db {
     /// Copies the database to the existing directory `dir`, with a sync marker for `synced`. The
@@ -31,9 +30,7 @@ impl Db {
         if !self.health.corruption().is_empty() {
             Suspensions::new(Some(dir)).create_file();
         }
-        // The copy has its logs in the same directory as the tables.
-        let marker = slot::Record::new(synced.store_id, synced.sequence);
-        sync_marker::write_new(dir, &marker)
+        sync_marker::write_new(dir, synced)
     }
 
     /// Copies the files as a kill could leave them. RocksDB must delete none meanwhile.
@@ -44,9 +41,10 @@ impl Db {
         let from = self.families.path();
         make_dir(to)?;
         copy_into(&from.join("CURRENT"), to)?;
-        let name = manifest::current_manifest(to)?;
-        copy_into(&from.join(name.file_name().unwrap_or_default()), to)?;
-        let state = manifest::state(to)?;
+        let current = to.join("CURRENT");
+        let name = fs::read_to_string(&current).map_err(|e| Error::io("read", &current, e))?;
+        copy_into(&from.join(name.trim_end()), to)?;
+        let state = Manifest::current(to)?.state;
         // Between two writes, all WALs but the newest are complete.
         let writer = self.wal.lock();
         let logs = live_logs::list(self.wal.logs_dir().unwrap_or(from))?;
@@ -74,26 +72,6 @@ impl Db {
             return Err(Error::io("flush", self.families.path(), full));
         }
         self.wal.with_flushes(call)
-    }
-
-    /// Checks a copy as an open would, and opens it for reading.
-    pub(crate) fn open_checkpoint(dir: &Path) -> Result<Db> {
-        let marker = sync_marker::read(dir)?;
-        let marker = marker.as_ref().map(|(record, _)| record);
-        Db::check_and_read(dir, &dir.join(DATABASE_DIR), marker)
-    }
-
-    /// Checks the closed database at `path`, cuts off torn writes, and opens it for reading.
-    pub(in crate::rocks) fn check_and_read(
-        dir: &Path,
-        path: &Path,
-        marker: Option<&slot::Record>,
-    ) -> Result<Db> {
-        let options = StoreOptions::default();
-        let check = Check::new(dir, path, &options, marker)?;
-        check.run()?;
-        let rocks = check.open_read_only(&check.rocks_options())?;
-        Db::read_only(rocks)
     }
 }
 

@@ -7,7 +7,7 @@ use rocksdb::properties;
 use super::Db;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
-use crate::rocks::check::min_log_number;
+use crate::rocks::live_logs::min_log_number;
 use crate::rocks::{fifo, live_logs};
 
 impl Db {
@@ -28,12 +28,12 @@ impl Db {
     }
 
     pub(crate) fn write_states_again(&self) -> Result<()> {
-        if self.tables.states.is_none() {
+        let Some(segments) = &self.tables.segments else {
             return Ok(());
-        }
+        };
         let mut writer = self.wal.lock();
         self.tables
-            .write(&mut writer, &[self.tables.copy_states()?.finish()])?;
+            .write(&mut writer, &[self.tables.copy_states(segments)?.finish()])?;
         drop(writer);
         self.wal.sync()
     }

@@ -8,21 +8,18 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{LiveFile, WriteBatch};
 
 use super::families::Families;
-use crate::config::{
-    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
-};
+use super::state_family::States;
+use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::error::Result;
 use crate::format::write_batch::{EncodedBatch, EntryChange, EntryOp, Joined, PutKey, PutTag};
 use crate::format::{keys, record};
-use crate::rocks::segments::map::{
-    ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span, UNSEGMENTED,
-};
+use crate::rocks::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
 
 /// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a memtable again after
 /// each new one.
 pub(crate) const POINT_DELETES_MAX: u64 = 8;
 
-/// The segments of a store whose format record has [`has_segments`](record::StoreFormat::has_segments).
+/// The layout of a store's own database: entries in segments, and the states in their own family.
 ///
 /// Callers encode entries with the segment of the latest write. The writer corrects an outdated one in a copy, so the
 /// number changes exactly with the memtable, whatever waits in the queue.
@@ -35,9 +32,10 @@ pub(crate) const POINT_DELETES_MAX: u64 = 8;
 /// 3. A sealed segment gets no further entry. An entry that the map has in one is therefore still the same entry.
 pub(crate) struct Segments {
     pub(super) families: Arc<Families>,
+    pub(super) states: States,
     pub(super) map: Mutex<SegmentMap>,
     pub(super) moving: RwLock<()>,
-    /// The segment of the first memtable since the open; [`UNSEGMENTED`] in a caller's database.
+    /// The segment of the first memtable since the open.
     pub(super) first: u64,
     /// The segment of the latest write.
     pub(super) latest: AtomicU64,
@@ -45,11 +43,10 @@ pub(crate) struct Segments {
     pub(super) tags: (PutTag, PutTag),
 }
 
-/// Returns the column family of a group's entries in a segment.
-pub(super) fn family_of(group: u64, segment: u64) -> &'static str {
-    match (group, segment) {
-        (_, UNSEGMENTED) => RAFT_COLUMN_FAMILY,
-        (0, _) => GROUP_ZERO_COLUMN_FAMILY,
+/// Returns the column family of a group's entries.
+pub(super) fn family_of(group: u64) -> &'static str {
+    match group {
+        0 => GROUP_ZERO_COLUMN_FAMILY,
         _ => SEGMENT_COLUMN_FAMILY,
     }
 }
@@ -160,7 +157,7 @@ impl Segments {
     }
 
     /// Adds the records of `edits` to `out`. Dead entries get tombstones in the newest segment, so that a short log never
-    /// reaches a table, and outside the segments.
+    /// reaches a table.
     #[cold]
     fn store(
         &self,
@@ -185,9 +182,8 @@ impl Segments {
         }
         for dead in deleted {
             out.deletes_entries = true;
-            let is_overwritten = dead.segment == newest && change.op != EntryOp::Delete;
-            if [newest, UNSEGMENTED].contains(&dead.segment) && !is_overwritten {
-                out.deletes_records |= dead.segment == UNSEGMENTED;
+            // A put has overwritten the others.
+            if dead.segment == newest && change.op == EntryOp::Delete {
                 out.range_deletions += u32::from(dead.len() > POINT_DELETES_MAX);
                 self.delete(&mut batch, group, dead.segment, dead.first..dead.end)?;
             }
@@ -204,7 +200,7 @@ impl Segments {
         segment: u64,
         indexes: Range<u64>,
     ) -> Result<()> {
-        let family = self.families.handle(family_of(group, segment))?;
+        let family = self.families.handle(family_of(group))?;
         let key = |index| keys::entry_in_segment(segment, group, index);
         if indexes.end.saturating_sub(indexes.start) > POINT_DELETES_MAX {
             // With the next index as its end, the table would overlap the next one.

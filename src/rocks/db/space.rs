@@ -48,7 +48,7 @@ const SMALL_SEGMENT_BYTES_MIN: u64 = 256 << 10;
 const SMALL_TABLES_MIN: usize = 16;
 
 /// Returns the free space below which a disk is nearly full: that of a compaction, two logs and a flush.
-pub(super) fn ample_bytes(table_bytes: u64, memtable_bytes: u64) -> u64 {
+pub(crate) fn ample_bytes(table_bytes: u64, memtable_bytes: u64) -> u64 {
     let output = table_bytes.min(OUTPUT_BYTES_MAX);
     memtable_bytes.saturating_mul(4).saturating_add(output)
 }

@@ -6,18 +6,16 @@ use crate::format::keys::Meta;
 use crate::format::write_batch::{EncodedBatch, PutTag};
 use crate::rocks::group_map::GroupMap;
 
-/// The states of a store whose format record has [`has_state_family`](crate::format::record::StoreFormat).
+/// The states of a store's own database.
 ///
 /// Invariants:
-/// 1. No state is in the family of the entries. One write has moved them all and set the flag.
-/// 2. The two families are flushed one after the other. RocksDB keeps a write-ahead log until both have its writes in
-///    tables, so a crash in between loses nothing.
-/// 3. `loaded` has the records that RocksDB would return. It changes with each write that RocksDB has accepted, before
-///    anybody learns of that write.
+/// 1. The families are flushed one after the other. RocksDB keeps a WAL until all have its writes
+///    in tables, so a crash in between loses nothing.
+/// 2. `loaded` has the records that RocksDB would return. It changes with each write that RocksDB
+///    has accepted, before that write is acknowledged.
 pub(super) struct States {
     pub(super) put_tag: PutTag,
-    /// `None` for tools and for a caller's database, which read from a sorted memtable.
-    pub(super) loaded: Option<Mutex<Records>>,
+    pub(super) loaded: Mutex<Records>,
 }
 
 /// The unverified records of each group that has any, in the order of [`Meta::STATES`].
@@ -60,18 +58,9 @@ impl Records {
 }
 
 impl States {
-    pub(super) fn new(put_tag: PutTag) -> Self {
-        States {
-            put_tag,
-            loaded: None,
-        }
-    }
-
     /// Applies the batches that RocksDB has accepted.
     pub(super) fn update<'a>(&self, batches: impl Iterator<Item = &'a EncodedBatch>) {
-        let Some(mut loaded) = self.loaded.as_ref().map(Mutex::lock) else {
-            return;
-        };
+        let mut loaded = self.loaded.lock();
         for batch in batches {
             for (group, meta, record) in batch.states() {
                 match record {

@@ -1,14 +1,17 @@
 //! Reads of raft records, and their encoding for a write.
 //!
-//! The raft records are in one column family, except for the [`states`] and the [`entries`] of a store's own
-//! database. Callers see neither: they name each record by its key in [`keys`].
+//! There are two layouts. A borrowed database has all raft records in one column family. A store's
+//! own database has separate families for the [`states`] and the [`entries`]. Callers see neither:
+//! they name a record by its group and its kind or index.
 
 pub(crate) mod application;
+#[cfg(any(test, feature = "tools"))]
+mod by_key;
 pub(super) mod entries;
 mod scan;
 mod states;
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
 use raft::eraftpb::Entry;
@@ -17,29 +20,19 @@ use rocksdb::{AsColumnFamilyRef, DB, WriteBatch};
 use super::families::Families;
 use super::health::Health;
 use super::segments::Segments;
-use super::state_family::States;
-use super::wal::Wal;
-use crate::config::COLUMN_FAMILIES;
 use crate::error::{Error, Reason, Result};
-use crate::files::sync_marker::slot;
-use crate::format::keys::{Key, Meta};
-use crate::format::record::{self, StoreFormat};
 use crate::format::write_batch::{BatchEncoder, EntryOp, PutKey, PutTag};
 use crate::format::{compression, keys};
 use crate::rocks::format_record;
 
-/// The records of a database. Each key is routed to its column family, and each failed read to the [`Health`].
+/// The records of a database. Each record is routed to its column family, and each failed read to
+/// the [`Health`].
 pub(crate) struct Tables {
     pub(super) families: Arc<Families>,
     pub(super) health: Arc<Health>,
     put_tag: PutTag,
-    /// `None` if the states are in the family of the log, too.
-    pub(super) states: Option<States>,
-    /// `None` if all entries are in the family of the log, without a map.
+    /// `None` exactly in a borrowed database.
     pub(super) segments: Option<Segments>,
-    /// Whether the log's family is known to have the prefixes of [`keys::filter_prefix`]. Otherwise each scan seeks in
-    /// total order.
-    has_filters: bool,
     /// [`StoreOptions::compress_bytes_min`](crate::StoreOptions::compress_bytes_min)
     compress_bytes_min: Option<usize>,
 }
@@ -48,55 +41,21 @@ impl Tables {
     pub(super) fn new(
         families: &Arc<Families>,
         health: &Arc<Health>,
-        has_filters: bool,
         compress_bytes_min: Option<usize>,
     ) -> Result<Self> {
         let mut tables = Tables {
             families: Arc::clone(families),
-            // The caller reads the format record again, and corruption is reported then.
+            // Corruption either fails the load, or is reported by the open of its group.
             health: Health::new(families, None, false, None),
             put_tag: learn_put_tag(&families.rocks, &families.log)?,
-            states: None,
             segments: None,
-            has_filters,
             compress_bytes_min,
         };
-        tables.states = tables.find_states()?;
-        tables.find_segments()?;
+        if !families.is_borrowed() {
+            tables.segments = Some(tables.load_segments()?);
+        }
         tables.health = Arc::clone(health);
         Ok(tables)
-    }
-
-    /// Returns the format record, `None` in an empty column family.
-    pub(in crate::rocks) fn format(&self) -> Result<Option<StoreFormat>> {
-        if let Some(bytes) = self.get(keys::FORMAT)? {
-            return format_record::decode(&bytes).map(Some);
-        }
-        let mut other = self.states.as_ref().map(|_| "states".to_owned());
-        self.scan(b"", None, |first, _| {
-            other = Some(format!("a key {}", keys::display(first)));
-            Ok(ControlFlow::Break(()))
-        })?;
-        other.map_or(Ok(None), |other| {
-            let found = format!("none, but {other}");
-            Err(format_record::corrupt("a format record", found))
-        })
-    }
-
-    /// Returns the format record, `None` in a new store.
-    ///
-    /// # Errors
-    /// [`Reason::Corruption`]: `marker` shows that the store was synced, but it has no record.
-    pub(in crate::rocks) fn format_of_synced(
-        &self,
-        marker: Option<&slot::Record>,
-    ) -> Result<Option<StoreFormat>> {
-        let format = self.format()?;
-        if format.is_none() && marker.is_some_and(|record| record.sequence > 0) {
-            let expected = "the record of a store that has been synced";
-            return Err(format_record::corrupt(expected, "none"));
-        }
-        Ok(format)
     }
 
     /// Returns the store's id.
@@ -104,42 +63,19 @@ impl Tables {
     /// # Errors
     /// [`Reason::Corruption`]: the format record is missing or corrupt.
     pub(crate) fn store_id(&self) -> Result<[u8; 16]> {
-        let none = || format_record::corrupt("a format record", "none");
-        format_record::store_id(&self.format()?.ok_or_else(none)?)
+        format_record::store_id(self.record(keys::FORMAT)?)
     }
 
-    /// Writes the format record together with `changes`, and syncs.
-    pub(in crate::rocks) fn write_format(
+    /// Adds a record that is neither a state nor an entry to `changes`.
+    pub(crate) fn put_record(
         &self,
-        wal: &Wal,
-        mut changes: BatchEncoder,
-        format: &StoreFormat,
+        changes: &mut BatchEncoder,
+        key: &[u8],
+        value: &[u8],
     ) -> Result<()> {
-        self.put(&mut changes, keys::FORMAT, &record::encode_format(format))?;
-        self.write(&mut wal.lock(), &[changes.finish()])?;
-        wal.sync()
-    }
-
-    /// Adds a raft record to `changes`.
-    pub(crate) fn put(&self, changes: &mut BatchEncoder, key: &[u8], value: &[u8]) -> Result<()> {
-        let copy = |out: &mut Vec<u8>| {
-            out.extend_from_slice(value);
-            Ok(())
-        };
-        match keys::parse(key) {
-            Some(Key::Entry(group, index)) => {
-                return self.put_entries(changes, group, index, [value]);
-            }
-            Some(Key::Meta(group, meta)) => {
-                close_extent(changes, group, meta);
-                return self.put_meta(changes, group, meta, value.len(), copy);
-            }
-            _ => {}
-        }
         check_len("record", value.len())?;
-        changes
-            .put(&self.put_tag.with_key(key), value.len(), copy)
-            .map(drop)
+        changes.put_bytes(&self.put_tag.with_key(key), value);
+        Ok(())
     }
 
     /// Returns the start of a put of a group's entry. [`BatchEncoder::list_entries`] has to follow the puts.
@@ -150,9 +86,9 @@ impl Tables {
         }
     }
 
-    /// Returns the number of the newest segment, or 0 for a store without segments.
-    pub(crate) fn latest_segment(&self) -> u64 {
-        self.segments.as_ref().map_or(0, Segments::latest)
+    /// Returns the number of the newest segment, if the store has segments.
+    pub(crate) fn latest_segment(&self) -> Option<u64> {
+        self.segments.as_ref().map(Segments::latest)
     }
 
     /// Brings an earlier result of [`entry_key`](Self::entry_key) up to date, which saves the writer a copy.
@@ -179,10 +115,7 @@ impl Tables {
                 index: end,
                 last: u64::MAX - 1,
             }))?;
-            changes.put(&key, record.len(), |out| {
-                out.extend_from_slice(record);
-                Ok(())
-            })?;
+            changes.put_bytes(&key, record);
         }
         changes.list_entries(
             group,
@@ -208,9 +141,9 @@ impl Tables {
             changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
             Ok(())
         } else if indexes.end - indexes.start > one_by_one_max {
-            self.delete_range(changes, &key(indexes.start), &key(indexes.end))
+            self.delete_records(changes, &key(indexes.start), &key(indexes.end))
         } else {
-            indexes.try_for_each(|index| self.delete(changes, &key(index)))
+            indexes.try_for_each(|index| self.delete_record(changes, &key(index)))
         }
     }
 
@@ -228,41 +161,33 @@ impl Tables {
         compression::compress(data)
     }
 
-    /// Adds the deletion of a raft record to `changes`.
-    pub(crate) fn delete(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
-        if let Some((group, meta)) = keys::state_of(key).filter(|_| self.states.is_some()) {
-            return self.delete_state(changes, group, meta);
-        }
-        if let Some(Key::Entry(group, index)) = keys::parse(key).filter(|_| self.segments.is_some())
-        {
-            return self.delete_entries(changes, group, index..index.saturating_add(1), 1);
-        }
+    /// Adds the deletion of a key in the log's family to `changes`.
+    pub(crate) fn delete_record(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_cf(&self.families.handle(&self.families.log)?, key);
         changes.append_deletion(batch.data());
         Ok(())
     }
 
-    /// Adds the deletion of all raft records in `[low, high)` to `changes`.
-    pub(crate) fn delete_range(
-        &self,
-        changes: &mut BatchEncoder,
-        low: &[u8],
-        high: &[u8],
-    ) -> Result<()> {
+    /// Adds the deletion of the keys `[low, high)` in the log's family to `changes`.
+    fn delete_records(&self, changes: &mut BatchEncoder, low: &[u8], high: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_range_cf(&self.families.handle(&self.families.log)?, low, high);
         changes.append_range_deletion(batch.data());
-        for (group, indexes) in self.entries_within(changes, low, high) {
-            self.delete_entries(changes, group, indexes, 0)?;
-        }
-        self.delete_states_in(changes, low, high)
+        Ok(())
     }
 
-    /// Returns whether a column family holds raft records.
-    fn is_raft_family(&self, family: &str) -> bool {
-        self.families.has_records(family)
-            || (self.states.is_some() && COLUMN_FAMILIES.contains(&family))
+    /// Adds the deletion of all records of a group to `changes`.
+    pub(crate) fn delete_group(&self, changes: &mut BatchEncoder, group: u64) -> Result<()> {
+        let all = keys::group_range(group);
+        self.delete_records(changes, &all.start, &all.end)?;
+        if self.segments.is_some() {
+            self.delete_entries(changes, group, 0..u64::MAX, 0)?;
+            for meta in keys::Meta::STATES {
+                self.delete_state(changes, group, meta)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the handle of an application's column family.
@@ -271,19 +196,13 @@ impl Tables {
     /// [`Reason::ColumnFamily`]: the database has no such column family.
     pub(super) fn application_family(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
         let handle = self.families.rocks.cf_handle(family);
-        let handle = handle.filter(|_| family == self.families.log || !self.is_raft_family(family));
+        let handle =
+            handle.filter(|_| family == self.families.log || !self.families.has_records(family));
         handle.ok_or_else(|| {
             Error(Reason::ColumnFamily {
                 family: family.to_owned(),
             })
         })
-    }
-}
-
-/// Keeps the end of a log in the segment map, if its last index is about to change without its entries.
-fn close_extent(changes: &mut BatchEncoder, group: u64, meta: Meta) {
-    if meta == Meta::LastIndex {
-        changes.list_entries(group, 0..0, EntryOp::Close, changes.position());
     }
 }
 

@@ -9,14 +9,12 @@ use super::space::{Rewrite, rewrite_of_run, size_of_tables};
 use super::tables::{check_len, learn_put_tag};
 use super::wal::OwnWal;
 use super::wal_switch::WalSwitch;
-use crate::config::{
-    COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy,
-};
+use crate::config::{COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Reason, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
-use crate::format::write_batch::{self, BatchEncoder, KeyChange};
+use crate::format::write_batch::BatchEncoder;
 use crate::rocks::options::NEW_TABLES_MAX;
 use crate::rocks::segments::map::Span;
 
@@ -102,43 +100,6 @@ fn log_is_switched_after_many_range_deletions() {
         db.write(&[changes.finish()]).unwrap();
     }
     assert!(logs() > first);
-}
-
-#[test]
-fn changes_of_a_key_are_found_in_batches_of_rocksdb() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-    let other = db.families.handle(STATE_COLUMN_FAMILY).unwrap();
-    let change_of = |add: &dyn Fn(&mut WriteBatch)| {
-        let mut batch = WriteBatch::default();
-        batch.put("a", [b'k'; 300]);
-        batch.delete("l");
-        batch.delete_range("a", "k");
-        batch.put_cf(&other, "k", "");
-        batch.delete_cf(&other, "k");
-        batch.delete_range_cf(&other, "a", "z");
-        add(&mut batch);
-        let cut = &batch.data()[..batch.size_in_bytes() - 1];
-        assert_eq!(write_batch::change_of(cut, b"k"), KeyChange::Other);
-        write_batch::change_of(batch.data(), b"k")
-    };
-    let put = |value: &str| KeyChange::Put(value.into());
-    assert_eq!(change_of(&|_| {}), KeyChange::None);
-    assert_eq!(change_of(&|batch| batch.put("k", "v")), put("v"));
-    assert_eq!(change_of(&|batch| batch.delete("k")), KeyChange::Other);
-    assert_eq!(
-        change_of(&|batch| batch.delete_range("k", "l")),
-        KeyChange::Other
-    );
-    assert_eq!(
-        change_of(&|batch| batch.merge("unknown", "")),
-        KeyChange::Other
-    );
-    assert_eq!(
-        put("old").then(put("new")).then(KeyChange::None),
-        put("new")
-    );
-    assert_eq!(KeyChange::Other.then(put("new")), KeyChange::Other);
 }
 
 #[test]
@@ -364,7 +325,7 @@ fn only_the_own_database_is_rewritten_in_parts() {
         rocks.into(),
         RAFT_COLUMN_FAMILY,
         &options,
-        crate::rocks::contents::IfMissing::Create,
+        crate::rocks::open::contents::IfMissing::Create,
     )
     .unwrap();
     assert_eq!(estimate(&db, &rewrite), Some((live, true)));

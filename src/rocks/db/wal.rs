@@ -14,7 +14,6 @@ use super::claim;
 use super::families::Families;
 use super::health::Health;
 use super::segments::Segments;
-use super::state_family::States;
 use super::wal_length::WalLength;
 use super::wal_switch::WalSwitch;
 use crate::error::{Error, Reason, Result, RocksOp};
@@ -23,9 +22,9 @@ use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
-use crate::rocks::check::min_log_number;
 use crate::rocks::compactions::Compactions;
 use crate::rocks::live_logs;
+use crate::rocks::live_logs::min_log_number;
 use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
 
 /// The most memory that is kept for joining batches: twice what the group commit merges.
@@ -116,7 +115,7 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Writes all `batches` in order, atomically and without a sync. Applies them to the copy of the `states` and to
+    /// Writes all `batches` in order, atomically and without a sync. Applies them to the copy of the states and to
     /// the map of the `segments`.
     ///
     /// # Errors
@@ -125,7 +124,6 @@ impl Writer<'_> {
     pub(super) fn write(
         &mut self,
         batches: &[impl Borrow<EncodedBatch>],
-        states: Option<&States>,
         segments: Option<&Segments>,
     ) -> Result<()> {
         let (wal, batches) = (self.wal, batches.iter().map(Borrow::<EncodedBatch>::borrow));
@@ -173,8 +171,8 @@ impl Writer<'_> {
         #[cfg(rust_rocksdb)]
         let batch = &batch;
         let written = wal.families.rocks.write_opt(batch, &wal.write_options);
-        if let (Ok(()), Some(states)) = (&written, states) {
-            states.update(batches);
+        if let (Ok(()), Some(segments)) = (&written, segments) {
+            segments.states.update(batches);
         }
         // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
         // database has this option, and a caller's may have it.

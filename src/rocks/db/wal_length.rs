@@ -29,7 +29,7 @@ pub(super) struct WalLength {
 
 impl WalLength {
     pub(super) fn new(options: &StoreOptions, dir: &Path) -> Self {
-        let is_useful = options.recycle_wal && options.compacts_tables && system::is_on_disk(dir);
+        let is_useful = options.recycle_wal && system::is_on_disk(dir);
         let step_max = if is_useful {
             (options.memtable_bytes as u64 / 16).min(4 << 20)
         } else {

@@ -6,10 +6,6 @@ use std::ops::{Range, RangeInclusive};
 use crate::format::record::ExtentRecord;
 use crate::rocks::group_map::GroupMap;
 
-/// The segment of the entries among the other raft records: those from before format 6, and those that a caller of
-/// `open_with_db` has appended. They are deleted and compacted like any record.
-pub(crate) const UNSEGMENTED: u64 = 0;
-
 /// The size of an extent with several entries at most. It bounds a step of a move.
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 
@@ -351,7 +347,6 @@ impl SegmentMap {
                 .filter(|(group, extent)| *group != 0 && segments.contains(&extent.segment))
                 .collect(),
         };
-        found.retain(|(_, extent)| extent.segment != UNSEGMENTED);
         found.sort_unstable_by_key(|(group, extent)| (*group, extent.first));
         found
     }

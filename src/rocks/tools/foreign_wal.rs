@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use rocksdb::DB;
 
 use crate::error::Result;
-use crate::rocks::live_logs::{self, Log, Recoverable};
-use crate::rocks::{check, manifest};
+use crate::rocks::live_logs::min_log_number;
+use crate::rocks::open::manifest::{self, Manifest};
+use crate::rocks::open::wals::{self, Log, Recoverable};
 
 /// The WAL files of a closed RocksDB that is no store.
 ///
@@ -39,9 +40,18 @@ impl ForeignWal {
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the MANIFEST is corrupt, or a file has records that stores
     /// do not write, such as those of blob files or a compressed WAL. [`ErrorKind::Io`](crate::ErrorKind::Io).
     pub fn scan(database: &Path, wal_dir: &Path) -> Result<Option<ForeignWal>> {
-        manifest::check(database)?;
-        let flushed = manifest::state(database)?.settled_sequence;
-        let logs = live_logs::scan(wal_dir, 0)?;
+        let found = Manifest::current(database)?;
+        // Without a sync marker, a torn edit cannot be told from a corrupt one.
+        if found.end < found.len {
+            return Err(manifest::corrupt(
+                &found.path,
+                found.end,
+                "a valid record",
+                "another one",
+            ));
+        }
+        let flushed = found.state.settled_sequence;
+        let logs = wals::scan(wal_dir, 0)?;
         let dir = wal_dir.to_path_buf();
         Ok((!logs.is_empty()).then_some(ForeignWal { dir, logs, flushed }))
     }
@@ -52,20 +62,19 @@ impl ForeignWal {
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is corrupt, or sequence numbers are missing.
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed).
     pub fn check(&self, rocks: &DB) -> Result<Vec<WalTail>> {
-        let min_log = check::min_log_number(rocks)?;
+        let min_log = min_log_number(rocks)?;
         let needed = || self.logs.iter().filter(|log| log.number >= min_log);
-        let Recoverable {
-            sequences,
-            corruption,
-        } = live_logs::join(needed(), self.flushed)?;
+        let Recoverable { last, corruption } = wals::join(needed(), self.flushed)?;
         corruption.map_or(Ok(()), Err)?;
-        let last = sequences.map(|sequences| sequences.end.saturating_sub(1));
-        check::check_recovered(rocks, &self.dir, last)?;
-        let tails = needed().filter(|log| log.has_tail()).map(|log| WalTail {
-            path: log.path.clone(),
-            kept: log.prefix().end as u64,
-            len: log.len as u64,
-        });
+        let recovered = rocks.latest_sequence_number();
+        wals::check_end(&self.dir, last.unwrap_or(recovered), recovered)?;
+        let tails = needed()
+            .filter(|log| log.prefix().end < log.len)
+            .map(|log| WalTail {
+                path: log.path.clone(),
+                kept: log.prefix().end as u64,
+                len: log.len as u64,
+            });
         Ok(tails.collect())
     }
 }

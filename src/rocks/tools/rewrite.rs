@@ -46,6 +46,7 @@ mod tests {
     use crate::format::write_batch::BatchEncoder;
     use crate::rocks::db::reader::Row;
     use crate::rocks::fifo::{delete_oldest, open_fifo};
+    use crate::rocks::tools::salvage;
 
     /// After a crash, some of the old tables are left.
     #[test]
@@ -55,8 +56,9 @@ mod tests {
             let rows = rocks.iterator(IteratorMode::Start);
             rows.map(std::result::Result::unwrap).collect()
         };
-        let options = StoreOptions::default().for_tools();
-        let db = Db::open(dir.path(), &options).unwrap();
+        let options = StoreOptions::default();
+        drop(Db::open(dir.path(), &options).unwrap());
+        let db = salvage::open(dir.path(), salvage::lock(dir.path()).unwrap()).unwrap();
         let write = |change: &dyn Fn(&mut BatchEncoder)| {
             let mut changes = BatchEncoder::default();
             change(&mut changes);

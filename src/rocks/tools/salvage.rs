@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use super::view::View;
+use super::view::{View, same_name};
 use crate::config::StoreOptions;
 use crate::error::{CorruptionKind, Error, Result};
-use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock};
-use crate::files::sync_marker::{self, slot};
-use crate::files::wal_dir;
-use crate::format::write_batch::BatchEncoder;
-use crate::rocks::check::list_families;
+use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock, remove_file};
+use crate::files::{sync_marker, wal_dir};
 use crate::rocks::db::Db;
-use crate::rocks::format_record;
-use crate::rocks::options::{self, database_options};
+use crate::rocks::db::assemble::Purpose;
+use crate::rocks::open::apply::Planned;
+use crate::rocks::open::manifest::Manifest;
+use crate::rocks::options::{database_options, recover};
+use crate::rocks::{format_record, live_logs};
 
 /// Locks an existing store.
 pub(crate) fn lock(dir: &Path) -> Result<Lock> {
@@ -25,7 +25,7 @@ pub(crate) fn lock(dir: &Path) -> Result<Lock> {
 
 /// Opens a store whose lock is held, with all checks.
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
-    Db::open_locked(dir, &StoreOptions::default().for_tools(), lock)
+    Planned::locked(dir, wal_dir::find(dir)?, lock)?.apply(&StoreOptions::default(), Purpose::Tool)
 }
 
 /// Checks that a store can be made of the data that `view` reads.
@@ -51,32 +51,27 @@ pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
 /// store a new identity. The caller holds the lock and has called [`check_acceptable`].
 pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
     let logs = wal_dir::find(dir)?;
-    view.cuts.iter().try_for_each(|cut| cut.apply(&logs))?;
+    for cut in &view.cuts {
+        live_logs::set_lens(&same_name(&cut.path, &logs), &[cut.kept])?;
+    }
     renew_identity(dir)
 }
 
-/// Gives a closed store a new id and a sync marker for the present end of its log. After a crash in
+/// Gives a closed store new ids and a sync marker for the present end of its log. After a crash in
 /// between, their ids differ and an open refuses the store.
 pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let path = dir.join(DATABASE_DIR);
-    let families = list_families(&path)?;
-    let options = StoreOptions::default().for_tools();
+    let families = Manifest::current(&path)?.state.family_names();
+    let options = StoreOptions::default();
     let mut rocks_options = database_options(&options, &wal_dir::find(dir)?);
     // The MANIFEST lists the former lengths of cut logs. This option deletes those entries.
     rocks_options.set_track_and_verify_wals_in_manifest(false);
     rocks_options.create_if_missing(false);
-    let (rocks, _resources) = options::open(&path, &rocks_options, &options, &families)?;
-    let db = Db::read_only(rocks)?;
-    let mut format = format_record::generate()?;
-    format.has_sync_marker = true;
-    db.tables.describe_layout(&mut format);
-    db.tables
-        .write_format(&db.wal, BatchEncoder::default(), &format)?;
-    let sequence = db.families.rocks().latest_sequence_number();
-    drop(db);
-    let marker = slot::Record {
-        has_wal_dir: wal_dir::outside(dir)?.is_some(),
-        ..slot::Record::new(format_record::store_id(&format)?, sequence)
-    };
+    // RocksDB generates a new id for a database that has none.
+    rocks_options.set_write_dbid_to_manifest(false);
+    format_record::write_new(&recover(&path, &rocks_options, &options, &families)?)?;
+    remove_file(&path.join("IDENTITY"))?;
+    rocks_options.set_write_dbid_to_manifest(true);
+    let marker = format_record::marker_of(&recover(&path, &rocks_options, &options, &families)?)?;
     sync_marker::write_new(dir, &marker)
 }

@@ -1,27 +1,27 @@
 //! Reads a store without changing it, even one that an open refuses.
 //!
-//! RocksDB writes its info log next to a database that it only reads, refuses a database without
-//! `CURRENT`, and skips corrupt parts of a log or loops on them. It therefore gets a *replica* in a
-//! scratch directory: links to the tables, which it never changes, and copies of all other files.
-//! The checks of an open run on the replica, including the cutting of torn writes, and return the
-//! same errors as on the store.
+//! The refusal is that of the open's plan. RocksDB refuses a database without `CURRENT`, and skips
+//! corrupt parts of a WAL or loops on them. It therefore reads a *replica* in a scratch directory:
+//! links to the SST files, which it never changes, and copies of all other files, which get the cuts.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use rocksdb::{DB, DBRecoveryMode};
+use rocksdb::DB;
 
-use super::wal_cuts::{Cut, consistent_prefix};
+use super::wal_cuts::consistent_prefix;
 use crate::config::StoreOptions;
-use crate::error::{Error, Reason, Result};
-use crate::files::fs::{DATABASE_DIR, list, write_whole};
-use crate::files::sync_marker;
+use crate::error::{Error, ErrorKind, Reason, Result};
+use crate::files::fs::{DATABASE_DIR, list, list_numbered, remove_file, write_whole};
 use crate::files::wal_dir;
-use crate::rocks::check::{check_absent, list_families, min_log_number};
 use crate::rocks::db::Db;
-use crate::rocks::options::{self, database_options};
-use crate::rocks::{live_logs, manifest, rocksdb_version};
+use crate::rocks::live_logs::{self, set_lens};
+use crate::rocks::open::manifest::{self, Manifest};
+use crate::rocks::open::plan::{Cut, Plan};
+use crate::rocks::open::read_only::{self, compare, plan_of};
+use crate::rocks::open::rocksdb_version;
+use crate::rocks::{format_record, options};
 
 /// The state of the file `CURRENT`, which names the database's MANIFEST.
 #[derive(Debug)]
@@ -47,6 +47,8 @@ pub enum Current {
 pub(crate) struct View {
     /// The error of an open, before it checks any group.
     pub refusal: Option<Error>,
+    /// The changes that an open would make, once `CURRENT` exists.
+    pub steps: Vec<String>,
     pub current: Current,
     /// `None` if RocksDB cannot read the database.
     pub db: Option<Db>,
@@ -65,136 +67,104 @@ impl View {
     /// # Errors
     /// [`Reason::Io`]: there is no store, or files cannot be read or copied.
     pub(crate) fn open(dir: &Path, scratch: &Path) -> Result<View> {
-        let replica = scratch.join(DATABASE_DIR);
-        let source = dir.join(DATABASE_DIR);
+        let (source, replica) = (dir.join(DATABASE_DIR), scratch.join(DATABASE_DIR));
         replicate(&source, &replica)?;
-        for (_, log) in live_logs::list(&wal_dir::find(dir)?)? {
-            let copied = fs::copy(&log, replica.join(log.file_name().unwrap_or_default()));
-            copied.map_err(|e| Error::io("copy", &log, e))?;
+        let logs = wal_dir::find(dir)?;
+        for (_, log) in live_logs::list(&logs)? {
+            fs::copy(&log, same_name(&log, &replica)).map_err(|e| Error::io("copy", &log, e))?;
         }
-        let mut current = find_current(&replica)?;
-        let explain = |e| {
-            with_paths_of(
-                dir,
-                rocksdb_version::explain(&replica, &replica, e),
-                scratch,
-            )
-        };
-        let check = || check(dir, scratch).map_err(explain).err();
-        let check_without_current = || check_without_current(dir).map_err(explain).err();
-        let refusal = match &mut current {
-            Current::Present => check(),
-            Current::Unknown { .. } => check_without_current(),
-            Current::Known { manifest, refusal } => {
-                write_current(&replica, manifest)?;
-                *refusal = check();
-                check_without_current()
-            }
-        };
         let mut view = View {
-            refusal,
-            current,
+            refusal: None,
+            steps: Vec::new(),
+            current: find_current(&replica)?,
             db: None,
             families: Vec::new(),
             cuts: Vec::new(),
             is_inconsistent: false,
         };
-        if !matches!(view.current, Current::Unknown { .. }) {
-            match view.read_database(&replica, scratch) {
-                Err(e @ Error(Reason::Io { .. })) => return Err(e),
-                Err(e) if view.refusal.is_none() => {
-                    view.refusal = Some(with_paths_of(dir, e, scratch));
-                }
-                // The error of the open says more.
-                _ => {}
+        let mut planned = plan_of(dir, &logs, None);
+        if let Current::Known { manifest, .. } = &view.current {
+            write_current(&replica, manifest)?;
+            view.refusal = planned.err();
+            planned = plan_of(dir, &logs, Some(manifest));
+        }
+        let read = match &planned {
+            _ if matches!(view.current, Current::Unknown { .. }) => Ok(()),
+            Ok(plan) => view.read_planned(plan, dir, &replica),
+            Err(_) => view.read_refused(&replica),
+        };
+        let read = read.map_err(|e| with_paths_of(dir, e, scratch));
+        let refusal = match (planned, read) {
+            (_, Err(e @ Error(Reason::Io { .. }))) => return Err(e),
+            (Ok(_), Err(e)) => Some(rocksdb_version::explain(&source, &logs, e)),
+            // A store of another format must not be repaired, even if it has lost its marker.
+            (_, Err(e)) if e.kind() == ErrorKind::Unsupported => Some(e),
+            (Err(e), _) => Some(e),
+            (Ok(plan), Ok(())) => {
+                view.steps = plan.steps();
+                None
             }
+        };
+        match &mut view.current {
+            Current::Known { refusal: next, .. } => *next = refusal,
+            _ => view.refusal = refusal,
         }
         Ok(view)
     }
 
-    fn read_database(&mut self, replica: &Path, scratch: &Path) -> Result<()> {
-        self.families = list_families(replica)?;
-        let mut has_all_logs = true;
-        if self.refusal.is_some() {
-            let base = Base::find(replica, &self.families, scratch)?;
-            has_all_logs = base.has_all_logs;
-            let state = manifest::state(replica).ok();
-            let apart = state.as_ref().filter(|of| of.are_families_flushed_apart());
-            let flushed = apart.map_or(base.sequence, |state| state.settled_sequence);
-            // If a log is missing, no later one continues the flushed data.
-            let flushed = has_all_logs.then_some(flushed);
-            let (cuts, end) = consistent_prefix(replica, base.min_log, flushed)?;
-            let may_be_apart = apart.is_some() || (state.is_none() && !cuts.is_empty());
-            self.is_inconsistent = may_be_apart && end <= base.sequence;
-            cuts.iter().try_for_each(|cut| cut.zero(replica))?;
-            self.cuts = cuts;
+    /// Reads the replica as an open would recover it, and runs the remaining checks.
+    fn read_planned(&mut self, plan: &Plan, dir: &Path, replica: &Path) -> Result<()> {
+        for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
+            set_lens(&same_name(&cut.path, replica), &[cut.kept])?;
         }
-        let rocks = if has_all_logs {
-            open_leniently(replica, replica, &self.families)?
-        } else {
-            open_without_logs(replica, &scratch.join("no-logs"), &self.families)?
-        };
+        self.families.clone_from(&plan.families);
+        let rocks = read_only::open(replica, replica, &self.families)?;
+        let compared = compare(&rocks, plan, dir, replica);
+        compared.and(self.load(rocks))
+    }
+
+    /// Reads the replica up to the first corruption of its WALs.
+    fn read_refused(&mut self, replica: &Path) -> Result<()> {
+        let Manifest {
+            path, end, state, ..
+        } = Manifest::current(replica)?;
+        set_lens(&path, &[end as u64])?;
+        self.families = state.family_names();
+        // The recovery may give a new SST file the name of an orphan, and would follow its link.
+        for (number, link) in list_numbered(replica, ".sst")? {
+            if !state.live_tables.contains_key(&number) {
+                remove_file(&link)?;
+            }
+        }
+        let has_all_logs = state.required_logs().all(|(number, synced)| {
+            fs::metadata(replica.join(format!("{number:06}.log")))
+                .is_ok_and(|of| of.len() >= *synced)
+        });
+        // If a log is missing, no later one continues the flushed data.
+        let flushed = has_all_logs.then_some(state.settled_sequence);
+        let (cuts, end) = consistent_prefix(replica, state.min_log, flushed)?;
+        self.is_inconsistent = state.are_families_flushed_apart() && end <= state.last_sequence;
+        self.cuts = cuts;
+        for cut in &self.cuts {
+            set_lens(&cut.path, &[cut.kept])?;
+        }
+        // The MANIFEST lists the former lengths. A read-only open of RocksDB 11.8 that ignores them
+        // dereferences a null pointer (`recovery_ctx` in `DBImpl::Recover`).
+        let (mut lenient, defaults) = (read_only::lenient(replica), StoreOptions::default());
+        lenient.set_track_and_verify_wals_in_manifest(false);
+        let rocks = options::recover(replica, &lenient, &defaults, &self.families)?;
+        format_record::read(&rocks).and(self.load(rocks))
+    }
+
+    fn load(&mut self, rocks: DB) -> Result<()> {
         self.db = Some(Db::read_only(rocks)?);
         Ok(())
     }
 }
 
-/// The database without the content of its logs.
-struct Base {
-    /// The number of the first log that recovery reads.
-    min_log: u64,
-    /// The last sequence number in the tables and in the MANIFEST.
-    sequence: u64,
-    /// Whether all synced logs that the MANIFEST lists exist in full length.
-    has_all_logs: bool,
-}
-
-impl Base {
-    fn find(replica: &Path, families: &[String], scratch: &Path) -> Result<Base> {
-        // RocksDB compares the names and lengths of logs with the MANIFEST: give it sparse ones.
-        let sparse = scratch.join("sparse-logs");
-        make(&sparse)?;
-        for (_, log) in live_logs::list(replica)? {
-            let len = fs::metadata(&log)
-                .map_err(|e| Error::io("find", &log, e))?
-                .len();
-            let name = log.file_name().unwrap_or_default();
-            let made = fs::File::create(sparse.join(name)).and_then(|file| file.set_len(len));
-            made.map_err(|e| Error::io("create", &sparse, e))?;
-        }
-        if let Ok(rocks) = open_leniently(replica, &sparse, families) {
-            return Ok(Base {
-                min_log: min_log_number(&rocks)?,
-                sequence: rocks.latest_sequence_number(),
-                has_all_logs: true,
-            });
-        }
-        // This open writes to the database: use another copy.
-        let copy = scratch.join("base");
-        replicate(replica, &copy)?;
-        let rocks = open_without_logs(&copy, &copy.join("no-logs"), families)?;
-        Ok(Base {
-            min_log: 0,
-            sequence: rocks.latest_sequence_number(),
-            has_all_logs: false,
-        })
-    }
-}
-
-/// Checks the replica in `scratch` as an open checks the store in `dir`.
-fn check(dir: &Path, scratch: &Path) -> Result<()> {
-    let replica = scratch.join(DATABASE_DIR);
-    let marker = sync_marker::read(dir)?;
-    let marker = marker.as_ref().map(|(record, _)| record);
-    manifest::cut_torn_tail(&replica, &replica)?;
-    let db = Db::check_and_read(scratch, &replica, marker)?;
-    db.tables.format_of_synced(marker).map(drop)
-}
-
-/// Checks the store as an open that finds no `CURRENT`.
-fn check_without_current(dir: &Path) -> Result<()> {
-    let marker = sync_marker::read(dir)?;
-    check_absent(dir, marker.as_ref().map(|(record, _)| record))
+/// Returns the file in `dir` that has the name of `file`.
+pub(super) fn same_name(file: &Path, dir: &Path) -> PathBuf {
+    dir.join(file.file_name().unwrap_or_default())
 }
 
 /// Links the tables and copies all other files, except the write-ahead logs and RocksDB's info log.
@@ -254,72 +224,12 @@ pub(crate) fn write_current(path: &Path, manifest: &str) -> Result<()> {
     )
 }
 
-/// Opens a replica for reading as far as RocksDB can, despite missing or corrupt tables.
-fn open_leniently(path: &Path, logs: &Path, families: &[String]) -> Result<DB> {
-    let open = |mode| {
-        let mut rocks_options = lenient(logs);
-        rocks_options.set_wal_recovery_mode(mode);
-        options::open_read_only(path, &rocks_options, &StoreOptions::default(), families)
-    };
-    // The first mode may refuse valid batches after corruption: see `Check::open_with_tails`.
-    open(DBRecoveryMode::SkipAnyCorruptedRecord).or_else(|_| open(DBRecoveryMode::PointInTime))
-}
-
-/// Opens a replica with missing logs, without reading any log. Opens it for writing, because
-/// RocksDB 11.8 dereferences a null pointer in a read-only open that ignores logs which the MANIFEST
-/// lists (`recovery_ctx` in `DBImpl::Recover`).
-fn open_without_logs(path: &Path, logs: &Path, families: &[String]) -> Result<DB> {
-    make(logs)?;
-    let mut rocks_options = lenient(logs);
-    rocks_options.set_track_and_verify_wals_in_manifest(false);
-    options::open(path, &rocks_options, &StoreOptions::default(), families).map(|(rocks, _)| rocks)
-}
-
-fn lenient(logs: &Path) -> rocksdb::Options {
-    let mut options = database_options(&StoreOptions::default(), logs);
-    options.create_if_missing(false);
-    options.set_wal_recovery_mode(DBRecoveryMode::SkipAnyCorruptedRecord);
-    // Reports a missing or corrupt table when it is read instead of at open.
-    options.set_paranoid_checks(false);
-    options
-}
-
 /// Replaces paths in `scratch` with those of the store in `dir`.
-fn with_paths_of(dir: &Path, error: Error, scratch: &Path) -> Error {
-    let replace = |text: String| {
-        let scratch = scratch.display().to_string();
-        text.replace(&scratch, &dir.display().to_string())
-    };
-    match error {
-        Error(Reason::Corruption {
-            kind,
-            group,
-            index,
-            key,
-            expected,
-            found,
-        }) => Error(Reason::Corruption {
-            kind,
-            group,
-            index,
-            key: replace(key),
-            expected: replace(expected),
-            found: replace(found),
-        }),
-        Error(Reason::Io { op, path, source }) => Error(Reason::Io {
-            op,
-            path: PathBuf::from(replace(path.display().to_string())),
-            source,
-        }),
-        Error(Reason::UnsupportedRocksDb {
-            found,
-            supported,
-            reason,
-        }) => Error(Reason::UnsupportedRocksDb {
-            found,
-            supported,
-            reason: replace(reason),
-        }),
-        other => other,
+fn with_paths_of(dir: &Path, mut error: Error, scratch: &Path) -> Error {
+    if let Reason::Corruption { key, found, .. } = &mut error.0 {
+        for text in [key, found] {
+            *text = text.replace(&*scratch.to_string_lossy(), &dir.to_string_lossy());
+        }
     }
+    error
 }

@@ -1,34 +1,11 @@
 //! The longest valid prefix of a corrupt store's logs, and the cuts that leave it.
 
-use std::ffi::OsString;
 use std::path::Path;
 
 use crate::error::{Error, Result};
-use crate::rocks::live_logs::{list, set_lens};
-use crate::rocks::wal_scan;
-
-/// The end of a log that is left out, so that the rest of the logs is contiguous.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Cut {
-    /// The name of the log file.
-    pub name: OsString,
-    /// The length of the rest, in bytes.
-    pub kept: u64,
-    /// The length of the whole file, in bytes.
-    pub len: u64,
-}
-
-impl Cut {
-    /// Cuts the log of the database in `dir`, durably.
-    pub(crate) fn apply(&self, dir: &Path) -> Result<()> {
-        set_lens(&dir.join(&self.name), &[self.kept])
-    }
-
-    /// Replaces the end of the log with zeros, because the MANIFEST lists its length.
-    pub(crate) fn zero(&self, dir: &Path) -> Result<()> {
-        set_lens(&dir.join(&self.name), &[self.kept, self.len])
-    }
-}
+use crate::rocks::live_logs::list;
+use crate::rocks::open::plan::Cut;
+use crate::rocks::open::wal_scan;
 
 /// Finds the longest prefix of the logs from number `min_log` on that is valid, contiguous, and
 /// continues the `flushed` sequence numbers; it is empty without `flushed`. Returns the cuts that
@@ -55,13 +32,7 @@ pub(crate) fn consistent_prefix(
             continues &= sequences.start == next || (end.is_none() && sequences.start < next);
         }
         let kept = if continues { prefix.end } else { 0 };
-        if kept < bytes.len() {
-            cuts.push(Cut {
-                name: path.file_name().unwrap_or_default().to_owned(),
-                kept: kept as u64,
-                len: bytes.len() as u64,
-            });
-        }
+        cuts.extend(Cut::new(&path, kept, bytes.len()));
         if continues && let Some(sequences) = prefix.sequences {
             end = Some(sequences.end);
         }

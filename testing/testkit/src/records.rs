@@ -24,9 +24,8 @@ pub struct Records<'a>(pub &'a DB);
 type Place = (&'static str, Vec<u8>);
 
 fn place_of(segment: u64, group: u64, index: u64) -> Place {
-    let family = match (segment, group) {
-        (0, _) => "default",
-        (_, 0) => GROUP_ZERO_FAMILY,
+    let family = match group {
+        0 => GROUP_ZERO_FAMILY,
         _ => SEGMENT_FAMILY,
     };
     (family, keys::entry_in_segment(segment, group, index))
@@ -104,6 +103,7 @@ impl Records<'_> {
                 keys::extent(group, index),
                 record::encode_extent(group, index, &extent),
             )?;
+            return self.put(key, value);
         }
         self.0.put(key, value)
     }

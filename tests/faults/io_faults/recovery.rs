@@ -61,7 +61,7 @@ fn crashes(points: Vec<Point>, random: &mut fastrand::Rng) -> Vec<Crash> {
     chosen.map(crash).collect()
 }
 
-/// A crashed or old store, and its contents after an undisturbed open.
+/// A crashed store, and its contents after an undisturbed open.
 struct Base {
     name: String,
     root: PathBuf,
@@ -174,31 +174,4 @@ fn failure_at_any_io_point_of_recovery_changes_nothing_with_recycled_logs() {
 #[test]
 fn failure_at_any_io_point_of_recovery_changes_nothing_with_wal_dir() {
     every_point_of_recovery(true, true);
-}
-
-#[test]
-fn failure_at_any_io_point_of_an_upgrade_changes_nothing() {
-    let Some(shim) = shim() else { return };
-    let setup = Setup {
-        seed: seed(),
-        recycle_wal: true,
-        strict: false,
-        has_wal_dir: false,
-    };
-    let (name, root) = ("format-4".to_owned(), scratch().unwrap());
-    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures");
-    copy_store(&fixtures.join(&name), &root.path().join("store"));
-    crate::common::raise_to_format_5(&root.path().join("store"));
-    let is_valid = |data: &[u8]| data == b"a small state" || data == [0x5a; 3000];
-    let base = Base::new(&shim, &setup, name, root.path().to_owned(), is_valid);
-    let is_of_upgrade = |point: &Point| point.kind == "wal" && point.writes();
-    let (mut chosen, others): (Vec<_>, _) = base.points.iter().cloned().partition(is_of_upgrade);
-    let (wanted, mut random) = (
-        points_wanted(usize::MAX) / 5,
-        fastrand::Rng::with_seed(setup.seed),
-    );
-    chosen.extend(sample(others, wanted, &mut random));
-    let all = var::<Case>("RAFT_ROCKS_IO_CASE").map_or_else(|| cases(&chosen), |case| vec![case]);
-    let seen = try_all(&all, |case| base.try_case(&shim, &setup, case));
-    report("upgrade", chosen.len(), &seen);
 }

@@ -30,7 +30,7 @@ const TRIES_MAX: u32 = 3;
 fn is_critical(point: &Point) -> bool {
     let writes_or_syncs = point.writes() || point.function.ends_with("sync");
     let writes_or_syncs = writes_or_syncs || point.function == "fdatasync";
-    writes_or_syncs && matches!(point.kind.as_str(), "wal" | "witness")
+    writes_or_syncs && matches!(point.kind.as_str(), "wal" | "marker")
 }
 
 fn must_poison(case: &Case) -> bool {
@@ -194,7 +194,7 @@ impl Ran {
         // (docs/internals/integrity.md, "Recycled logs"). RocksDB refuses writes as soon as it notices the
         // failure.
         let of_closed_log = is_sync && case.point.kind == "wal" && thread == Some(Thread::RocksDb);
-        if !of_closed_log && (is_sync || case.point.kind == "witness") {
+        if !of_closed_log && (is_sync || case.point.kind == "marker") {
             self.check_no_sync_ends_after(&case.point)?;
         }
         for words in self.lines("ack") {
@@ -218,7 +218,7 @@ impl Ran {
     fn check_no_sync_ends_after(&self, failed: &Point) -> Result<(), String> {
         let points = self.places.points();
         let mut later = points.iter().skip_while(|point| *point != failed).skip(1);
-        match later.find(|point| point.kind == "witness" && point.writes()) {
+        match later.find(|point| point.kind == "marker" && point.writes()) {
             Some(point) => Err(format!("recorded a sync after the failure: {point}")),
             None => Ok(()),
         }

@@ -145,7 +145,7 @@ static const char *kind_of(const char *path) {
     const char *begins[][2] = {
         {"MANIFEST", "manifest"}, {"CURRENT", "current"}, {"OPTIONS", "options"},
         {"IDENTITY", "identity"}, {"LOG", "info-log"},    {"LOCK", "lock"},
-        {"lock", "lock"},         {"witness", "witness"}, {"reserve", "reserve"},
+        {"lock", "lock"},         {"sync-marker", "marker"}, {"reserve", "reserve"},
     };
     const char *ends[][2] = {
         {".log", "wal"},       {".sst", "table"},         {".dbtmp", "dbtmp"},

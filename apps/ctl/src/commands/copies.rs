@@ -1,11 +1,8 @@
 //! `backup` and `restore`.
 
-use std::path::Path;
+use anyhow::{Context as _, Result};
+use raft_rocks::{RaftStore, StoreOptions, tools};
 
-use anyhow::{Context as _, Result, bail};
-use raft_rocks::{RaftStore, StoreOptions, keys, record, tools};
-
-use super::read::Reading;
 use crate::args::{Common, CopyArgs};
 use crate::directory::{check_destination, check_owner};
 use crate::exit::Exit;
@@ -14,7 +11,6 @@ use crate::output::hex;
 pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     // An open writes to the store.
     check_owner(&args.from)?;
-    check_format(common, &args.from)?;
     let mut options = StoreOptions::default();
     options.snapshot_dir.clone_from(&common.snapshots);
     options.wal_dir = Some(tools::wal_dir(&args.from).context("opening the store")?);
@@ -27,22 +23,6 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     store.close()?;
     outln!("backup of store {id} in {}", args.to.display());
     Ok(Exit::Sound)
-}
-
-/// Refuses a store that an open would upgrade: its own version could then read neither it nor the backup.
-fn check_format(common: &Common, dir: &Path) -> Result<()> {
-    // The open reports corruption.
-    let found = Reading::open(common, dir)?.view.get(keys::FORMAT);
-    let found = found.ok().flatten();
-    match found.and_then(|bytes| record::decode_format(&bytes).ok()) {
-        Some(format) if format.version < record::STORE_VERSION => bail!(
-            "the store has format {}, and this tool would upgrade it to {}; copy its directory, or \
-             use the tool of the version that runs it",
-            format.version,
-            record::STORE_VERSION
-        ),
-        _ => Ok(()),
-    }
 }
 
 pub fn restore(args: &CopyArgs) -> Result<Exit> {

@@ -29,18 +29,22 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
         let mut document = diagnosis.json();
         if let Value::Object(fields) = &mut document {
             fields.insert("choices".to_owned(), json!(choices(&diagnosis)));
+            fields.insert("open_plan".to_owned(), json!(reading.view.open_plan()));
         }
         output::print(true, &document)?;
     } else {
-        print(&diagnosis)?;
+        print(&diagnosis, reading.view.open_plan())?;
     }
     Ok(diagnosis.plan.exit)
 }
 
-fn print(diagnosis: &Diagnosis) -> Result<()> {
+fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
     let (findings, plan) = (&diagnosis.findings, &diagnosis.plan);
     if findings.is_empty() {
         outln!("The store is sound; the node can start.");
+        for step in open_plan {
+            outln!("The next open will {step}.");
+        }
         return Ok(());
     }
     if diagnosis.opens {
@@ -98,10 +102,10 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
 /// Returns the lossless remedy that one kind of corruption has.
 fn remedy(code: Code) -> Option<&'static str> {
     match code {
-        Code::SyncMarkerMissing => {
-            Some("if this is a copy of a closed store without the file `witness`, copy that too")
-        }
-        Code::SyncMarkerForeign => Some("copy this store's own file `witness` back"),
+        Code::SyncMarkerMissing => Some(
+            "if this is a copy of a closed store without the file `sync-marker`, copy that too",
+        ),
+        Code::SyncMarkerForeign => Some("copy this store's own file `sync-marker` back"),
         Code::SnapshotFile => Some(
             "if the store has its own snapshot directory, name it with --snapshots; otherwise copy the snapshot \
              file back from a backup of this store that has the same file",

@@ -43,7 +43,7 @@ impl Code {
             Code::WalCorrupt => ("wal-corrupt", "the WAL is intact up to its last sync"),
             Code::SyncMarkerMissing => (
                 "sync-marker-missing",
-                "the sync marker, the file `witness`, is next to the database",
+                "the sync marker, the file `sync-marker`, is next to the database",
             ),
             Code::SyncMarkerCorrupt => (
                 "sync-marker-corrupt",

@@ -193,10 +193,12 @@ impl Examination<'_> {
 
     fn uncommit_index(&mut self) {
         let states = &self.scan.states;
-        let (Ok(uncommit), Ok(hard_state)) = (&states.uncommit, &states.hard_state) else {
+        let (Ok(uncommit), Ok(hard_state), Ok(last)) =
+            (&states.uncommit, &states.hard_state, &states.last)
+        else {
             return;
         };
-        let expected = hard_state.commit.checked_add(1);
+        let expected = hard_state.commit.max(last.commit).checked_add(1);
         if let Some(expected) = expected.filter(|index| *index != uncommit.uncommit_index) {
             let key = keys::meta(self.group, Meta::UncommitIndex);
             self.add(
@@ -228,10 +230,7 @@ impl Examination<'_> {
 fn meaning_of_record(meta: Meta) -> &'static str {
     match meta {
         Meta::FirstIndex => "the record can be rebuilt from the entries if they are complete",
-        Meta::LastIndex => {
-            "the last index can be rebuilt from the entries, but not the commit index, which \
-             decides whose votes count after a change of members"
-        }
+        Meta::LastIndex => "the record can be rebuilt from the entries and the uncommit index",
         Meta::HardState => {
             "term and vote are lost: the node could vote twice in a term, two leaders could be \
              elected, and committed entries lost"
@@ -240,7 +239,7 @@ fn meaning_of_record(meta: Meta) -> &'static str {
             "members and applied index are lost: the node could count votes of the wrong members \
              and apply entries twice"
         }
-        Meta::UncommitIndex => "the record follows from the hard state; nothing is lost",
+        Meta::UncommitIndex => "the record of the last index has a copy of the commit index",
         Meta::Snapshot => {
             "a state machine that starts from the snapshot cannot start, and lagging followers \
              cannot be served"

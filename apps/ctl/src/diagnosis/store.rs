@@ -58,8 +58,7 @@ fn meaning(code: Code) -> &'static str {
         Code::AcknowledgedWritesLost => {
             "votes and entries that this node acknowledged are lost; under its old id it may vote \
              twice in a term, and a leader may count entries that it lacks: the cluster could lose \
-             committed entries. Nothing is lost if RepairDB of RocksDB was run on an intact store: it \
-             gives the writes new sequence numbers"
+             committed entries"
         }
         Code::WalCorrupt => {
             "all writes after the corruption are lost, including acknowledged votes and entries"
@@ -70,7 +69,8 @@ fn meaning(code: Code) -> &'static str {
         }
         Code::SyncMarkerForeign => {
             "one of the two was copied from another store, or a repair or restore was interrupted; \
-             a foreign sync marker cannot prove that the WAL is complete"
+             a foreign sync marker cannot prove that the WAL is complete. Nothing is lost if \
+             RepairDB of RocksDB was run on an intact store: it gives the database a new id"
         }
         Code::FormatCorrupt => "nothing else in the store can be trusted without this record",
         Code::CurrentMissing => {

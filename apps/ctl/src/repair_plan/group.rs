@@ -47,8 +47,6 @@ struct Planner<'a> {
     base: Base,
     last: u64,
     commit: u64,
-    /// The commit index in the hard state.
-    recorded_commit: u64,
     applied: u64,
     steps: Vec<Step>,
 }
@@ -65,7 +63,7 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     if scan.log.has_unknown_keys {
         return Err("there are unknown keys between the entries".into());
     }
-    let Ok(hard_state) = &states.hard_state else {
+    let Some(commit) = states.commit() else {
         return Err("term and vote are lost; the node could vote twice in a term".into());
     };
     let Ok(conf_state) = &states.conf_state else {
@@ -84,8 +82,7 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
         base,
         last: scan.log.reach(base.index),
         // Applied entries are committed, also if the last commit is lost.
-        commit: states.commit().unwrap_or(0).max(conf_state.applied),
-        recorded_commit: hard_state.commit,
+        commit: commit.max(conf_state.applied),
         applied: conf_state.applied,
         steps: Vec::new(),
     };
@@ -255,21 +252,21 @@ impl Planner<'_> {
         let last = LastIndex {
             last_index: self.last,
             last_term: self.last_term(),
-            commit: recorded.map_or(self.commit, |recorded| recorded.commit),
+            commit: self.commit,
         };
         if recorded != Ok(&last) {
             let mut what = format!(
                 "set the last index to {}, with term {}",
                 last.last_index, last.last_term
             );
-            let is_lossy = recorded.is_err();
+            let is_lossy = recorded.is_err() && self.states.uncommit.is_err();
             if is_lossy {
                 what += &format!("; of the commit index only {} is known", last.commit);
             }
             self.put(what, is_lossy, &last);
         }
         let uncommit = UncommitIndex {
-            uncommit_index: self.recorded_commit.saturating_add(1),
+            uncommit_index: self.commit.saturating_add(1),
         };
         if self.states.uncommit.as_ref() != Ok(&uncommit) {
             let what = format!("set the uncommit index to {}", uncommit.uncommit_index);

@@ -83,15 +83,15 @@ corruptions! {
         |store| flip_bit(&newest_log(store), 1500);
     bit_flip_in_table: 3 "database-corrupt" "/db" Impossible,
         |store| flip_bit(&files(store, ".sst")[0], 20);
-    table_missing: 3 "database-corrupt" "/db" Impossible,
+    table_missing: 3 "database-corrupt" ".sst" Impossible,
         |store| fs::remove_file(&files(store, ".sst")[0]).unwrap();
-    manifest_corrupt: 3 "database-corrupt" "/db" Impossible,
+    manifest_corrupt: 3 "database-corrupt" "/MANIFEST-" Impossible,
         |store| flip_manifest(store);
-    sync_marker_missing: 3 "sync-marker-missing" "witness" Lossy(after(11, 60)),
-        |store| fs::remove_file(store.join("witness")).unwrap();
-    sync_marker_corrupt: 3 "sync-marker-corrupt" "witness" Lossy(after(11, 60)),
-        |store| fs::write(store.join("witness"), vec![0; 8192]).unwrap();
-    sync_marker_of_another_store: 3 "sync-marker-foreign" "witness" Lossy(after(11, 60)),
+    sync_marker_missing: 3 "sync-marker-missing" "sync-marker" Lossy(after(11, 60)),
+        |store| fs::remove_file(store.join("sync-marker")).unwrap();
+    sync_marker_corrupt: 3 "sync-marker-corrupt" "sync-marker" Lossy(after(11, 60)),
+        |store| fs::write(store.join("sync-marker"), vec![0; 8192]).unwrap();
+    sync_marker_of_another_store: 3 "sync-marker-foreign" "sync-marker" Lossy(after(11, 60)),
         |store| copy_foreign_sync_marker(store);
     current_missing: 2 "current-missing" "CURRENT" Lossless(after(11, 60)),
         |store| fs::remove_file(store.join("db/CURRENT")).unwrap();
@@ -119,7 +119,9 @@ corruptions! {
         |store| put(store, &LastIndex { last_index: 62, last_term: 3, commit: 0 });
     last_index_of_another_term: 2 "last-index-wrong" "/raft/last_index" Lossless(after(11, 60)),
         |store| put(store, &LastIndex { last_index: 60, last_term: 2, commit: 0 });
-    last_index_missing: 3 "record-missing" "/raft/last_index" Lossy(after(11, 60)),
+    both_commit_records_missing: 3 "record-missing" "/raft/last_index" Lossy(after(11, 60)),
+        |store| for meta in [Meta::LastIndex, Meta::UncommitIndex] { delete(store, meta) };
+    last_index_missing: 2 "record-missing" "/raft/last_index" Lossless(after(11, 60)),
         |store| delete(store, Meta::LastIndex);
     first_index_missing: 2 "record-missing" "/raft/first_index" Lossless(after(21, 60)),
         |store| delete(store, Meta::FirstIndex);
@@ -180,7 +182,7 @@ fn flip_manifest(store: &Path) {
 fn copy_foreign_sync_marker(store: &Path) {
     let other = tempfile::tempdir().unwrap();
     make_store(other.path());
-    fs::copy(other.path().join("witness"), store.join("witness")).unwrap();
+    fs::copy(other.path().join("sync-marker"), store.join("sync-marker")).unwrap();
 }
 
 /// Changes the format at the end of a table, before the magic number.
@@ -196,9 +198,7 @@ fn newer_format(db: &Records) {
     let newer = StoreFormat {
         version: record::STORE_VERSION + 1,
         store_id: vec![7; 16],
-        has_sync_marker: true,
-        has_state_family: true,
-        has_segments: true,
+        owns_database: true,
     };
     db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
 }

@@ -23,7 +23,7 @@ use crate::model::log_store::{DRIVER_FAMILY, METADATA_PREFIX};
 use crate::options::store_options;
 
 /// The store that was set aside, next to the current one.
-const SET_ASIDE: &str = "store.damaged";
+const SET_ASIDE: &str = "store.corrupt";
 /// Size of the copied entries of a group, which are kept in memory. To copy the whole store is faster then.
 const ENTRIES_BYTES_MAX: usize = 256 << 20;
 /// Bytes that a verification reads between two looks at whether it is cancelled.

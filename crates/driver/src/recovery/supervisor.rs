@@ -41,7 +41,7 @@ const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 /// no more remedies. If the future is dropped, the supervisor drops its handles of the nodes.
 ///
 /// `dir` holds the store in `store`, a record of its groups and their members in `member.toml`, and the last store
-/// that was set aside in `store.damaged`. A host has at most one supervisor.
+/// that was set aside in `store.corrupt`. A host has at most one supervisor.
 ///
 /// # Errors
 /// Returns the error of `run`, unless corruption caused it. Also fails if an

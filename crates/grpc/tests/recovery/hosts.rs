@@ -154,7 +154,7 @@ impl TestHost {
     }
 
     pub fn was_replaced(&self) -> bool {
-        self.dir.path().join("store.damaged").exists()
+        self.dir.path().join("store.corrupt").exists()
     }
 
     /// Waits until the group has a node here that is a voter outside of any change.

@@ -1,7 +1,6 @@
 //! Rules of openraft 0.10 that its suite does not test.
 
 use raft_rocks::internal::Reason;
-use std::sync::Arc;
 
 use openraft_0_10::entry::RaftEntry;
 use openraft_0_10::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt};
@@ -9,7 +8,6 @@ use openraft_0_10::type_config::TypeConfigExt;
 use openraft_0_10::type_config::alias::EntryOf;
 use openraft_0_10::vote::leader_id_adv::LeaderId;
 use openraft_0_10::{LogId, Vote};
-use raft_rocks_openraft::raft_rocks::rocksdb::{DB, Options};
 use raft_rocks_openraft::raft_rocks::{Error, ErrorKind, RaftStore};
 use raft_rocks_openraft::v0_10::LogStorage;
 use raft_rocks_testkit::{scratch, small_files};
@@ -119,18 +117,8 @@ async fn copied_log_equals_the_source() {
 #[tokio::test]
 async fn callback_receives_the_error_of_a_failed_write() {
     let dir = scratch().unwrap();
-    drop(open(dir.path()));
-    // All writes to a read-only database fail, as on a broken disk.
-    let path = dir.path().join("db");
-    let read_only = DB::open_cf_for_read_only(
-        &Options::default(),
-        path,
-        raft_rocks::COLUMN_FAMILIES,
-        false,
-    );
-    let store =
-        RaftStore::open_or_create_with_db(Arc::new(read_only.unwrap()), "default", small_files())
-            .unwrap();
+    let store = RaftStore::create(dir.path(), small_files()).unwrap();
+    raft_rocks_testkit::fail_wal_writes(&store).unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
     let failed = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
     assert!(

@@ -117,10 +117,6 @@ impl Health {
 
     /// Returns whether this pass of the scrub reads the states, and counts that read.
     fn scrubs_states(&self) -> bool {
-        // Tools and callers have a sorted memtable.
-        if self.suspensions.is_none() || self.families.is_borrowed() {
-            return true;
-        }
         let records = self.families.property(
             STATE_COLUMN_FAMILY,
             properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,

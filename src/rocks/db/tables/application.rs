@@ -33,7 +33,7 @@ impl Tables {
         let bytes: usize = puts.iter().map(ApplicationPut::len_max).sum();
         let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
         for ApplicationPut { family, key, value } in puts {
-            if self.is_raft_family(family) {
+            if self.families.has_records(family) {
                 let family = family.clone();
                 return Err(Error(Reason::ColumnFamily { family }));
             }

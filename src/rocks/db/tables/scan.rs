@@ -17,17 +17,9 @@ use crate::format::keys;
 use crate::rocks::db::families::scan_options;
 
 impl Tables {
-    /// Returns the value of a raft record.
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        if let Some((entries, keys::Key::Entry(group, index))) =
-            self.entries().zip(keys::parse(key))
-        {
-            return entries.get(group, index);
-        }
-        match self.states.as_ref().zip(keys::state_of(key)) {
-            Some((states, (group, meta))) => self.get_state(states, group, meta),
-            None => self.get_in(&self.families.log, key),
-        }
+    /// Returns the value of a key in the log's family.
+    pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.get_in(&self.families.log, key)
     }
 
     pub(super) fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -38,33 +30,9 @@ impl Tables {
         value.map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Visits the raft records in `[low, high)`, or from `low` on, in order until `visit` breaks. Omits the states if
-    /// they have their own family.
-    pub(crate) fn scan(
-        &self,
-        low: &[u8],
-        high: Option<&[u8]>,
-        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        self.scan_counted(low, high, 0, visit)
-    }
-
-    /// Runs a [`Tables::scan`] that is expected to visit `count` records.
-    pub(crate) fn scan_counted(
-        &self,
-        low: &[u8],
-        high: Option<&[u8]>,
-        count: u64,
-        visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        match self.entries() {
-            Some(entries) => entries.scan_with_records(low, high, visit),
-            None => self.scan_unsegmented(low, high, count, visit),
-        }
-    }
-
-    /// Runs a [`Tables::scan_counted`] without the entries in segments.
-    pub(in crate::rocks::db) fn scan_unsegmented(
+    /// Visits the log's family in `[low, high)`, or from `low` on, until `visit` breaks. `count` is
+    /// the expected number of records.
+    pub(crate) fn scan_records(
         &self,
         low: &[u8],
         high: Option<&[u8]>,
@@ -84,8 +52,9 @@ impl Tables {
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let (family, mut options) = (&self.families.log, scan_options(0));
-        options.set_total_order_seek(!self.has_filters);
-        options.set_prefix_same_as_start(self.has_filters);
+        let has_filters = !self.families.is_borrowed();
+        options.set_total_order_seek(!has_filters);
+        options.set_prefix_same_as_start(has_filters);
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
     }
 
@@ -114,41 +83,8 @@ impl Tables {
             .map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks.
-    pub(crate) fn scan_entries(
-        &self,
-        group: u64,
-        indexes: Range<u64>,
-        mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        let mut expected = indexes.clone();
-        let mut visit_next = |index: u64, value: &[u8]| {
-            let goes_on = expected.next() == Some(index)
-                && visit(index, value)?.is_continue()
-                && !expected.is_empty();
-            Ok(if goes_on {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            })
-        };
-        if let Some(entries) = self.entries() {
-            return entries.scan(group, indexes, visit_next).map(drop);
-        }
-        let (low, high) = (
-            keys::entry_buf(group, indexes.start),
-            keys::entry_buf(group, indexes.end),
-        );
-        let count = indexes.end.saturating_sub(indexes.start);
-        self.scan_unsegmented(&low, Some(&high), count, |key, value| {
-            match keys::parse(key) {
-                Some(keys::Key::Entry(_, index)) => visit_next(index, value),
-                _ => Ok(ControlFlow::Break(())),
-            }
-        })
-    }
-
-    /// Adds the groups that have keys of a [`Tables::scan`], up to an error. Reads a block of most tables for each.
+    /// Adds the groups that have entries or keys in the log's family, up to an error.
+    /// Reads a block of most tables for each.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
         if let Some(segments) = &self.segments {
             groups.extend(segments.map.lock().groups());

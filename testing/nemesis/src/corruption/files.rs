@@ -19,7 +19,7 @@ const DIRECTORIES: [&str; 2] = ["store", "store/db"];
 const DATA_KINDS: [&str; 5] = ["*.sst", "*.log", "*.snap", "MANIFEST", "CURRENT"];
 
 /// A copy that the node itself has set aside.
-const SET_ASIDE: &str = "store.damaged";
+const SET_ASIDE: &str = "store.corrupt";
 
 /// What was corrupted, and how.
 #[derive(Clone, Debug)]

@@ -67,8 +67,7 @@ options! { |dir|
     ],
     on_corruption: [None, Some(CorruptionCallback::new(|_| {}))],
     open_files_max: [None, Some(20)],
-    // Private fields.
-    ; excused: compacts_tables
+    ; excused:
 }
 
 /// Draws all options of a store in `dir/store` from random bytes.

@@ -1,0 +1,202 @@
+//! Builds the parts of a [`Db`] on an open RocksDB: the store's own, a read-only or a borrowed one.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use super::claim::FamilyClaim;
+use super::families::{Families, Ownership};
+use super::health::Health;
+use super::suspensions::Suspensions;
+use super::tables::Tables;
+use super::wal::{OwnWal, Wal};
+use super::wal_length::WalLength;
+use super::wal_switch::WalSwitch;
+use super::{Database, Db, Locks};
+use crate::config::{
+    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
+};
+use crate::error::{Error, Reason, Result};
+use crate::files::fs::{LOCK_FILE, canonical};
+use crate::files::presence::Presence;
+use crate::files::sync_marker::{self, SyncMarker};
+use crate::format::keys;
+use crate::format::write_batch::BatchEncoder;
+use crate::rocks::open::contents::IfMissing;
+use crate::rocks::options::AutoCompactions;
+use crate::rocks::resources::Resources;
+use crate::rocks::{compatibility, foreign, format_record};
+
+/// The file that RocksDB keeps open and locked while it can write.
+const ROCKSDB_LOCK_FILE: &str = "LOCK";
+
+/// The reason for a writable open.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Store,
+    /// A repair. It compacts nothing, because a compaction that meets corruption stops all writes.
+    #[cfg(feature = "tools")]
+    Tool,
+}
+
+/// The circumstances of a writable open.
+#[derive(Clone, Copy)]
+pub(crate) struct Start {
+    pub purpose: Purpose,
+    /// Whether the store had a corrupt SST file, so that each family is read before its compaction.
+    pub was_corrupt: bool,
+    pub is_nearly_full: bool,
+}
+
+impl Start {
+    pub(crate) fn compactions(self) -> AutoCompactions {
+        match self.purpose {
+            Purpose::Store if !self.was_corrupt && !self.is_nearly_full => AutoCompactions::On,
+            _ => AutoCompactions::Off,
+        }
+    }
+}
+
+/// A store's own database after its recovery.
+pub(crate) struct Recovered {
+    pub rocks: Database,
+    pub families: Vec<String>,
+    pub marker: SyncMarker,
+    pub(in crate::rocks) resources: Resources,
+}
+
+impl Recovered {
+    /// Builds the parts of the store in `dir`, whose WALs are in `logs`.
+    pub(crate) fn assemble(
+        self,
+        dir: &Path,
+        logs: &Path,
+        options: &StoreOptions,
+        start: Start,
+    ) -> Result<(Wal, Tables)> {
+        let (mut names, is_store) = (self.families, start.purpose == Purpose::Store);
+        // The families are flushed in this order.
+        names.sort_by_key(|name| name == RAFT_COLUMN_FAMILY);
+        let ownership = Ownership::Owned {
+            resources: self.resources,
+            names,
+            memtable_bytes: options.memtable_bytes as u64,
+        };
+        let families = Families::new(Arc::new(self.rocks), RAFT_COLUMN_FAMILY, ownership);
+        let health = Health::new(
+            &families,
+            is_store.then(|| Suspensions::new(Some(dir))),
+            start.is_nearly_full,
+            options.on_corruption.clone(),
+        );
+        let tables = Tables::new(&families, &health, options.compress_bytes_min)?;
+        for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
+            compatibility::complete_segment_options(&families.rocks, family);
+            if is_store && start.is_nearly_full && !start.was_corrupt {
+                health.set_compactions(family, true);
+            }
+        }
+        if is_store && start.was_corrupt {
+            health.resume_intact()?;
+        }
+        let length = (is_store && !start.is_nearly_full).then(|| WalLength::new(options, logs));
+        let own = OwnWal {
+            dir: logs.to_owned(),
+            switch: WalSwitch::new(options),
+            length: length.unwrap_or_default().into(),
+            marker: self.marker,
+        };
+        let watched = [
+            families.path().join(ROCKSDB_LOCK_FILE),
+            sync_marker::path(dir),
+            dir.join(LOCK_FILE),
+            logs.to_owned(),
+        ];
+        let wal = Wal::new(families, health, Presence::of(watched), Some(own));
+        Ok((wal, tables))
+    }
+}
+
+impl Db {
+    /// Wraps a database that is open for reading.
+    pub(in crate::rocks) fn read_only(rocks: Database) -> Result<Db> {
+        let families = Families::new(Arc::new(rocks), RAFT_COLUMN_FAMILY, Ownership::ReadOnly);
+        let health = Health::new(&families, None, false, None);
+        let tables = Tables::new(&families, &health, None)?;
+        let wal = Wal::new(families, health, Presence::default(), None);
+        Ok(Db::new(wal, tables, Vec::new(), Locks::default()))
+    }
+
+    /// Uses a column family of a database that the caller opened.
+    pub(crate) fn with_db(
+        rocks: Arc<Database>,
+        column_family: &str,
+        options: &StoreOptions,
+        if_missing: IfMissing,
+    ) -> Result<Db> {
+        if rocks.cf_handle(column_family).is_none() {
+            return Err(Error(Reason::InvalidArgument {
+                field: "column_family",
+                reason: format!(
+                    "the database has no open column family {column_family:?}; create it and \
+                     open it by name"
+                ),
+            }));
+        }
+        if rocks.cf_handle(SEGMENT_COLUMN_FAMILY).is_some() {
+            return Err(not_borrowable());
+        }
+        foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
+        let ownership = Ownership::Borrowed {
+            _claim: FamilyClaim::new(&rocks, column_family)?,
+        };
+        let path = canonical(rocks.path()).unwrap_or_else(|_| rocks.path().to_owned());
+        let families = Families::new(rocks, column_family, ownership);
+        let health = Health::new(
+            &families,
+            Some(Suspensions::new(None)),
+            false,
+            options.on_corruption.clone(),
+        );
+        let tables = Tables::new(&families, &health, options.compress_bytes_min)?;
+        let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
+        let wal = Wal::new(families, health, presence, None);
+        let db = Db::new(wal, tables, Vec::new(), Locks::default());
+        let found = db.tables.record(keys::FORMAT)?;
+        match &found {
+            // A read-only open needs only one of the families.
+            Some(record) if format_record::decode(record)?.owns_database => {
+                return Err(not_borrowable());
+            }
+            Some(_) => {}
+            None => db.tables.scan_records(b"", None, 0, |key, _| {
+                let found = format!("none, but a key {}", keys::display(key));
+                Err(format_record::corrupt("a format record", found))
+            })?,
+        }
+        if found.is_none() && if_missing == IfMissing::Refuse {
+            let path = db.families.path().join(column_family);
+            return Err(Error(Reason::StoreMissing {
+                path,
+                call: "create_with_db",
+            }));
+        }
+        // Only now is the family known to have no keys of the application.
+        let is_writable = foreign::check_range_deletion(&db.families.rocks, column_family)?;
+        if found.is_none() {
+            let (mut changes, record) = (BatchEncoder::default(), format_record::generate(false)?);
+            db.tables.put_record(&mut changes, keys::FORMAT, &record)?;
+            db.write(&[changes.finish()])?;
+        }
+        if is_writable {
+            // An earlier store in this database may have left unsynced writes, and callers act on them.
+            db.wal.sync()?;
+        }
+        Ok(db)
+    }
+}
+
+fn not_borrowable() -> Error {
+    let reason = "this is the database of a store that owns its directory; close it, and pass that \
+                  directory to RaftStore::open";
+    Error::invalid("db", reason)
+}

@@ -1,0 +1,160 @@
+//! Distinguishes the files of another RocksDB version from corrupt ones.
+//!
+//! The checks of an open know the files of [`VERSION`]. RocksDB keeps its formats compatible, but
+//! not forever, so a failed check proves corruption only if no newer version has written to the database.
+//! Two kinds of evidence show that:
+//!
+//! 1. The newest `OPTIONS` file names a newer version. RocksDB writes this file at the end of each
+//!    open.
+//! 2. A file has content that [`VERSION`] does not know, in a record with a valid checksum or in a
+//!    table's footer. An open that was interrupted before it wrote `OPTIONS` leaves only this.
+//!
+//! Neither makes an open fail. Only a failed check is explained by them.
+
+use std::path::Path;
+
+use super::{manifest, sst_file, wals};
+use crate::error::{Error, Reason, Result};
+use crate::files::fs::list_numbered;
+use crate::rocks::compatibility::VERSION;
+use crate::rocks::foreign;
+
+/// Converts the error of a failed open to [`Reason::UnsupportedRocksDb`] if a newer RocksDB has
+/// written to the database at `path`, so that the error does not prove corruption.
+/// Its logs are in `logs`.
+pub(crate) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
+    // RocksDB reports some features of later versions as unsupported, and others as corruption.
+    let is_unsupported = matches!(&error, Error(Reason::Rocks { source, .. })
+        if source.kind() == rocksdb::ErrorKind::NotSupported);
+    if !error.is_corruption() && !is_unsupported {
+        return error;
+    }
+    match newer_version(path, logs) {
+        Ok(Some(found)) => Error(Reason::UnsupportedRocksDb {
+            found,
+            supported: VERSION.to_owned(),
+            reason: reason(&error),
+        }),
+        Ok(None) => error,
+        // Without the evidence, the corruption is not proven either.
+        Err(e) => {
+            log::error!("{error}");
+            e
+        }
+    }
+}
+
+/// Returns the newer version that has written to the database, `unknown` if only its files show it.
+fn newer_version(path: &Path, logs: &Path) -> Result<Option<String>> {
+    let version = last_version(path)?;
+    if let Some(version) = version.filter(|version| Some(*version) > parse(VERSION)) {
+        return Ok(Some(display(version)));
+    }
+    let has_foreign_files =
+        manifest::is_foreign(path)? || wals::are_foreign(logs)? || has_foreign_table(path)?;
+    Ok(has_foreign_files.then(|| "unknown".to_owned()))
+}
+
+/// Returns the version that opened the database last, `None` if no file names it.
+fn last_version(path: &Path) -> Result<Option<[u32; 3]>> {
+    let Some(file) = foreign::newest_options(path)? else {
+        return Ok(None);
+    };
+    let text = std::fs::read(&file).map_err(|e| Error::io("read", &file, e))?;
+    Ok(version_of(&String::from_utf8_lossy(&text)))
+}
+
+/// Returns the version in the text of an `OPTIONS` file.
+fn version_of(text: &str) -> Option<[u32; 3]> {
+    let mut lines = text.lines();
+    parse(lines.find_map(|line| line.trim().strip_prefix("rocksdb_version="))?)
+}
+
+fn parse(version: &str) -> Option<[u32; 3]> {
+    let mut parts = version.split('.').map(|part| part.parse().ok());
+    Some([parts.next()??, parts.next()??, parts.next()??])
+}
+
+fn has_foreign_table(path: &Path) -> Result<bool> {
+    for (_, file) in list_numbered(path, ".sst")? {
+        if sst_file::read(&file)?.origin == Err(sst_file::Fault::NewerFormat) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn display(version: [u32; 3]) -> String {
+    version.map(|part| part.to_string()).join(".")
+}
+
+/// Describes the failed check without its remedy, which assumes corruption.
+fn reason(error: &Error) -> String {
+    match error {
+        Error(Reason::Corruption {
+            kind,
+            key,
+            expected,
+            found,
+            ..
+        }) => format!("{kind} at {key}: expected {expected}, found {found}"),
+        Error(Reason::AcknowledgedWritesLost { synced, recovered }) => {
+            format!("WAL: expected sequence numbers up to {synced}, found {recovered}")
+        }
+        Error(Reason::Rocks { source, .. }) => source.to_string(),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::StoreOptions;
+    use crate::error::RocksOp;
+    use crate::rocks::options::{recover, rocks_options};
+
+    /// Before Cargo.toml admits another RocksDB, compare the checks of this crate with its formats.
+    #[test]
+    fn supported_version_is_that_of_the_linked_rocksdb() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default();
+        let db = recover(dir.path(), &rocks_options(&options), &options, []).unwrap();
+        db.put("key", "value").unwrap();
+        db.flush().unwrap();
+        assert_eq!(last_version(dir.path()).unwrap(), parse(VERSION));
+        assert_eq!(newer_version(dir.path(), dir.path()).unwrap(), None);
+        let (number, table) = list_numbered(dir.path(), ".sst").unwrap().remove(0);
+        let origin = sst_file::read(&table).unwrap().origin.unwrap();
+        assert_eq!(origin.unwrap().number, number);
+    }
+
+    #[test]
+    fn explain_converts_unsupported_features_of_newer_version_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions::default();
+        let db = recover(dir.path(), &rocks_options(&options), &options, []).unwrap();
+        let unsupported = || {
+            let source = db.merge("key", "without an operator").unwrap_err();
+            let op = RocksOp::Read;
+            explain(dir.path(), dir.path(), Error(Reason::Rocks { op, source }))
+        };
+        assert!(matches!(unsupported(), Error(Reason::Rocks { .. })));
+        let newer = "rocksdb_version=99.0.0\n";
+        std::fs::write(dir.path().join("OPTIONS-999999"), newer).unwrap();
+        let error = unsupported();
+        assert!(
+            matches!(&error, Error(Reason::UnsupportedRocksDb { found, .. }) if found == "99.0.0"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn version_of_reads_only_complete_versions() {
+        let text = |version: &str| format!("[Version]\n  rocksdb_version={version}\n  options=1\n");
+        assert_eq!(version_of(&text("11.13.2")), Some([11, 13, 2]));
+        for other in ["", "11", "11.8", "11.8.x", "-1.0.0"] {
+            assert_eq!(version_of(&text(other)), None, "{other}");
+        }
+        assert_eq!(version_of(""), None);
+    }
+}

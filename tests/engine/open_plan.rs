@@ -1,0 +1,275 @@
+//! An open that its plan refuses has written nothing, and tools show the same plan.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use raft_rocks::internal::Reason;
+use raft_rocks::tools::{self, Locked, View};
+use raft_rocks::{Error, ErrorKind, RaftStore, StoreOptions, keys, record};
+use raft_rocks_testkit::{SEGMENT_FAMILY, scratch, settle};
+
+use crate::common::{
+    application_database, copy_store, database_dir, entries, restored, sync_marker_file, tables,
+    unsynced, wal_files_in,
+};
+use crate::directories::refusal;
+
+fn change(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).unwrap();
+    change(&mut bytes);
+    fs::write(file, bytes).unwrap();
+}
+
+fn manifest(dir: &Path) -> PathBuf {
+    let name = fs::read_to_string(dir.join("db/CURRENT")).unwrap();
+    database_dir(dir).join(name.trim_end())
+}
+
+fn newest_wal(dir: &Path) -> PathBuf {
+    wal_files_in(&tools::wal_dir(dir).unwrap()).pop().unwrap()
+}
+
+/// Creates a store with a reserve, SST files, synced and torn writes in its WAL, and an orphan.
+fn make_crashed(dir: &Path, options: StoreOptions) {
+    let store = RaftStore::create(dir, options.with_reserve_bytes(64 << 10)).unwrap();
+    let log = store.group(1).unwrap();
+    log.append(&entries(1..5, 1)).unwrap();
+    store.seal_segment().unwrap();
+    settle(&store);
+    log.append(&entries(5..9, 1)).unwrap();
+    store.sync().unwrap();
+    drop((log, store));
+    change(&newest_wal(dir), |bytes| bytes.extend([0; 30]));
+    fs::write(dir.join("db/000999.sst"), "orphan").unwrap();
+}
+
+/// Options with which an accepted open deletes the reserve.
+fn without_reserve() -> StoreOptions {
+    unsynced().with_reserve_bytes(0)
+}
+
+#[test]
+fn refusal_changes_no_file_and_equals_that_of_the_tools() {
+    let faults: [fn(&Path); 9] = [
+        |dir| fs::remove_file(sync_marker_file(dir)).unwrap(),
+        |dir| change(&sync_marker_file(dir), |bytes| bytes.fill(0)),
+        // A newer format.
+        |dir| change(&sync_marker_file(dir), |of| (of[7], of[4096 + 7]) = (8, 8)),
+        |dir| change(&newest_wal(dir), |bytes| bytes.truncate(50)),
+        |dir| change(&newest_wal(dir), |bytes| bytes[5] ^= 1),
+        |dir| change(&manifest(dir), |bytes| bytes[9] ^= 1),
+        |dir| fs::remove_file(&tables(&database_dir(dir)).iter().min().unwrap().0).unwrap(),
+        |dir| fs::remove_file(dir.join("db/CURRENT")).unwrap(),
+        |dir| {
+            change(&dir.join("db/CURRENT"), |name| {
+                name.truncate(name.len() - 1)
+            })
+        },
+    ];
+    for fault in faults {
+        let (root, copies) = (scratch().unwrap(), scratch().unwrap());
+        let dir = root.path().canonicalize().unwrap().join("store");
+        make_crashed(&dir, unsynced());
+        change(&manifest(&dir), |bytes| bytes.extend([7, 7, 7]));
+        fault(&dir);
+        let options = without_reserve().with_wal_dir(root.path().join("wal"));
+        refusal(root.path(), || {
+            let view = View::open(&dir, None, copies.path()).unwrap();
+            let expected = view.refusal().unwrap().to_string();
+            drop(view);
+            RaftStore::open(&dir, options).inspect_err(|e| assert_eq!(e.to_string(), expected))
+        });
+    }
+}
+
+#[test]
+fn refusal_does_not_record_new_paths_of_store_and_wal() {
+    let root = scratch().unwrap();
+    let path = |name: &str| root.path().join(name);
+    make_crashed(&path("store"), unsynced().with_wal_dir(path("wal")));
+    change(&newest_wal(&path("store")), Vec::clear);
+    fs::rename(path("store"), path("moved")).unwrap();
+    fs::rename(path("wal"), path("mounted")).unwrap();
+    let options = without_reserve().with_wal_dir(path("mounted"));
+    assert!(refusal(root.path(), || RaftStore::open(path("moved"), options)).is_corruption());
+}
+
+#[test]
+fn create_changes_no_file_of_an_existing_store() {
+    let dir = scratch().unwrap();
+    make_crashed(dir.path(), unsynced());
+    for _ in ["crashed", "closed"] {
+        let error = refusal(dir.path(), || RaftStore::create(&dir, without_reserve()));
+        assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+        RaftStore::open(&dir, unsynced()).unwrap().close().unwrap();
+    }
+    change(&manifest(dir.path()), |bytes| bytes.extend([7, 7, 7]));
+    let error = RaftStore::create(&dir, unsynced()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
+}
+
+#[test]
+fn tools_show_the_plan_that_the_open_carries_out() {
+    let dir = scratch().unwrap();
+    make_crashed(dir.path(), unsynced());
+    change(&manifest(dir.path()), |bytes| bytes.extend([7, 7, 7]));
+    let plan = || {
+        let copies = scratch().unwrap();
+        let view = View::open(dir.path(), None, copies.path()).unwrap();
+        view.open_plan().to_vec()
+    };
+    let (steps, parts) = (plan(), ["last 3 of", "last 30 of", "000999.sst", "replay"]);
+    assert_eq!(steps.len(), parts.len(), "{steps:?}");
+    assert!(steps.iter().zip(parts).all(|(step, of)| step.contains(of)));
+    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    assert_eq!(store.group(1).unwrap().log_range(), 1..9);
+    store.close().unwrap();
+    assert_eq!(plan(), [""; 0]);
+}
+
+/// An edit that crosses a block has two fragments. The open refused a MANIFEST that had only the
+/// first one after a power cut.
+#[test]
+fn edit_without_its_last_fragment_is_a_torn_write() {
+    let dir = scratch().unwrap();
+    make_crashed(dir.path(), unsynced());
+    let first = crate::rocksdb_version::record(2, b"the start of an edit");
+    change(&manifest(dir.path()), |bytes| bytes.extend(first));
+    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    assert_eq!(store.group(1).unwrap().log_range(), 1..9);
+}
+
+#[test]
+fn marker_of_the_original_is_refused_by_the_plan_of_a_restored_store() {
+    let root = scratch().unwrap();
+    let [dir, backup] = ["store", "backup"].map(|name| root.path().join(name));
+    RaftStore::create(&dir, unsynced())
+        .unwrap()
+        .backup(&backup)
+        .unwrap();
+    let copy = restored(&backup);
+    fs::copy(sync_marker_file(&dir), sync_marker_file(&copy)).unwrap();
+    assert!(refusal(&copy, || RaftStore::open(&copy, unsynced())).is_corruption());
+}
+
+/// Creates a store with more SST files of entries than RocksDB opens at its start, and returns them.
+fn make_many_tables(dir: &Path) -> Vec<PathBuf> {
+    let live = scratch().unwrap();
+    let store = RaftStore::create(&live, without_reserve()).unwrap();
+    let _paused = store.pause_reclaiming();
+    for index in 1..25 {
+        let log = store.group(1).unwrap();
+        log.append(&entries(index..index + 1, 1)).unwrap();
+        store.seal_segment().unwrap();
+        settle(&store);
+    }
+    let mut files = store.raw_database().live_files().unwrap();
+    files.retain(|of| of.column_family_name == SEGMENT_FAMILY);
+    copy_store(live.path(), dir);
+    files
+        .iter()
+        .map(|of| database_dir(dir).join(&of.name[1..]))
+        .collect()
+}
+
+#[test]
+fn plan_checks_every_sst_file() {
+    let roots = [(); 2].map(|()| scratch().unwrap());
+    let [files, twins] = roots.each_ref().map(|root| make_many_tables(root.path()));
+    let dir = roots[0].path();
+    let read = |file: &PathBuf| fs::read(file).unwrap();
+    assert!(files.len() >= 24);
+    let mut swaps = [0; 2];
+    for file in &files {
+        let (whole, name) = (read(file), file.file_name().unwrap().to_str().unwrap());
+        let assert_refused = || {
+            let error = refusal(dir, || RaftStore::open(dir, without_reserve()));
+            assert!(
+                matches!(&error.0, Reason::Corruption { key, .. } if key.ends_with(name)),
+                "{error}"
+            );
+        };
+        fs::remove_file(file).unwrap();
+        assert_refused();
+        let mut variants = vec![
+            whole[..whole.len() - 1].to_vec(),
+            [&whole[..], &[0]].concat(),
+        ];
+        // The index ends before the properties, whose first name follows three lengths.
+        let properties = whole.windows(8).position(|of| of == b"rocksdb.").unwrap();
+        // The index, the properties, the metaindex, the footer and the magic number.
+        let len = whole.len();
+        for at in [properties - 12, properties, len - 70, len - 30, len - 1] {
+            variants.push(whole.clone());
+            variants.last_mut().unwrap()[at] ^= 1;
+        }
+        // Intact files of equal size: one of this store, and that of this name in another store.
+        let fits = |other: &&PathBuf| *other != file && read(other).len() == len;
+        let twin = twins.iter().filter(fits).find(|of| of.ends_with(name));
+        for (other, count) in [files.iter().find(fits), twin].into_iter().zip(&mut swaps) {
+            variants.extend(other.map(read));
+            *count += usize::from(other.is_some());
+        }
+        for bytes in variants {
+            fs::write(file, bytes).unwrap();
+            assert_refused();
+        }
+        fs::write(file, whole).unwrap();
+    }
+    assert!(swaps[0] > 0 && swaps[1] > 0, "{swaps:?}");
+    let store = RaftStore::open(dir, without_reserve()).unwrap();
+    assert_eq!(store.group(1).unwrap().log_range(), 1..25);
+}
+
+/// The tools of RocksDB before 9.0 write SST files of format 5, and no id to the MANIFEST.
+#[test]
+fn store_opens_after_a_tool_of_an_older_rocksdb() {
+    use raft_rocks::rocksdb::{BlockBasedOptions, DB, Options};
+    let dir = scratch().unwrap();
+    make_crashed(dir.path(), unsynced());
+    let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
+    table.set_format_version(5);
+    options.set_block_based_table_factory(&table);
+    options.set_write_dbid_to_manifest(false);
+    let families = raft_rocks::COLUMN_FAMILIES.map(|name| (name, options.clone()));
+    drop(DB::open_cf_with_opts(&options, database_dir(dir.path()), families).unwrap());
+    let store = RaftStore::open(&dir, unsynced()).unwrap();
+    assert_eq!(store.group(1).unwrap().log_range(), 1..9);
+}
+
+fn assert_outdated(error: &Error) {
+    assert!(matches!(error.0, Reason::OutdatedFormat), "{error}");
+}
+
+#[test]
+fn store_of_an_earlier_build_is_refused_unchanged() {
+    let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
+    let (dir, copies) = (dir.path(), copies.path());
+    copy_store(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-6"),
+        dir,
+    );
+    assert_outdated(&refusal(dir, || RaftStore::open(dir, unsynced())));
+    assert_outdated(&refusal(dir, || RaftStore::create(dir, unsynced())));
+    assert_outdated(&refusal(dir, || View::open(dir, None, copies)));
+    assert_outdated(&refusal(dir, || Locked::take(dir)));
+    assert_outdated(&refusal(dir, || tools::restore(dir, &copies.join("new"))));
+    // A repair would give it the present version.
+    fs::remove_file(dir.join("witness")).unwrap();
+    assert_outdated(View::open(dir, None, copies).unwrap().refusal().unwrap());
+}
+
+#[test]
+fn borrowed_store_of_an_earlier_build_is_refused_unchanged() {
+    let dir = scratch().unwrap();
+    let db = application_database(&database_dir(dir.path()), &[]);
+    let format = record::StoreFormat {
+        version: 6,
+        ..Default::default()
+    };
+    db.put(keys::FORMAT, record::encode_format(&format))
+        .unwrap();
+    assert_outdated(&refusal(dir.path(), || {
+        RaftStore::open_with_db(db.clone(), "default", unsynced())
+    }));
+}
