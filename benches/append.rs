@@ -45,7 +45,7 @@ impl Contender {
         let dir = support::new_dir();
         let mut options = StoreOptions::default();
         options.fsync = fsync;
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         let store = RaftStore::open_or_create(dir.path(), options).unwrap();
         let groups = (0..groups)
             .map(|id| Appender::new(store.group(id).unwrap(), batch, bytes))

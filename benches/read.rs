@@ -57,7 +57,7 @@ impl Log {
 fn options() -> StoreOptions {
     let mut options = StoreOptions::default();
     options.fsync = FsyncPolicy::Never;
-    options.reserve_bytes = 0;
+    options.reserve_bytes = Some(0);
     options
 }
 

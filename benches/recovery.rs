@@ -49,7 +49,7 @@ impl Logs {
 fn open(dir: &Path, verify: VerifyOnOpen) -> RaftMachineStorage {
     let mut options = StoreOptions::default();
     options.fsync = FsyncPolicy::Never;
-    options.reserve_bytes = 0;
+    options.reserve_bytes = Some(0);
     options.verify = verify;
     RaftMachineStorage::open_or_create(dir, options).unwrap()
 }

@@ -254,19 +254,20 @@ pub struct StoreOptions {
 
     /// Whether old WALs are overwritten, which spares each sync the file system's
     /// journal. A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt
-    /// last write from an interrupted one. It has no effect if the disk lacks the space for the
-    /// [reserve](Self::reserve_bytes) when the store is opened. Default: on.
+    /// last write from an interrupted one. It has no effect if disk space is scarce
+    /// when the store is opened. Default: on.
     /// Only the tests of this project change it.
     #[doc(hidden)]
     pub recycle_wal: bool,
 
-    /// Size of a reserve file, in bytes, which an open deletes when the disk is full, so that the
-    /// node can still vote and compact. An open needs as much space as the WALs, up to twice
-    /// [`memtable_bytes`](Self::memtable_bytes). If a single write can be larger than a memtable, add its size.
-    /// The store restores the file when
-    /// twice its size is free. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same
-    /// size. Default: 136 MiB. 0 disables the reserve and deletes an existing one.
-    pub reserve_bytes: u64,
+    /// Size of a reserve file, in bytes, which an open deletes if another program has filled the disk
+    /// or a quota is reached, so that the node can still vote and compact. If a single write can be
+    /// larger than a memtable, add its size to the default. The store restores the file when twice its
+    /// size is spare. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same size.
+    ///
+    /// Default: `None`, which is the space of an open: twice [`memtable_bytes`](Self::memtable_bytes),
+    /// plus an eighth of it or at least 2 MiB. 0 disables the reserve and deletes an existing one.
+    pub reserve_bytes: Option<u64>,
 
     /// Names of RocksDB options that [`open_with_db`](crate::RaftStore::open_with_db) accepts although they are
     /// unknown or have a doubtful value, such as `wal_recovery_mode`. The name `OPTIONS` accepts a
@@ -297,7 +298,7 @@ impl Default for StoreOptions {
             column_families: Vec::new(),
             wal_dir: None,
             recycle_wal: true,
-            reserve_bytes: 136 << 20,
+            reserve_bytes: None,
             accepted_db_options: Vec::new(),
         }
     }
@@ -355,7 +356,6 @@ impl StoreOptions {
         with_memtable_bytes, memtable_bytes: usize;
         with_compress_bytes_min, compress_bytes_min: Option<usize>;
         with_snapshot_payload, snapshot_payload: SnapshotPayload;
-        with_reserve_bytes, reserve_bytes: u64;
     }
 
     /// Sets [`on_corruption`](Self::on_corruption).
@@ -386,6 +386,13 @@ impl StoreOptions {
     #[must_use]
     pub fn with_open_files_max(mut self, files: usize) -> Self {
         self.open_files_max = Some(files);
+        self
+    }
+
+    /// Sets [`reserve_bytes`](Self::reserve_bytes).
+    #[must_use]
+    pub fn with_reserve_bytes(mut self, bytes: u64) -> Self {
+        self.reserve_bytes = Some(bytes);
         self
     }
 
@@ -428,6 +435,14 @@ impl StoreOptions {
     ) -> Self {
         self.accepted_db_options = names.into_iter().map(Into::into).collect();
         self
+    }
+
+    pub(crate) fn reserve_len(&self) -> u64 {
+        let memtable = self.memtable_bytes as u64;
+        let default = memtable
+            .saturating_mul(2)
+            .saturating_add((memtable / 8).max(2 << 20));
+        self.reserve_bytes.unwrap_or(default)
     }
 
     pub(crate) fn continues_after_corruption(&self) -> bool {

@@ -51,9 +51,8 @@ pub enum ErrorKind {
     NotFound,
     /// Another process or handle has the store open.
     Locked,
-    /// The disk or a quota has too little space to open the store, or new entries would take the space that the next
-    /// open needs. A write to the WAL that finds the disk full is [`Failed`](Self::Failed), and one to a snapshot file
-    /// is [`Io`](Self::Io).
+    /// The disk has too little space for these entries, this snapshot, this backup, or an open. The
+    /// call can be repeated after a compaction, without a reopen. See also [`Error::is_storage_full`].
     StorageFull,
     /// The system has refused an operation, such as writing a snapshot file or starting a thread. The store is sound.
     Io,
@@ -144,13 +143,14 @@ impl Error {
                 op: RocksOp::Checkpoint,
                 ..
             } => ErrorKind::Io,
+            Reason::Io { source, .. } if is_out_of_space(source) => ErrorKind::StorageFull,
             Reason::Io { .. } | Reason::Thread { .. } | Reason::RandomSource { .. } => {
                 ErrorKind::Io
             }
             Reason::Locked { .. } => ErrorKind::Locked,
             Reason::NotLeader { .. } => ErrorKind::NotLeader,
             Reason::LeaderBusy { .. } => ErrorKind::Busy,
-            Reason::NoSpace { .. } | Reason::NoSpaceForEntries { .. } => ErrorKind::StorageFull,
+            Reason::NoSpace { .. } | Reason::NoSpaceForWrite { .. } => ErrorKind::StorageFull,
             Reason::StoreMissing { .. }
             | Reason::WrongStart { exists: false, .. }
             | Reason::WalDirMissing { .. }
@@ -158,6 +158,7 @@ impl Error {
             Reason::SyncMarker { .. }
             | Reason::Rocks { .. }
             | Reason::Poisoned { .. }
+            | Reason::DiskFilled { .. }
             | Reason::Machine { .. }
             | Reason::NodeStopped { .. } => ErrorKind::Failed,
             Reason::UnsupportedFormat { .. }
@@ -220,6 +221,12 @@ impl Error {
     /// [`ErrorKind::Failed`], only the next open shows whether there is corruption.
     pub fn is_corruption(&self) -> bool {
         self.kind() == ErrorKind::Corruption
+    }
+
+    /// Returns whether a full disk or quota is the cause. This holds for the kind `StorageFull`, and
+    /// for the kind `Failed` if the store found no space after the write that has poisoned it.
+    pub fn is_storage_full(&self) -> bool {
+        self.kind() == ErrorKind::StorageFull || matches!(self.0, Reason::DiskFilled { .. })
     }
 
     /// Returns the group whose data is corrupt, or whose part has made the store refuse a
@@ -288,10 +295,10 @@ impl Error {
     }
 
     pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {
-        Error(Reason::Io {
-            op,
-            path: path.to_path_buf(),
-            source,
+        // A snapshot's writer wraps the store's own refusals.
+        source.downcast().unwrap_or_else(|source| {
+            let path = path.to_path_buf();
+            Error(Reason::Io { op, path, source })
         })
     }
 
@@ -365,8 +372,7 @@ pub enum Reason {
 
     /// RocksDB failed. Whether a failed write reached the disk is known only after reopening.
     #[error(
-        "RocksDB cannot {op}: {source}; {}, and reopen the store after a failed write or sync; \
-         if the disk is full, also compact the logs or free space",
+        "RocksDB cannot {op}: {source}; {}, and reopen the store after a failed write or sync",
         remedy_or(source, "check the disk")
     )]
     Rocks {
@@ -390,6 +396,15 @@ pub enum Reason {
         "the store refuses writes after an earlier failure: {cause}; stop the node, drop all handles of the store, then open it again"
     )]
     Poisoned {
+        /// The first failure.
+        cause: Arc<str>,
+    },
+
+    /// As [`Poisoned`](Self::Poisoned), if the store found no space after the failure.
+    #[error(
+        "disk or quota full, so the store refuses writes: {cause}; open it again, then compact the logs or free space"
+    )]
+    DiskFilled {
         /// The first failure.
         cause: Arc<str>,
     },
@@ -428,10 +443,10 @@ pub enum Reason {
         recovered: u64,
     },
 
-    /// The disk or a quota has too little space for an open, even without the reserve. No data is
+    /// The disk or a quota has too little space for a copy, or for an open without the reserve. No data is
     /// lost. The open may have left files, which the next one deletes.
     #[error(
-        "disk or quota full: the store can use {free} bytes in {}, but opening it may need {needed}; free disk space, then open it again", path.display()
+        "disk or quota full: the store can use {free} bytes in {}, but may need {needed}; free disk space or raise the quota, then try again", path.display()
     )]
     NoSpace {
         /// The directory on this disk.
@@ -443,12 +458,12 @@ pub enum Reason {
         free: u64,
     },
 
-    /// The reserve is missing, and new entries would take the space that the next open needs.
+    /// The rule for disk space has refused entries, a snapshot or a backup.
     #[error(
-        "disk nearly full: {free} bytes are free in {}, but these entries, a compaction and the next open may need {needed}; \
-         compact the logs or free disk space, then write again", path.display()
+        "disk nearly full: {free} bytes are free in {}, but this write, the pending ones and a later compaction may need {needed}; \
+         compact the logs, delete backups or free space, then try again; if the state has outgrown the disk, enlarge it", path.display()
     )]
-    NoSpaceForEntries {
+    NoSpaceForWrite {
         /// The directory on this disk.
         path: PathBuf,
         /// The space that the write has to find, in bytes.

@@ -3,7 +3,6 @@
 pub(crate) mod fs;
 pub(crate) mod incremental;
 pub(crate) mod presence;
-pub(crate) mod reserve;
 pub(crate) mod snapshot;
 pub(crate) mod sync_marker;
 pub(crate) mod wal_dir;

@@ -169,6 +169,7 @@ pub use crate::format::messages::RaftMessage;
 #[cfg(feature = "tools")]
 pub use crate::format::{keys, record};
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
+pub use crate::rocks::db::space::rule::BulkWrite;
 pub use config::{
     COLUMN_FAMILIES, CorruptionCallback, CorruptionPolicy, CorruptionReport, FsyncPolicy,
     SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,

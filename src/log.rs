@@ -7,7 +7,6 @@ pub(crate) mod group_commit;
 pub(crate) mod group_state;
 pub(crate) mod metadata;
 pub(crate) mod raft_log;
-pub(crate) mod reclaim;
 pub(crate) mod recovery;
 pub(crate) mod scrub;
 pub(crate) mod term_index;

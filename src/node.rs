@@ -1,5 +1,6 @@
 //! [`DurableNode`], the thin node driver. This file has its inputs and the order of a Ready.
 
+mod compaction;
 mod identity;
 pub(crate) mod logger;
 pub(crate) mod machine;
@@ -9,21 +10,20 @@ pub(crate) mod start;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use raft::eraftpb::{
     ConfChange, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
     Message, MessageType,
 };
-use raft::{Changer, INVALID_ID, RawNode, SnapshotStatus, StateRole};
+use raft::{Changer, INVALID_ID, RawNode, Ready, SnapshotStatus, StateRole};
 
 use self::identity::Identity;
 use self::machine::{Applier, StateMachine};
 use self::requests::{Outcome, RequestId, Requests};
-#[cfg(doc)]
-use crate::error::ErrorKind;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::format::messages::RaftMessage;
+use crate::rocks::db::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
 /// One member of a Raft group: a [`RawNode`], its storage and a [`StateMachine`].
@@ -38,6 +38,9 @@ use crate::storage::RaftMachineStorage;
 ///
 /// The transport may lose, repeat and reorder messages, but has to keep all their fields. A
 /// snapshot is one message, and the node does nothing else while it creates or restores one.
+///
+/// When the disk fills, the node compacts its applied entries. If that frees too little, it refuses
+/// proposals and drops entries and snapshots, but still votes, and continues when space returns.
 ///
 /// Invariants:
 /// 1. A term, a vote or an acknowledgement leaves the node only when it is durable.
@@ -62,6 +65,10 @@ pub struct DurableNode<M: StateMachine> {
     heard: BTreeMap<u64, u64>,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
+    /// The tick from which the node tries a snapshot again that did not fit on the disk.
+    next_snapshot_tick: u64,
+    /// A Ready that the store has refused for lack of space. raft-rs takes no input until its write.
+    refused_ready: Option<Ready>,
     /// The cause of the stop (invariant 4).
     failure: Option<String>,
 }
@@ -70,7 +77,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// Advances the node's clock. Call it at a fixed interval, such as 100 ms; the timeouts in
     /// [`raft::Config`] count these calls.
     pub fn tick(&mut self) {
-        if !self.has_unwritten_log() {
+        if !self.has_unwritten_log() && self.refused_ready.is_none() {
             self.raw.tick();
         }
         self.requests.tick();
@@ -86,11 +93,12 @@ impl<M: StateMachine> DurableNode<M> {
         }
     }
 
-    /// Takes a message from another node. Outdated messages are ignored without an error.
+    /// Takes a message from another node. Outdated messages are ignored without an error, and so
+    /// are entries and snapshots that do not fit on the disk. The leader sends these again.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, and was ignored.
-    /// - [`ErrorKind::Failed`]: the store is poisoned.
+    /// - [`ErrorKind::Failed`]: the store is poisoned, or the node has stopped.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped; replace it under a new id.
     pub fn step(&mut self, mut message: Message) -> Result<()> {
@@ -121,8 +129,10 @@ impl<M: StateMachine> DurableNode<M> {
             }
             _ => {}
         }
-        // raft-rs refuses the responses of removed nodes, which are no fault of the caller.
-        drop(self.raw.step(message));
+        if self.failure.is_none() && self.refused_ready.is_none() && self.has_space_for(&message)? {
+            // raft-rs refuses the responses of removed nodes, which are no fault of the caller.
+            drop(self.raw.step(message));
+        }
         Ok(())
     }
 
@@ -133,6 +143,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// Nothing was proposed after these errors:
     /// - [`ErrorKind::NotLeader`]: send the command to the [`leader`](Self::leader).
     /// - [`ErrorKind::Busy`]: the leader is handing over, or has reached `max_uncommitted_size`.
+    /// - [`ErrorKind::StorageFull`]: the disk is full even after a compaction; try again later.
     /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader.
     /// - [`ErrorKind::Failed`]: the node has stopped.
     pub fn propose(&mut self, command: impl Into<Vec<u8>>) -> Result<RequestId> {
@@ -142,6 +153,7 @@ impl<M: StateMachine> DurableNode<M> {
             return Err(Error::invalid("command", reason));
         }
         self.check_leads()?;
+        self.make_space(BulkWrite::Proposal, command.len())?;
         self.append(|raw| raw.propose(Vec::new(), command))
     }
 
@@ -207,6 +219,9 @@ impl<M: StateMachine> DurableNode<M> {
     /// Writes, sends and applies the results of all inputs, and returns the requests that have
     /// ended. The inputs since the last call share one sync. `send` should queue or drop each
     /// message without blocking.
+    ///
+    /// If the disk has filled since the inputs, the node keeps their write for a later call. It is
+    /// silent until then, and [`Health`](crate::Health) shows why.
     ///
     /// # Errors
     /// The errors of the store, and [`ErrorKind::Failed`] if the machine has failed. After any of
@@ -280,6 +295,10 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self,
         propose: impl FnOnce(&mut RawNode<RaftMachineStorage>) -> raft::Result<()>,
     ) -> Result<RequestId> {
+        if self.refused_ready.is_some() {
+            let cause = "its last write has waited for disk space";
+            return Err(Error(Reason::LeaderBusy { cause }));
+        }
         let pending_change = self.raw.raft.pending_conf_index;
         if propose(&mut self.raw).is_err() {
             // raft-rs 0.7 counts a dropped change as pending, and would accept no further one.
@@ -293,21 +312,43 @@ impl<M: StateMachine> DurableNode<M> {
 
     fn handle_all(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
         loop {
-            // raft-rs drops the question until the leader has committed an entry of its term.
-            if self.raw.raft.commit_to_current_term()
-                && let Some(question) = self.requests.next_question()
-            {
-                self.raw.read_index(question);
+            if self.refused_ready.is_some() && !self.has_space_for_ready()? {
+                return Ok(());
             }
-            if !self.raw.has_ready() {
+            let ready = match self.refused_ready.take() {
+                Some(ready) => {
+                    // `raw_mut` may have added messages, at which `advance_append` would panic.
+                    self.raw.raft.msgs.clear();
+                    Some(ready)
+                }
+                None => self.next_ready(),
+            };
+            let Some(ready) = ready else {
                 return self.snapshot_and_compact();
+            };
+            self.handle_ready(ready, send)?;
+            if self.refused_ready.is_some() {
+                return Ok(());
             }
-            self.handle_ready(send)?;
         }
     }
 
+    fn next_ready(&mut self) -> Option<Ready> {
+        // raft-rs drops the question until the leader has committed an entry of its term.
+        if self.raw.raft.commit_to_current_term()
+            && let Some(question) = self.requests.next_question()
+        {
+            self.raw.read_index(question);
+        }
+        self.raw.has_ready().then(|| self.raw.ready())
+    }
+
     /// Handles one Ready. Raft's safety depends on the order of these steps.
-    fn handle_ready(&mut self, transport: &mut impl FnMut(Message)) -> Result<()> {
+    fn handle_ready(
+        &mut self,
+        mut ready: Ready,
+        transport: &mut impl FnMut(Message),
+    ) -> Result<()> {
         let tag = self.identity.tag();
         let mut send = |mut message: Message| {
             message.priority = tag;
@@ -316,7 +357,6 @@ impl<M: StateMachine> DurableNode<M> {
             }
             transport(message);
         };
-        let mut ready = self.raw.ready();
         let storage = self.raw.store();
         // 1. A leader sends its entries before it writes them, so that all nodes sync at the same
         //    time. A sole voter leads before its term is durable, and has to wait.
@@ -324,7 +364,10 @@ impl<M: StateMachine> DurableNode<M> {
             ready.take_messages().into_iter().for_each(&mut send);
         }
         // 2. One atomic write makes snapshot, entries and vote durable.
-        storage.write_ready(&ready)?;
+        if !unless_full(storage.write_ready(&ready))? {
+            self.refused_ready = Some(ready);
+            return Ok(());
+        }
         log::trace!("node {} wrote Ready {}", self.raw.raft.id, ready.number());
         if !ready.snapshot().is_empty() {
             self.members = storage.conf_state();
@@ -368,26 +411,13 @@ impl<M: StateMachine> DurableNode<M> {
         self.requests.end_proposals(entry, outcome);
         Ok(())
     }
+}
 
-    fn snapshot_and_compact(&mut self) -> Result<()> {
-        let (storage, applied) = (self.raw.store(), self.raw.raft.raft_log.applied);
-        // The configuration of data that is ahead of the applied entries is not known yet.
-        if applied == 0 || self.applier.index > applied {
-            return Ok(());
-        }
-        if self.needs_snapshot.swap(false, Ordering::Relaxed) {
-            self.applier.create_snapshot(storage, &self.members)?;
-        }
-        let first = storage.log_range().start;
-        // An imported log can begin at index 1. A joining node would then get entries in place of
-        // the snapshot that names the members.
-        if first == 1 || applied + 1 - first > self.kept_entries.saturating_mul(2) {
-            self.applier.record_applied(storage, &self.members)?;
-            let to = (applied + 1).saturating_sub(self.kept_entries).max(2);
-            log::debug!("node {} compacts its log to {to}", self.raw.raft.id);
-            storage.compact(to)?;
-        }
-        Ok(())
+/// Returns false after a refusal for lack of space, which has changed nothing.
+fn unless_full(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::StorageFull => Ok(false),
+        result => result.map(|()| true),
     }
 }
 

@@ -1,7 +1,6 @@
 //! RocksDB: the database handle, and the checks of the database's files before they are written.
 
 pub(crate) mod build_warnings;
-pub(crate) mod compactions;
 mod compatibility;
 pub(crate) mod db;
 mod fifo;

@@ -35,13 +35,13 @@ use crate::log::batch::{self, IncomingSnapshot, Write};
 use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::group_commit::GroupCommit;
 use crate::log::raft_log::{RaftLog, metadata_of};
-use crate::log::reclaim::Reclaimer;
 use crate::log::recovery;
 use crate::log::scrub::Scrubber;
 use crate::log::watchdog::Watchdog;
 use crate::rocks::build_warnings;
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
+use crate::rocks::db::space::reclaimer::Reclaimer;
 
 pub use self::builder::Batch;
 
@@ -80,12 +80,13 @@ struct Group {
 }
 
 impl RaftStore {
-    fn start(mut db: Db, snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
+    fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
         build_warnings::log_once(db.families.path());
         let known = db.tables.groups()?;
         let is_absent = |group| recovery::check_absent(&db, group).is_ok();
         snapshots.load(|group, _| known.binary_search(&group).is_err() && is_absent(group))?;
         db.wal.presence.watch(snapshots.path().to_owned());
+        db.space.start(&db.wal, &mut snapshots)?;
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let groups = Arc::new(Groups::<Group>::new());
@@ -269,9 +270,10 @@ impl fmt::Debug for RaftStore {
 /// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`], after which its
 /// outcome is unknown and the store is poisoned. It returns [`ErrorKind::OutOfDate`] if the group was destroyed.
 ///
-/// While the [reserve](StoreOptions::reserve_bytes) is missing, a write with entries returns [`ErrorKind::StorageFull`]
-/// if it would take the space that the next open needs. Nothing was written then. Compact the logs in a write without
-/// entries, or free disk space, and repeat the write. The space of compacted entries returns in the background.
+/// Entries and snapshots that the disk has [no space for](RaftStore::check_space) first wait until
+/// the store has reclaimed what it can, for at most five seconds. They then get
+/// [`ErrorKind::StorageFull`], and nothing was written. Compact the logs in a write without entries,
+/// or free disk space, and repeat the write.
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.

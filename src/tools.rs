@@ -17,11 +17,10 @@ use std::path::{Path, PathBuf};
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::{
-    BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, check_vacant,
-    check_whole, create_whole, default_snapshot_dir, forget_file, list, remove_dir, remove_file,
-    sync_dir,
+    BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, RESERVE_FILE, canonical,
+    check_vacant, check_whole, create_whole, default_snapshot_dir, forget_file, list, remove_dir,
+    remove_file, sync_dir,
 };
-use crate::files::reserve;
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
 use crate::files::sync_marker;
@@ -521,6 +520,23 @@ fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
     SnapshotDir::unlocked(path)
 }
 
+/// Returns the options with which a tool opens the store of another program. The WAL stays in its
+/// directory, and the reserve keeps its size.
+///
+/// # Errors
+/// As [`wal_dir()`].
+pub fn options(dir: &Path) -> Result<crate::StoreOptions> {
+    let wal = wal_dir(dir)?;
+    let reserve = |dir: &Path| {
+        dir.join(RESERVE_FILE)
+            .metadata()
+            .map_or(0, |file| file.len())
+    };
+    let options =
+        crate::StoreOptions::default().with_reserve_bytes(reserve(dir).max(reserve(&wal)));
+    Ok(options.with_wal_dir(wal))
+}
+
 /// Returns the directory of a store's WALs.
 ///
 /// # Errors
@@ -566,7 +582,7 @@ pub fn delete(dir: &Path) -> Result<()> {
     // The sync marker goes last, so that the remains after a crash are recognised as those of a store.
     remove_dir(&dir.join(DATABASE_DIR))?;
     remove_dir(&default_snapshot_dir(dir))?;
-    remove_file(&dir.join(reserve::FILE))?;
+    remove_file(&dir.join(RESERVE_FILE))?;
     remove_file(&dir.join(CORRUPTION_FILE))?;
     remove_file(&dir.join(BACKUP_FILE))?;
     remove_dir(dir)

@@ -15,6 +15,8 @@ pub(crate) const LOCK_FILE: &str = "lock";
 pub(crate) const CORRUPTION_FILE: &str = "corrupt";
 /// The empty file that marks a backup until it is restored.
 pub(crate) const BACKUP_FILE: &str = "unrestored-backup";
+/// The file that keeps space for an open on a full disk.
+pub(crate) const RESERVE_FILE: &str = "reserve";
 /// The only entry in the root of a new ext4 file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
 /// The name, or the end of the name, of a directory that [`create_whole`] has not finished.
@@ -292,6 +294,42 @@ pub(crate) fn forget_file(path: PathBuf) {
         use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
         let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     }
+}
+
+/// Returns the bytes that are free for users other than root. A file system that reports no size,
+/// such as ramfs, is never full.
+#[allow(
+    clippy::useless_conversion,
+    reason = "the types differ between systems"
+)]
+pub(crate) fn free_bytes(dir: &Path) -> u64 {
+    let stat = nix::sys::statvfs::statvfs(dir)
+        .ok()
+        .filter(|stat| stat.blocks() > 0);
+    let free = stat.and_then(|stat| {
+        u64::from(stat.blocks_available()).checked_mul(stat.fragment_size().into())
+    });
+    // Sums of promises must not overflow.
+    free.unwrap_or(u64::MAX).min(1 << 56)
+}
+
+/// Returns the total length of the files with an extension in a directory.
+///
+/// # Errors
+/// [`Reason::Io`]: the files cannot be listed.
+pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
+    let mut len = 0u64;
+    for file in list_if_present(dir)? {
+        if file.extension().is_some_and(|end| end == extension) {
+            match fs::metadata(&file) {
+                Ok(found) => len = len.saturating_add(found.len()),
+                // An open store deletes and renames files at any time.
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => return Err(Error::io("find", &file, e)),
+            }
+        }
+    }
+    Ok(len)
 }
 
 /// Deletes a file if it exists.

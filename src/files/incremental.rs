@@ -1,8 +1,7 @@
-//! Writes and deletions of large files beside the write-ahead log.
+//! Writes of large files beside the write-ahead log.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -119,6 +118,11 @@ impl IncrementalFile {
         Ok(())
     }
 
+    /// Frees the space of a file that is given up. If that fails, its deletion does.
+    pub(crate) fn clear(&self) {
+        let _ = self.file.set_len(0);
+    }
+
     pub(crate) fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
     }
@@ -161,49 +165,6 @@ pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     copy.into_inner()?.sync_all()
 }
 
-/// A file whose space returns part by part after its deletion. A file system that discards freed blocks would
-/// otherwise hold up the syncs of the write-ahead log for the whole file.
-pub(crate) struct Deletion(Option<File>);
-
-impl Deletion {
-    pub(crate) const PART_LEN: u64 = 1 << 20;
-
-    /// Keeps the space of a file that is about to be deleted. Nobody may read the file once it is shortened.
-    pub(crate) fn prepare(path: &Path) -> Self {
-        let is_large = path
-            .metadata()
-            .is_ok_and(|file| file.len() > PART_LEN as u64);
-        Deletion(
-            is_large
-                .then(|| File::options().write(true).open(path).ok())
-                .flatten(),
-        )
-    }
-
-    /// Returns the file if it is large and no longer has a name.
-    pub(crate) fn into_unlinked(self) -> Option<File> {
-        self.0
-            .filter(|file| file.metadata().is_ok_and(|file| file.nlink() == 0))
-    }
-
-    /// Frees the space, unless the file still has a name, for example in a backup. The rest is freed at once after an
-    /// error, and when the store's `written_bytes` have grown by half of the file: deletions must outpace writes.
-    pub(crate) fn finish(self, written_bytes: impl Fn() -> u64) {
-        let Some(file) = self.into_unlinked() else {
-            return;
-        };
-        let len = file.metadata().map_or(0, |file| file.len());
-        let written_max = written_bytes() + len / 2;
-        for parts in (0..len / Self::PART_LEN).rev() {
-            let start = Instant::now();
-            if written_bytes() > written_max || file.set_len(parts * Self::PART_LEN).is_err() {
-                return;
-            }
-            std::thread::park_timeout(start.elapsed());
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,16 +201,5 @@ mod tests {
         let write =
             |len| IncrementalFile::new(File::create("/dev/null").unwrap()).write_all(&vec![0; len]);
         assert!(write(PART_LEN).is_ok() && write(PART_LEN + 1).is_err());
-    }
-
-    #[test]
-    fn deletion_takes_no_more_steps_once_writes_outpace_it() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(8 << 20).unwrap();
-        let deletion = Deletion::prepare(file.path());
-        let file = file.into_file();
-        let len = || file.metadata().unwrap().len();
-        deletion.finish(|| 3 * ((8 << 20) - len()));
-        assert_eq!(len(), 6 << 20);
     }
 }

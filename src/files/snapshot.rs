@@ -17,11 +17,11 @@
 //!    its group is opened: no record names it.
 //! 5. The names of all files are in memory, so that only the open of the store lists the directory.
 
-mod deleter;
 pub(crate) mod reader;
 pub(crate) mod writer;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::fmt;
 use std::fs::OpenOptions;
 use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
@@ -31,11 +31,10 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use prost::Message;
 
-use self::deleter::{Deleter, remove_or_warn};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir};
+use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir, remove_file};
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 
@@ -110,14 +109,76 @@ pub(crate) fn reference_of(record: &record::SnapshotRecord) -> SnapshotReference
     }
 }
 
+/// The disk space of an open store, as its snapshot files use it.
+pub(crate) trait SnapshotSpace: Send + Sync {
+    /// Calls `write` if the store can spare `bytes` for it, and otherwise fails with `StorageFull`.
+    fn admit(&self, bytes: u64, write: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
+
+    /// Deletes a file, and only logs a failure. Its space may return later.
+    fn delete(&self, path: &Path);
+}
+
+impl fmt::Debug for dyn SnapshotSpace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SnapshotSpace")
+    }
+}
+
+/// The space of a closed store.
+struct Unlimited;
+
+impl SnapshotSpace for Unlimited {
+    fn admit(&self, _: u64, write: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
+        write()
+    }
+
+    fn delete(&self, path: &Path) {
+        remove_or_warn(path);
+    }
+}
+
+/// The sizes of the snapshot files by group and name. A file that is being written has both of its
+/// names, and its size under the temporary one.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotFiles(Mutex<BTreeMap<(u64, String), u64>>);
+
+impl SnapshotFiles {
+    /// Returns the size of the largest current snapshot, and that of all their successors together.
+    /// The current one of a group is its complete file with the lowest index.
+    pub(crate) fn largest_and_new(&self) -> (u64, u64) {
+        let (mut largest, mut new, mut last_group) = (0, 0, None);
+        for ((group, name), &bytes) in self.0.lock().iter().filter(|(_, bytes)| **bytes > 0) {
+            if name.ends_with(FINAL_SUFFIX) && last_group.replace(*group) != Some(*group) {
+                largest = bytes.max(largest);
+            } else {
+                new += bytes;
+            }
+        }
+        (largest, new)
+    }
+
+    fn set_size(&self, group: u64, name: String, bytes: u64) {
+        self.0
+            .lock()
+            .entry((group, name))
+            .and_modify(|size| *size = bytes);
+    }
+}
+
+pub(crate) fn remove_or_warn(path: &Path) {
+    if let Err(e) = remove_file(path) {
+        log::warn!("{e}");
+    }
+}
+
 /// The directory of a store's snapshot files. Opening a group deletes unknown files, so two stores
 /// must not share the directory, and a staged file must not outlive its store: every handle keeps
 /// the directory locked.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotDir {
     path: PathBuf,
-    /// The files by group and name. A file that is being written has both of its names.
-    names: Arc<Mutex<BTreeSet<(u64, String)>>>,
+    files: Arc<SnapshotFiles>,
+    space: Arc<dyn SnapshotSpace>,
     retention: Arc<Mutex<Retention>>,
     /// `None` if no store is open on the directory.
     lock: Option<Arc<Lock>>,
@@ -126,24 +187,22 @@ pub(crate) struct SnapshotDir {
 #[derive(Debug, Default)]
 struct Retention {
     holds: usize,
-    /// Files to delete after the last hold, with their groups.
-    pending: Vec<(PathBuf, Option<u64>)>,
-    deleter: Deleter,
+    /// Files to delete after the last hold.
+    pending: Vec<PathBuf>,
 }
 
 /// Delays the deletion of files, so that a copy of the records still finds all their files.
-pub(crate) struct Hold {
-    retention: Arc<Mutex<Retention>>,
-}
+pub(crate) struct Hold<'a>(&'a SnapshotDir);
 
-impl Drop for Hold {
+impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        let mut retention = self.retention.lock();
+        let mut retention = self.0.retention.lock();
         retention.holds -= 1;
         if retention.holds == 0 {
-            for (path, group) in std::mem::take(&mut retention.pending) {
-                retention.deleter.remove(&path, group);
-            }
+            retention
+                .pending
+                .drain(..)
+                .for_each(|path| self.0.space.delete(&path));
         }
     }
 }
@@ -163,10 +222,17 @@ impl SnapshotDir {
     pub(crate) fn unlocked(path: PathBuf) -> Self {
         SnapshotDir {
             path,
-            names: Arc::default(),
+            files: Arc::default(),
+            space: Arc::new(Unlimited),
             retention: Arc::default(),
             lock: None,
         }
+    }
+
+    /// Makes later writes and deletions use the space of an open store.
+    pub(crate) fn use_space(&mut self, space: Arc<dyn SnapshotSpace>) -> Arc<SnapshotFiles> {
+        self.space = space;
+        Arc::clone(&self.files)
     }
 
     /// Returns the lock; its strong count is the number of handles that keep the directory locked.
@@ -175,11 +241,9 @@ impl SnapshotDir {
     }
 
     /// Keeps all present files until the hold is dropped.
-    pub(crate) fn hold(&self) -> Hold {
+    pub(crate) fn hold(&self) -> Hold<'_> {
         self.retention.lock().holds += 1;
-        Hold {
-            retention: Arc::clone(&self.retention),
-        }
+        Hold(self)
     }
 
     /// Deletes a file, now or after the last hold. After a failure, which is logged, the next open
@@ -189,19 +253,19 @@ impl SnapshotDir {
         let path = self.path.join(name);
         let mut retention = self.retention.lock();
         if retention.holds == 0 {
-            retention.deleter.remove(&path, group_of_file(name));
+            self.space.delete(&path);
         } else {
-            retention.pending.push((path, group_of_file(name)));
+            retention.pending.push(path);
         }
     }
 
     fn knows(&self, group: u64, name: &str) -> bool {
-        self.names.lock().contains(&(group, name.to_owned()))
+        self.files.0.lock().contains_key(&(group, name.to_owned()))
     }
 
     fn forget(&self, name: &str) {
         if let Some(group) = group_of_file(name) {
-            self.names.lock().remove(&(group, name.to_owned()));
+            self.files.0.lock().remove(&(group, name.to_owned()));
         }
     }
 
@@ -239,7 +303,6 @@ impl SnapshotDir {
     /// Creates a file under a name that is new since the store was opened.
     fn create(&self, id: SnapshotId) -> Result<(BufWriter<IncrementalFile>, String)> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        self.retention.lock().deleter.release(id.group);
         loop {
             let SnapshotId { group, index, term } = id;
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -251,8 +314,8 @@ impl SnapshotDir {
             match OpenOptions::new().write(true).create_new(true).open(&path) {
                 Ok(file) => {
                     let names =
-                        [TMP_SUFFIX, FINAL_SUFFIX].map(|end| (group, format!("{name}{end}")));
-                    self.names.lock().extend(names);
+                        [TMP_SUFFIX, FINAL_SUFFIX].map(|end| ((group, format!("{name}{end}")), 0));
+                    self.files.0.lock().extend(names);
                     return Ok((
                         BufWriter::with_capacity(CHUNK_BYTES, IncrementalFile::new(file)),
                         name,
@@ -271,7 +334,10 @@ impl SnapshotDir {
             let name = path.file_name().and_then(|name| name.to_str());
             match name.and_then(group_of_file).zip(name) {
                 Some((group, name)) if is_orphan(group, name) => self.remove_orphan(name),
-                Some((group, name)) => self.names.lock().extend([(group, name.to_owned())]),
+                Some((group, name)) => {
+                    let bytes = path.metadata().map_or(0, |file| file.len());
+                    self.files.0.lock().insert((group, name.to_owned()), bytes);
+                }
                 None => {}
             }
         }
@@ -280,10 +346,10 @@ impl SnapshotDir {
 
     /// Deletes the files of a group except `kept`, also staged and unfinished ones.
     pub(crate) fn remove_of_group(&self, group: u64, kept: Option<&record::SnapshotFile>) {
-        let names = self.names.lock();
+        let names = self.files.0.lock();
         let orphans: Vec<String> = names
             .range((group, String::new())..)
-            .map_while(|(id, name)| (*id == group).then(|| name.clone()))
+            .map_while(|((id, name), _)| (*id == group).then(|| name.clone()))
             .filter(|name| kept.is_none_or(|kept| kept.name != *name))
             .collect();
         drop(names);
@@ -368,7 +434,7 @@ mod tests {
         assert!(!orphan_path.exists() && !unfinished.exists());
         assert!(foreign.exists() && dir.file_path(&kept).exists());
         drop(staged_snapshot);
-        assert!(dir.names.lock().is_empty());
+        assert!(dir.files.0.lock().is_empty());
     }
 
     #[test]

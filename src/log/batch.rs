@@ -31,6 +31,7 @@ use crate::log::group_state::GroupState;
 use crate::log::metadata;
 use crate::rocks::db::Db;
 use crate::rocks::db::segments::POINT_DELETES_MAX;
+use crate::rocks::db::space::rule::BulkWrite;
 use crate::rocks::db::tables::application::ApplicationPut;
 use crate::rocks::db::tables::check_len;
 use crate::rocks::format_record::random_id;
@@ -47,6 +48,27 @@ const LAST_INDEX_BYTES: usize = 80;
 
 /// The estimated size of the puts of hard state and commit index.
 const STATES_BYTES: usize = 160;
+
+/// The most bytes of empty entries, configuration changes or snapshot data that are exempt from the
+/// rule for disk space.
+const EXEMPT_BYTES_MAX: usize = 4 << 10;
+
+/// Returns the most that these entries take in a write.
+#[inline]
+pub(crate) fn entries_len(entries: &[Entry]) -> usize {
+    entries
+        .iter()
+        .map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES)
+        .sum()
+}
+
+/// Returns whether entries need disk space by the rule. An election or a change of members does not.
+#[inline]
+pub(crate) fn are_bulk(entries: &[Entry]) -> bool {
+    let is_command =
+        |entry: &Entry| !entry.data.is_empty() && entry.get_entry_type() == EntryType::EntryNormal;
+    entries.iter().any(is_command) || entries_len(entries) > EXEMPT_BYTES_MAX
+}
 
 /// The highest index in a log, so that the next one does not overflow.
 const INDEX_MAX: u64 = u64::MAX - 1;
@@ -149,11 +171,7 @@ impl<'a> Write<'a> {
     /// the group's state, so that it is known before the group is locked.
     #[inline]
     pub(crate) fn estimated_len(&self) -> usize {
-        let of_run = |run: &Cow<'_, [Entry]>| -> usize {
-            run.iter()
-                .map(|entry| record::entry_len(entry, None) + PUT_OVERHEAD_BYTES)
-                .sum()
-        };
+        let of_run = |run: &Cow<'_, [Entry]>| entries_len(run);
         let of_rest = |rest: &Rest<'_>| {
             let snapshots = rest
                 .install
@@ -178,6 +196,24 @@ impl<'a> Write<'a> {
         let changes_states = self.hard_state.is_some() || self.commit.is_some();
         let states = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
         of_run(&self.entries) + states + self.rest.as_deref().map_or(0, of_rest)
+    }
+
+    /// Returns the kind of this write for the rule for disk space, or `None` if it is exempt. A
+    /// snapshot in a file has its space already.
+    #[inline]
+    pub(crate) fn bulk(&self) -> Option<BulkWrite> {
+        let Some(rest) = self.rest.as_deref() else {
+            return are_bulk(&self.entries).then_some(BulkWrite::Entries);
+        };
+        let has_entries = are_bulk(&self.entries) || rest.runs.iter().any(|run| are_bulk(run));
+        let mut snapshots = rest.install.iter().chain(&rest.create);
+        let has_data = snapshots.any(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
+        // An installed snapshot deletes the old log, so the entries after it may use its margin.
+        if has_entries && rest.install.is_none() {
+            Some(BulkWrite::Entries)
+        } else {
+            (has_entries || has_data).then_some(BulkWrite::Snapshot)
+        }
     }
 
     /// Makes the write fail if `ready`, which has no entries, needs some.

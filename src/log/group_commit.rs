@@ -22,6 +22,7 @@ use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::Sync;
 use crate::metrics;
 use crate::rocks::db::Db;
+use crate::rocks::db::space::rule::BulkWrite;
 use crate::thread::{join, spawn};
 use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
 use waiters::Size;
@@ -93,18 +94,30 @@ fn nanos_since(start: Instant) -> u64 {
     u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
+/// The changes of a write, and the bytes for which it was admitted to the disk.
+struct Admitted(Arc<EncodedBatch>, u64);
+
+impl std::borrow::Borrow<EncodedBatch> for Admitted {
+    fn borrow(&self) -> &EncodedBatch {
+        &self.0
+    }
+}
+
 impl Journal for DatabaseJournal {
-    type Changes = Arc<EncodedBatch>;
+    type Changes = Admitted;
     type Error = Error;
 
-    fn write(&self, changes: &[Arc<EncodedBatch>]) -> Result<()> {
+    fn write(&self, changes: &[Admitted]) -> Result<()> {
         self.guarded(|| {
             let start = Instant::now();
             let written = self.db.write(changes);
+            self.db
+                .space
+                .release(changes.iter().map(|write| write.1).sum());
             let nanos = nanos_since(start);
             average(&self.write_nanos, nanos / changes.len().max(1) as u64);
             if written.is_ok() {
-                metrics::wrote(changes.iter().map(|batch| batch.bytes().len()));
+                metrics::wrote(changes.iter().map(|write| write.0.bytes().len()));
             }
             written
         })
@@ -215,20 +228,37 @@ impl GroupCommit {
         barrier(&self.queue, self.needs_sync(sync))
     }
 
-    /// Reserves capacity for changes of this size. This is the first step of every write, before it locks a group.
+    /// Reserves queue capacity for changes of this size, and disk space if they are a `bulk` write.
+    /// This is the first step of every write, before it locks a group.
     ///
     /// # Errors
-    /// [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing was or will be written.
+    /// [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing was
+    /// or will be written.
     #[inline]
-    pub(crate) fn reserve(&self, bytes: usize, submission: Submission) -> Result<Reserved<'_>> {
+    pub(crate) fn reserve<'a>(
+        &'a self,
+        db: &'a Db,
+        bytes: usize,
+        bulk: Option<BulkWrite>,
+        submission: Submission,
+    ) -> Result<Reserved<'a>> {
         self.check_thread()?;
+        // A write that waits for disk space must not hold the capacity that a vote needs.
+        let disk_bytes = bulk.map_or(0, |_| bytes as u64);
+        if let Some(bulk) = bulk {
+            db.space.admit(&db.wal, bulk, disk_bytes)?;
+        }
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
             is_bounded: submission != Submission::Unbounded,
         };
-        self.queue.reserve(size)?;
+        self.queue
+            .reserve(size)
+            .inspect_err(|_| db.space.release(disk_bytes))?;
         Ok(Reserved {
             commits: self,
+            db,
+            disk_bytes,
             size,
             caller_writes: submission == Submission::CallerWrites,
         })
@@ -276,6 +306,8 @@ impl Drop for GroupCommit {
 /// Reserved room in the queue for one write. The drop returns unused room.
 pub(crate) struct Reserved<'a> {
     commits: &'a GroupCommit,
+    db: &'a Db,
+    disk_bytes: u64,
     size: Size,
     caller_writes: bool,
 }
@@ -283,23 +315,11 @@ pub(crate) struct Reserved<'a> {
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
         self.commits.queue.release(self.size);
+        self.db.space.release(self.disk_bytes);
     }
 }
 
 impl Reserved<'_> {
-    /// Checks that the disk has space for this write if it has entries. The caller has not locked a group yet.
-    ///
-    /// # Errors
-    /// [`Reason::NoSpaceForEntries`], [`Reason::Poisoned`]: nothing was or will be written.
-    #[inline]
-    pub(crate) fn check_space(&self, db: &Db, has_entries: impl FnOnce() -> bool) -> Result<()> {
-        if db.space.has_all_reserves() || !has_entries() {
-            return Ok(());
-        }
-        db.wal.check_poison()?;
-        db.space.admit_entries(self.commits.backlog().bytes as u64)
-    }
-
     #[inline]
     fn into_request(
         self,
@@ -307,8 +327,11 @@ impl Reserved<'_> {
         sync: Sync,
     ) -> Request<DatabaseJournal> {
         let reserved = ManuallyDrop::new(self);
+        if changes.is_none() {
+            reserved.db.space.release(reserved.disk_bytes);
+        }
         Request {
-            changes,
+            changes: changes.map(|changes| Admitted(changes, reserved.disk_bytes)),
             size: reserved.size,
             sync: reserved.commits.needs_sync(sync),
             caller_writes: reserved.caller_writes,

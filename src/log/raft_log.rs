@@ -42,6 +42,7 @@ use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
 use crate::rocks::db::Db;
+use crate::rocks::db::space::rule::BulkWrite;
 
 /// The log and the states of one group.
 pub(crate) struct RaftLog {
@@ -415,8 +416,9 @@ impl RaftLog {
         write: Write<'_>,
         submission: Submission,
     ) -> Result<(Reserved<'_>, MutexGuard<'_, Keys>, Staged)> {
-        let reserved = self.commits.reserve(write.estimated_len(), submission)?;
-        reserved.check_space(&self.db, || !write.entries.is_empty())?;
+        let reserved =
+            self.commits
+                .reserve(&self.db, write.estimated_len(), write.bulk(), submission)?;
         let mut writer = self.writer.lock();
         self.check_alive()?;
         self.db.wal.check_poison()?;
@@ -588,6 +590,10 @@ impl RaftLog {
         if data.len() <= self.snapshot_inline_bytes_max {
             return Ok(IncomingSnapshot::inline(metadata, data));
         }
+        self.db.wal.check_poison()?;
+        self.db
+            .space
+            .check(BulkWrite::Snapshot, data.len() as u64, true)?;
         let conf_state = metadata.get_conf_state().into();
         let mut writer = self.stage_snapshot(metadata.index, metadata.term, conf_state)?;
         writer.add(data)?;

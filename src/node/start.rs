@@ -36,7 +36,8 @@ pub struct NodeConfig {
     /// `batch_append` and lease-based reads.
     pub raft: Config,
     /// The number of applied entries that a compaction leaves for slow followers; the default is
-    /// 10,000. The node compacts its log when it has more than twice as many.
+    /// 10,000. The node compacts its log when it has more than twice as many, and keeps fewer
+    /// if the disk is full.
     pub kept_entries: u64,
 }
 
@@ -168,6 +169,8 @@ impl<M: StateMachine> DurableNode<M> {
             ticks: 0,
             heard: BTreeMap::new(),
             needs_snapshot,
+            next_snapshot_tick: 0,
+            refused_ready: None,
             failure: None,
         })
     }

@@ -15,9 +15,6 @@ pub(super) const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
 /// Whether a checkpoint starts a new log without a sync of the old one.
 pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 
-/// Whether RocksDB preallocates each log with the size of the largest memtable.
-pub(super) const PREALLOCATES: bool = cfg!(rocksdb_10);
-
 /// Otherwise the release of any snapshot makes RocksDB rewrite each table of the last level, only to clear its
 /// sequence numbers (`ComputeBottommostFilesMarkedForCompaction`).
 const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
@@ -35,10 +32,7 @@ mod calls {
     /// RocksDB's preallocation keeps the length of a file, so it takes space and makes no sync faster. With the strict
     /// option, each part of a table waits until the disk has the previous one (`PosixWritableFile::RangeSync`). An
     /// error of that wait fails the flush or compaction, as one of its final sync does.
-    pub(in crate::rocks) fn writable_defaults(
-        _store: &Path,
-        _is_nearly_full: bool,
-    ) -> Result<Options> {
+    pub(in crate::rocks) fn writable_defaults(_store: &Path) -> Result<Options> {
         let changed = Options::default()
             .get_options_from_string("allow_fallocate=false;strict_bytes_per_sync=true");
         changed.map_err(Error::rocks(RocksOp::Open))
@@ -94,15 +88,9 @@ mod calls {
     const WITHOUT_PREALLOCATION: &str = "[Version]\nrocksdb_version=10.4.2\noptions_file_version=1.1\n\
         [DBOptions]\nallow_fallocate=false\n[CFOptions \"default\"]\n";
 
-    /// Switches preallocation off on a nearly full disk, where that of a log would take all space. Only a file can set
+    /// Switches preallocation off, because it would take space that nothing has promised. Only a file can set
     /// this option. The open has freed space for it in the store's directory.
-    pub(in crate::rocks) fn writable_defaults(
-        store: &Path,
-        is_nearly_full: bool,
-    ) -> Result<Options> {
-        if !is_nearly_full {
-            return Ok(Options::default());
-        }
+    pub(in crate::rocks) fn writable_defaults(store: &Path) -> Result<Options> {
         let dir = store.join("options.tmp");
         let file = dir.join("OPTIONS-000001");
         make_dir(&dir)?;

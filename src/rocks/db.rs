@@ -8,7 +8,6 @@ pub(crate) mod families;
 pub(crate) mod health;
 mod lost_tables;
 pub(crate) mod reader;
-pub(crate) mod reclaim;
 pub(crate) mod segments;
 pub(crate) mod space;
 mod state_family;
@@ -28,12 +27,12 @@ use parking_lot::Mutex;
 use self::families::Families;
 use self::health::Health;
 use self::space::Space;
+use self::space::deleter::Deletion;
+use self::space::reserve::Reserve;
 use self::tables::Tables;
 use self::wal::Wal;
 use crate::error::Result;
 use crate::files::fs::Lock;
-use crate::files::incremental::Deletion;
-use crate::files::reserve::Reserve;
 use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
 use crate::rocks::fifo::ReplacedTables;
@@ -71,7 +70,7 @@ impl Db {
         Db {
             families: Arc::clone(&tables.families),
             health: Arc::clone(&tables.health),
-            space: Space::new(&tables.families, &tables.health, &wal, reserves),
+            space: Space::new(&tables.families, &wal, reserves),
             wal,
             tables,
             old_logs: Mutex::default(),
@@ -86,7 +85,7 @@ impl Db {
     /// # Errors
     /// As [`Writer::write`](wal::Writer::write).
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        self.tables.write(&mut self.wal.lock_with_space(), batches)
+        self.tables.write(&mut self.wal.lock(), batches)
     }
 
     /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of their size in tables.

@@ -38,8 +38,8 @@ const RECYCLED_LOGS_MAX: usize = 2;
 /// The number of tables in level 0 at which RocksDB delays writes by default.
 pub(super) const NEW_TABLES_MAX: u64 = 20;
 
-/// The same for the store's families. RocksDB runs one compaction at a time, and their tables must not delay writes
-/// during one of the application's.
+/// The same for the store's families. Their tables must not delay writes while RocksDB is busy with
+/// the application's compactions.
 pub(super) const NEW_RAFT_TABLES_MAX: u64 = 1000;
 
 /// Returns the options of a database whose write-ahead logs are in `logs`.
@@ -54,12 +54,8 @@ pub(super) fn writable_options(
     options: &StoreOptions,
     dir: &Path,
     logs: &Path,
-    is_nearly_full: bool,
 ) -> Result<rocksdb::Options> {
-    let mut rocks = configured(
-        compatibility::writable_defaults(dir, is_nearly_full)?,
-        options,
-    );
+    let mut rocks = configured(compatibility::writable_defaults(dir)?, options);
     rocks.set_bytes_per_sync(TABLE_PART_LEN);
     rocks.set_wal_dir(logs);
     Ok(rocks)
@@ -76,8 +72,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_max_open_files(next_open_files(options));
     // Each shard rounds its part of the open files up, and the default has 64 shards.
     rocks.set_table_cache_num_shard_bits(1);
-    // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier. The size
-    // stays small because RocksDB 10 preallocates as much for each log.
+    // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier.
     rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(3) / 2);
     rocks.set_arena_block_size(ARENA_BLOCK_LEN_MAX.min(options.memtable_bytes / 8));
     rocks.set_max_total_wal_size(u64::MAX);
@@ -111,7 +106,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_max_manifest_file_size((options.memtable_bytes / 16).max(16 << 10));
     // Bounds RocksDB's info log and keeps periodic statistics out of it.
     rocks.set_keep_log_file_num(4);
-    rocks.set_max_log_file_size(4 << 20);
+    rocks.set_max_log_file_size((options.memtable_bytes / 4).clamp(512 << 10, 4 << 20));
     rocks.set_stats_dump_period_sec(0);
     rocks.set_stats_persist_period_sec(0);
     rocks.set_skip_stats_update_on_db_open(true);
@@ -161,10 +156,10 @@ fn segment_options(options: &StoreOptions, hint: Option<usize>) -> rocksdb::Opti
     rocks.set_level_zero_file_num_compaction_trigger(1);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
     rocks.set_max_bytes_for_level_base(1 << 50);
-    if !compatibility::PREALLOCATES {
-        // An open replays up to two logs. A flush within a segment would make its tables overlap.
-        rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(5) / 2);
-    }
+    // The margin of free disk space follows the largest table, so merges must not let one grow.
+    rocks.set_target_file_size_base(options.memtable_bytes.max(1 << 20) as u64);
+    // An open replays up to two logs. A flush within a segment would make its tables overlap.
+    rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(5) / 2);
     compatibility::for_segments(&mut rocks, hint).unwrap_or(rocks)
 }
 
@@ -201,8 +196,8 @@ pub(super) fn open<'a>(
     families: impl IntoIterator<Item = &'a String>,
     compactions: AutoCompactions,
 ) -> Result<(DB, Resources)> {
-    let (resources, mut rocks_options) = (Resources::claim(options), rocks_options.clone());
-    rocks_options.set_max_open_files(resources.open_files);
+    let mut rocks_options = rocks_options.clone();
+    let resources = Resources::claim(options, &mut rocks_options);
     let mut families = family_options(options, &resources.block_cache, families);
     for (_, family) in &mut families {
         family.set_disable_auto_compactions(compactions == AutoCompactions::Off);

@@ -15,8 +15,11 @@ const OPEN_FILES_MAX: usize = 512;
 /// The number of values of [`Resources`].
 static STORES: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of databases for which RocksDB's pools have threads.
-static POOLED: AtomicUsize = AtomicUsize::new(0);
+/// The compactions that their databases can run at once.
+static COMPACTIONS: AtomicUsize = AtomicUsize::new(0);
+
+/// The numbers of flushes and of compactions for which RocksDB's pools have threads.
+static POOLED: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
 
 /// The resources of a writable database. The caller keeps them until the database is closed.
 ///
@@ -28,17 +31,24 @@ static POOLED: AtomicUsize = AtomicUsize::new(0);
 ///    store on a hanging disk therefore delays no other.
 pub(crate) struct Resources {
     pub block_cache: Arc<BlockCache>,
-    pub open_files: i32,
+    compactions: usize,
 }
 
 impl Resources {
-    pub(super) fn claim(options: &StoreOptions) -> Self {
+    /// Sets the limits of a database in `rocks`.
+    pub(super) fn claim(options: &StoreOptions, rocks: &mut Options) -> Self {
+        // An SST file of the log can be dropped only after a compaction has moved it out of level 0,
+        // so the application's must not take all turns. RocksDB runs several only if a family lags.
+        let compactions = 1 + 2 * options.column_families.len().min(8);
         let stores = STORES.fetch_add(1, Ordering::Relaxed) + 1;
-        // The application may have a database of its own.
-        grow_pools(stores + 1);
+        let automatic = COMPACTIONS.fetch_add(compactions, Ordering::Relaxed) + compactions;
+        // Each store can also run a manual compaction, and the application may have its own database.
+        grow_pools(stores + 1, automatic + stores + 2);
+        set_jobs(rocks, 1, compactions);
+        rocks.set_max_open_files(open_files(options, stores));
         Resources {
             block_cache: options.block_cache(),
-            open_files: open_files(options, stores),
+            compactions,
         }
     }
 }
@@ -46,6 +56,7 @@ impl Resources {
 impl Drop for Resources {
     fn drop(&mut self) {
         STORES.fetch_sub(1, Ordering::Relaxed);
+        COMPACTIONS.fetch_sub(self.compactions, Ordering::Relaxed);
     }
 }
 
@@ -67,22 +78,28 @@ fn default_open_files(nth: usize) -> usize {
     (limit / 8 / nth).clamp(OPEN_FILES_MIN, OPEN_FILES_MAX)
 }
 
-/// Provides threads for a flush, an automatic compaction and a manual one in each database.
+/// Provides threads for these numbers of jobs.
 ///
 /// The setters of `Env` would shrink a pool that the application has enlarged, and there are no
 /// getters. An open only enlarges the pools (`SanitizeOptions`), even if it finds no database.
+fn grow_pools(flushes: usize, compactions: usize) {
+    let pools = POOLED.iter().zip([flushes, compactions]);
+    let too_small = pools.filter(|(pool, jobs)| pool.fetch_max(*jobs, Ordering::Relaxed) < *jobs);
+    if too_small.count() > 0
+        && let Ok(in_memory) = Env::mem_env()
+    {
+        let mut options = Options::default();
+        options.set_env(&in_memory);
+        set_jobs(&mut options, flushes, compactions);
+        drop(DB::open(&options, "/"));
+    }
+}
+
 #[allow(
     deprecated,
     reason = "`max_background_jobs` cannot size the pools separately"
 )]
-fn grow_pools(databases: usize) {
-    if POOLED.fetch_max(databases, Ordering::Relaxed) < databases
-        && let (Ok(in_memory), Ok(count)) = (Env::mem_env(), i32::try_from(databases))
-    {
-        let mut options = Options::default();
-        options.set_env(&in_memory);
-        options.set_max_background_flushes(count);
-        options.set_max_background_compactions(count.saturating_mul(2));
-        drop(DB::open(&options, "/"));
-    }
+fn set_jobs(rocks: &mut Options, flushes: usize, compactions: usize) {
+    rocks.set_max_background_flushes(flushes as i32);
+    rocks.set_max_background_compactions(compactions as i32);
 }

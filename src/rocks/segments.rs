@@ -4,7 +4,6 @@
 //! overlap and RocksDB never merges them. The keys of group 0 have no number; they ascend in a family of their own.
 //! A log dies in the order in which it was written, so most tables can be dropped whole.
 //!
-//! [`map`] knows which entries are live, and [`plan`] chooses the tables to drop. Both are pure.
+//! [`map`] knows which entries are live.
 
 pub(crate) mod map;
-pub(crate) mod plan;

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
-    BACKUP_FILE, DATABASE_DIR, create_empty, create_whole, default_snapshot_dir, list, make_dir,
-    make_private, sync_dir,
+    BACKUP_FILE, DATABASE_DIR, LOCK_FILE, create_empty, create_whole, default_snapshot_dir, list,
+    make_dir, make_private, remove_file, sync_dir,
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
@@ -42,6 +42,7 @@ impl RaftStore {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`open_with_db`](RaftStore::open_with_db)), or `dir`
     ///   is not empty.
+    /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space of the log.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
@@ -50,8 +51,31 @@ impl RaftStore {
         create_whole(dir, "backup", |partial| self.copy_to(partial))
     }
 
+    /// Waits for the space of a backup in the empty directory `dir`. The WALs may still grow, so each
+    /// gets its promise when it is copied.
+    fn promise_space(&self, dir: &Path) -> Result<impl Sized> {
+        // Two mounts of the same disk allow no links between them either.
+        let unless_linked = |file: PathBuf, bytes: u64| {
+            let link = dir.join("link");
+            fs::hard_link(file, &link).map_or(Ok(bytes), |()| remove_file(&link).map(|()| 0))
+        };
+        let (usage, database) = (self.disk_usage()?, self.inner.db.families.path());
+        let sst_files = unless_linked(
+            database.join("CURRENT"),
+            usage.log_bytes + usage.application_bytes,
+        )?;
+        let snapshots = unless_linked(
+            self.inner.snapshots.path().join(LOCK_FILE),
+            usage.snapshot_bytes,
+        )?;
+        let (space, bytes) = (&self.inner.db.space, sst_files + snapshots);
+        drop(space.promise_backup(dir, bytes + usage.wal_bytes)?);
+        space.promise_backup(dir, bytes)
+    }
+
     fn copy_to(&self, dir: &Path) -> Result<()> {
         make_dir(dir)?;
+        let _promise = self.promise_space(dir)?;
         self.inner.commits.barrier(Sync::Force)?;
         let synced = self.inner.db.wal.synced()?;
         // Keeps the files that the copied records refer to.

@@ -16,6 +16,10 @@ pub struct Health {
     /// deletion, move or replacement of its directory, which a thread notices within a second.
     pub failure: Option<Error>,
 
+    /// The error that entries would get for [lack of disk space](RaftStore::check_space): those that
+    /// were refused last, or else the smallest ones. It ends when space returns, without a reopen.
+    pub storage_full: Option<Error>,
+
     /// The first corruption that a read or the scrub has found in each column family, and then in each open group.
     ///
     /// A corrupt family accepts writes, but is not compacted, because RocksDB would then refuse all writes. A corrupt
@@ -40,9 +44,10 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the store knows of no failure and no corruption.
+    /// Returns whether the store knows of no failure, no lack of space and no corruption.
     pub fn is_ok(&self) -> bool {
         self.failure.is_none()
+            && self.storage_full.is_none()
             && self.corruption.is_empty()
             && self.confirmed_corruption.is_none()
             && self.scrub_failure.is_none()
@@ -74,6 +79,7 @@ impl RaftStore {
         }));
         Health {
             failure: self.inner.db.wal.check_poison().err(),
+            storage_full: self.inner.db.space.check_health().err(),
             corruption,
             confirmed_corruption: scrub.corruption,
             scrub_failure: scrub.failure,

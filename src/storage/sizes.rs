@@ -4,8 +4,9 @@ use std::cmp::Reverse;
 
 use super::RaftStore;
 use crate::error::Result;
-use crate::files::reserve::files_len;
+use crate::files::fs::files_len;
 use crate::log::recovery;
+use crate::rocks::db::space::rule::BulkWrite;
 
 /// The lengths of a store's files in bytes; see [`RaftStore::disk_usage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,47 @@ pub struct GroupSize {
 }
 
 impl RaftStore {
+    /// Checks whether the disk has space for a write of `bytes` now. The call reserves nothing and
+    /// does not wait, and it is cheap enough for each proposal or message.
+    ///
+    /// A refused `Ready` blocks its node, so a driver asks before it proposes, and before it steps a
+    /// message with entries or a snapshot. It drops such a message, and the leader sends it again.
+    /// Count 80 bytes for each entry in addition to its data, and include the entries that raft-rs
+    /// has not passed to the store yet.
+    ///
+    /// The store refuses no vote, state or compaction, and no write with at most 4 KiB of empty
+    /// entries, configuration changes or snapshot data. After [`open_with_db`](Self::open_with_db),
+    /// it refuses only snapshot files.
+    ///
+    /// ```
+    /// use raft_rocks::{BulkWrite, RaftStore, StoreOptions};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// let store = RaftStore::create(dir.path(), StoreOptions::default())?;
+    /// store.check_space(BulkWrite::Proposal, 1000)?;
+    /// let refusal = store.check_space(BulkWrite::Snapshot, u64::MAX).unwrap_err();
+    /// assert!(refusal.is_storage_full());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::StorageFull`](crate::ErrorKind::StorageFull): the store begins to reclaim space.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): it is poisoned.
+    pub fn check_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
+        self.inner.db.wal.check_poison()?;
+        self.inner.db.space.check(write, bytes, false)
+    }
+
+    /// Checks the space as [`check_space`](Self::check_space) does, but first lets the store reclaim
+    /// what it can, for at most five seconds. Call it after a compaction.
+    ///
+    /// # Errors
+    /// As `check_space`.
+    pub fn wait_for_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
+        self.inner.db.wal.check_poison()?;
+        self.inner.db.space.check(write, bytes, true)
+    }
+
     /// Returns the space of the store on its disks. After [`open_with_db`](Self::open_with_db), the other column families
     /// and the WALs belong to the caller and count as 0.
     ///

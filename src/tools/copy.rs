@@ -6,10 +6,10 @@ use std::path::Path;
 
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{
-    DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, canonical, check_vacant, check_whole, list, make_dir,
-    sync_dir,
+    DATABASE_DIR, LOCK_FILE, LOST_AND_FOUND, RESERVE_FILE, canonical, check_vacant, check_whole,
+    list, make_dir, sync_dir,
 };
-use crate::files::{reserve, wal_dir};
+use crate::files::wal_dir;
 
 /// Files that never change after they get their final name.
 const IMMUTABLE: [&str; 3] = [".sst", ".blob", ".snap"];
@@ -61,7 +61,7 @@ fn is_omitted(name: &str) -> bool {
         LOCK_FILE,
         "LOCK",
         LOST_AND_FOUND,
-        reserve::FILE,
+        RESERVE_FILE,
         wal_dir::FILE,
     ]
     .contains(&name)

@@ -52,7 +52,8 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 /// Codecs and indexes, without I/O and clock.
 const PURE: [&str; 13] = [
     "rocks/segments/map.rs",
-    "rocks/segments/plan.rs",
+    "rocks/db/space/plan.rs",
+    "rocks/db/space/rule.rs",
     "format/write_batch.rs",
     "format/keys.rs",
     "format/record.rs",

@@ -8,7 +8,7 @@ use crate::common::{
     snapshot_files, table_bytes, tables, unsynced,
 };
 use raft_rocks::rocksdb::{self, DB};
-use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{scratch, settle, until_blocking};
 
 const FAMILY: &str = "application";
@@ -129,25 +129,112 @@ fn space_returns_after_pinned_reader_is_dropped() {
     wait_for_tables(&database, 5);
 }
 
-/// The rewrite copied the remaining entries, although the backup kept the old tables on the disk.
+/// Each backup linked the SST files of the one before, so no entry ever moved out of them.
 #[test]
-fn tables_of_a_backup_are_rewritten_after_it_is_deleted() {
+fn rolling_backups_leave_the_store_bounded() {
+    let (dir, backups) = (scratch().unwrap(), scratch().unwrap());
+    let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
+    let [slow, sliding] = [1, 2].map(|id| store.group(id).unwrap());
+    let backup = |round: u64| backups.path().join(round.to_string());
+    for round in 1..=8 {
+        for _ in 0..4 {
+            let next = slow.log_range().end;
+            slow.append(&entries(next..next + 1, 1)).unwrap();
+            append_mib(&sliding, 1);
+        }
+        settle(&store);
+        store.backup(backup(round)).unwrap();
+        let _ = std::fs::remove_dir_all(backup(round - 1));
+        compact_keeping(&sliding, 2 * 64);
+    }
+    wait_for_tables(&database_dir(dir.path()), 25);
+}
+
+/// A rest after the compaction of a quarter of the log copied the other three quarters.
+#[test]
+fn group_zero_is_copied_only_if_half_of_the_input_is_deleted() {
     let dir = scratch().unwrap();
-    let (database, backup) = (database_dir(dir.path()), dir.path().join("backup"));
-    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
-    (0..2).for_each(|id| append_mib(&store.group(id).unwrap(), LOG_MIB / 2));
+    let store = RaftStore::create(&dir, options().with_memtable_bytes(32 << 20)).unwrap();
+    let (database, log) = (database_dir(dir.path()), store.group(0).unwrap());
+    append_mib(&log, 16);
     store.seal_segment().unwrap();
-    settle(&store);
-    store.backup(&backup).unwrap();
-    (0..2).for_each(|id| compact_keeping(&store.group(id).unwrap(), 10));
-    drop(store);
-    // Without its reserve, a store completes a due rewrite before the close.
-    let reopen = || RaftStore::open_or_create(&dir, options().with_reserve_bytes(1 << 60)).unwrap();
-    reopen().close().unwrap();
-    assert!(table_bytes(&database) > LOG_MIB << 20);
-    std::fs::remove_dir_all(backup).unwrap();
-    reopen().close().unwrap();
-    assert!(table_bytes(&database) < 1 << 20);
+    for (kept_mib, left_mib) in [(9, 16), (7, 7)] {
+        compact_keeping(&log, kept_mib * 64);
+        until_blocking("the expected size", || {
+            // This lets the store do all that it can.
+            store
+                .wait_for_space(BulkWrite::Entries, u64::MAX)
+                .unwrap_err();
+            (table_bytes(&database) >> 20 == left_mib).then_some(())
+        });
+    }
+}
+
+#[test]
+fn reserve_follows_the_memtable_unless_it_is_set() {
+    let dir = scratch().unwrap();
+    let reserve_mib = |options: StoreOptions| {
+        let store = RaftStore::open_or_create(&dir, options).unwrap();
+        store.disk_usage().unwrap().reserve_bytes >> 20
+    };
+    let sized = |mib: usize| StoreOptions::default().with_memtable_bytes(mib << 20);
+    assert_eq!([1, 24, 4].map(|mib| reserve_mib(sized(mib))), [4, 51, 10]);
+    // A file with holes gets its space.
+    std::fs::File::create(dir.path().join("reserve"))
+        .unwrap()
+        .set_len(10 << 20)
+        .unwrap();
+    // A smaller reserve stays until the larger one fits.
+    let set =
+        [10, 3, 1 << 40, 0].map(|mib: u64| reserve_mib(sized(1).with_reserve_bytes(mib << 20)));
+    assert_eq!(set, [10, 3, 3, 0]);
+}
+
+#[test]
+fn deleted_snapshots_are_freed_in_parts() {
+    use std::io::Read;
+    let dir = scratch().unwrap();
+    let log = RaftMachineStorage::create(&dir, options()).unwrap();
+    log.append(&entries(1..9, 1)).unwrap();
+    let (voters, data) = (conf_state(&[1]), vec![7; 6 << 20]);
+    // The second file needs a new thread.
+    for index in [1, 3] {
+        log.create_snapshot(index, &voters, &data).unwrap();
+        let path = dir
+            .path()
+            .join("snapshots")
+            .join(snapshot_files(dir.path()).remove(0));
+        let file = std::fs::File::open(path).unwrap();
+        let (mut reader, mut read) = (log.open_snapshot().unwrap().unwrap(), Vec::new());
+        log.create_snapshot(index + 1, &voters, b"").unwrap();
+        reader.read_to_end(&mut read).unwrap();
+        assert!(read == data);
+        drop(reader);
+        until_blocking("the last part", || {
+            (file.metadata().unwrap().len() < 1 << 20).then_some(())
+        });
+    }
+}
+
+/// One SST file of the log left level 0 for each compaction of the application's family.
+#[test]
+fn compactions_of_the_application_do_not_delay_drops() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
+    let (log, mut sizes) = (store.group(1).unwrap(), Vec::new());
+    let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
+    for round in 0..120 {
+        append_mib(&log, 1);
+        let put = |batch, _| {
+            raft_rocks::Batch::put(batch, FAMILY, random.u64(..).to_be_bytes(), [7; 1000])
+        };
+        (0..1000).fold(log.batch(), put).write().unwrap();
+        compact_keeping(&log, 64 * round.min(3));
+        sizes.push(store.disk_usage().unwrap().log_bytes >> 20);
+    }
+    // On a busy machine the drops can lag for a moment.
+    sizes.sort_unstable();
+    assert!(sizes[100] <= 2 * 4 + 8 * 2, "{sizes:?} MiB");
 }
 
 #[test]

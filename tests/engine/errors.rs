@@ -49,7 +49,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::Io { op: "create", path: path(), source: full() }), "nothing of the call's own; a partial file is removed"),
         (Error(Reason::Locked { path: path() }), NOTHING),
         (Error(Reason::NoSpace { path: path(), needed: 70_000_000, free: 4096 }), "perhaps files that the next open removes"),
-        (Error(Reason::NoSpaceForEntries { path: path(), needed: 70_000_000, free: 69_000_000 }), NOTHING),
+        (Error(Reason::NoSpaceForWrite { path: path(), needed: 70_000_000, free: 69_000_000 }), NOTHING),
         (Error(Reason::StoreMissing { path: path(), call: "create" }), NOTHING),
         (Error(Reason::WalDirMissing { path: "/wal/raft-rocks-5f0c".into() }), NOTHING),
         (Error(Reason::Thread { name: "raft-rocks-fetch", source: io::ErrorKind::WouldBlock.into() }), NOTHING),
@@ -58,6 +58,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::Rocks { op: RocksOp::Checkpoint, source: from_rocksdb() }), "no backup; the store is not affected"),
         (Error(Reason::Rocks { op: RocksOp::Sync, source: from_rocksdb() }), UNKNOWN),
         (Error(Reason::SyncMarker { op: "write", path: path(), source: full() }), UNKNOWN),
+        (Error(Reason::DiskFilled { cause: "RocksDB cannot write: no space left on device".into() }), "the failed write and earlier submitted ones: unknown"),
         (Error(Reason::Poisoned { cause: "RocksDB cannot sync the WAL: I/O error".into() }), "nothing; earlier submitted writes: unknown"),
         (Error(Reason::Corruption { kind: CorruptionKind::Entry, group: Some(0), index: Some(17), key: text("/raft/entry/17"), expected: text("an entry"), found: text("none") }), NOTHING),
         (Error(Reason::AcknowledgedWritesLost { synced: 12, recovered: 8 }), NOTHING),
@@ -169,7 +170,7 @@ fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
     let error = Error(Reason::BatchRefused { group: 7, source });
     assert_eq!(
         (error.group(), error.kind()),
-        (Some(7), raft_rocks::ErrorKind::Io)
+        (Some(7), raft_rocks::ErrorKind::StorageFull)
     );
     assert_eq!(error.io_error().unwrap().kind(), io::ErrorKind::StorageFull);
 }

@@ -1,4 +1,4 @@
-//! Full disks. A failed write is not acknowledged. The store opens on the full disk, votes and
+//! Disks that another program or a quota fills. A failed write is not acknowledged. The store opens on the full disk, votes and
 //! compacts, and continues when there is free space.
 //!
 //! `RAFT_ROCKS_FULL_ROUNDS` sets the number of rounds per file system (1), and `RAFT_ROCKS_SEED`
@@ -12,15 +12,15 @@ use crate::common::{
     append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, report, table_bytes,
 };
 use crate::disk::{Disk, FileSystem};
-use parking_lot::Mutex;
 use raft::Storage;
 use raft::eraftpb::Entry;
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{BulkWrite, Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::{settle, until_blocking};
 
 const GROUPS: u64 = 3;
+const FAMILY: &str = "application";
 
 /// The sizes of memtables and reserve. Small ones fill the disk at more different moments.
 #[derive(Clone, Copy, Debug)]
@@ -31,7 +31,7 @@ enum Sizes {
 
 impl Sizes {
     fn options(self, small_memtable: usize) -> StoreOptions {
-        let options = StoreOptions::default();
+        let options = StoreOptions::default().with_column_families([FAMILY]);
         match self {
             Sizes::Small => options
                 .with_memtable_bytes(small_memtable)
@@ -41,7 +41,7 @@ impl Sizes {
     }
 
     fn reserve_bytes(self) -> u64 {
-        self.options(0).reserve_bytes
+        self.options(0).reserve_bytes.unwrap_or(136 << 20)
     }
 
     fn disk_bytes(self) -> u64 {
@@ -54,7 +54,7 @@ impl Sizes {
 }
 
 /// Returns the disk space of the reserve.
-fn reserved(disk: &Disk) -> u64 {
+pub fn reserved(disk: &Disk) -> u64 {
     let file = std::fs::metadata(disk.store().join("reserve"));
     file.map_or(0, |file| file.blocks() * 512)
 }
@@ -65,36 +65,48 @@ fn groups(seed: u64) -> Vec<Group> {
     (0..GROUPS).map(|id| Group::new(id, workload(id))).collect()
 }
 
-/// Writes until the disk is full, and returns the number of acknowledged writes per group.
+/// Writes until the store is poisoned, and returns the number of acknowledged writes per group. The
+/// application's family fills the disk, because the store refuses entries before they could.
 fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
     let mut groups = groups(seed);
     let mut acknowledged = vec![0; groups.len()];
-    loop {
-        // The workload compacts, and would take minutes. After a failure, its next write fails too.
-        let (bulk, len) = (store.group(GROUPS).unwrap(), sizes.reserve_bytes() / 512);
-        let _ = bulk.append(&[entry(bulk.log_range().end, 1, vec![7; len as usize])]);
-        for (n, group) in groups.iter_mut().enumerate() {
+    let mut is_refused = false;
+    for round in 0u64.. {
+        let (bulk, value) = (
+            store.group(GROUPS).unwrap(),
+            vec![7; sizes.reserve_bytes() as usize / 512],
+        );
+        if let Err(e) = bulk.batch().put(FAMILY, round.to_be_bytes(), value).write() {
+            assert!(e.is_fatal() && e.is_storage_full(), "{e}");
+            break;
+        }
+        for (group, count) in groups.iter_mut().zip(&mut acknowledged) {
+            if is_refused {
+                break;
+            }
             let storage = store.group(group.id).unwrap();
             let last = storage.last_index().unwrap();
-            let op = group.workload.next();
-            if let Err(e) = op.perform(&storage) {
-                assert!(e.is_fatal(), "{e}");
-                assert_eq!(
-                    storage.last_index().unwrap(),
-                    last,
-                    "memory changed before disk"
-                );
-                check_poisoned(store);
-                return acknowledged;
+            match group.workload.next().perform(&storage) {
+                Ok(()) => *count += 1,
+                Err(e) => {
+                    assert!(e.is_storage_full(), "{e}");
+                    assert_eq!(
+                        storage.last_index().unwrap(),
+                        last,
+                        "memory changed before disk"
+                    );
+                    is_refused = true;
+                }
             }
-            acknowledged[n] += 1;
         }
     }
+    check_poisoned(store);
+    acknowledged
 }
 
 fn check_poisoned(store: &RaftStore) {
     let poisoned =
-        |result: raft_rocks::Result<()>| matches!(result, Err(Error(Reason::Poisoned { .. })));
+        |result: raft_rocks::Result<()>| matches!(result, Err(Error(Reason::DiskFilled { .. })));
     assert!(poisoned(store.sync()));
     for group in 0..GROUPS {
         let storage = store.group(group).unwrap();
@@ -203,7 +215,7 @@ fn on(name: &str, disk: impl Fn(Sizes) -> Result<Disk, String>, check: impl Fn(&
     }
 }
 
-fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk, u64)) {
+pub fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk, u64)) {
     let seed = seed();
     let rounds = var("RAFT_ROCKS_FULL_ROUNDS").unwrap_or(1);
     for round in 0..rounds {
@@ -271,7 +283,7 @@ fn reserve_takes_only_its_size_of_a_quota() {
 fn full_disk_without_a_reserve_loses_nothing() {
     let check = |disk: &Disk, sizes: Sizes, seed| {
         let mut options = sizes.options(64 << 10);
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         let store = RaftStore::open_or_create(disk.store(), options.clone()).unwrap();
         assert_eq!(reserved(disk), 0);
         let filled = disk.fill();
@@ -449,6 +461,7 @@ fn next_mib(store: &RaftStore) -> Vec<Entry> {
 fn append_until_refused(store: &RaftStore, append: Append) -> u64 {
     loop {
         let entries = next_mib(store);
+        assert!(entries[0].index < 64 << 10, "1 GiB was accepted");
         if let Err(error) = append(store, &entries) {
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
             store.sync().unwrap();
@@ -564,8 +577,12 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
         drop(open());
         disk.fill();
         let store = open();
-        // The space of the reserve would suffice forever, because each flush deletes a log.
-        disk.make_room(disk.fill() - (50 << 20));
+        // Less than a memtable suffices, because the store flushes early to delete its WAL.
+        disk.make_room(disk.fill() - (30 << 20));
+        append_mib(&store.group(0).unwrap(), 50);
+        store.seal_segment().unwrap();
+        settle(&store);
+        disk.make_room(disk.fill() - (3 << 20));
         let end = append_until_refused(&store, APPENDS[0]);
         drop(store);
         assert_eq!(open().group(0).unwrap().log_range(), 1..end);
@@ -603,8 +620,7 @@ fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
     const WRITE_MIB: u64 = 100;
     let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
     run_rounds("large write", disk, |disk, _| {
-        let mut options = StoreOptions::default();
-        options.reserve_bytes += WRITE_MIB * (1 << 20);
+        let options = StoreOptions::default().with_reserve_bytes((136 + WRITE_MIB) << 20);
         let open = || RaftMachineStorage::open_or_create(disk.store(), options.clone()).unwrap();
         let storage = open();
         append_mib(&storage, 50);
@@ -642,7 +658,6 @@ fn reserve_returns_when_deleted_tables_are_closed_later() {
         let open: Vec<_> = open.collect();
         compact_keeping(&store.group(0).unwrap(), 0);
         until_blocking("space returns", || has_space_returned(disk).then_some(()));
-        // On a full disk, a write waits for the end of the rewrite.
         append_mib(&store.group(0).unwrap(), 1);
         assert_eq!(reserved(disk), 0);
         drop(open);
@@ -663,7 +678,7 @@ fn reserve_returns_when_other_files_are_deleted() {
 /// The copy of the remaining entries would fill the disk.
 #[test]
 fn tables_are_not_compacted_until_the_disk_has_room() {
-    let disk = || Disk::new(FileSystem::Ext4, 128 << 20);
+    let disk = || Disk::new(FileSystem::Ext4, 192 << 20);
     run_rounds("no room", disk, |disk, _| {
         let open =
             || RaftStore::open_or_create(disk.store(), Sizes::Small.options(1 << 20)).unwrap();
@@ -673,10 +688,10 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
         append_mib(&large.group(0).unwrap(), 24);
         large.seal_segment().unwrap();
         settle(&large);
-        drop(large);
+        large.close().unwrap();
         disk.fill();
         let storage = open().group(0).unwrap();
-        compact_keeping(&storage, 12 * 64);
+        compact_keeping(&storage, 11 * 64);
         storage.close().unwrap();
         let database = database_dir(&disk.store());
         let events = || std::fs::read_to_string(database.join("LOG")).unwrap();
@@ -719,7 +734,7 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             disk.make_room(disk.fill() - (4 << 20));
             let storage = open(8 << 20);
             assert!(reserved(disk) >= 2 << 20);
-            compact_keeping(&storage, 12 * 64);
+            compact_keeping(&storage, 9 * 64);
             storage.close().unwrap();
             let events = std::fs::read_to_string(database_dir(&disk.store()).join("LOG"));
             let events = events.unwrap();
@@ -731,26 +746,9 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
     );
 }
 
-/// The warnings about work that a store has left out for lack of space. Each names the directory.
-struct Refusals(Mutex<String>);
-
-impl log::Log for Refusals {
-    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.target() == "raft_rocks::rocks::db::space"
-    }
-
-    fn log(&self, record: &log::Record<'_>) {
-        if self.enabled(record.metadata()) {
-            self.0.lock().push_str(&record.args().to_string());
-        }
-    }
-
-    fn flush(&self) {}
-}
-
 const REWRITE_RESERVE_BYTES: u64 = 16 << 20;
 
-/// Compacts a log of `log_mib` to 4 MiB while 3 MiB are free, so that a rewrite needs the reserve.
+/// Compacts a log of `log_mib` to 4 MiB while 3 MiB are free, so that a rewrite would need the reserve.
 fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
     let open = |memtable_bytes| {
         let options = Sizes::Small
@@ -763,7 +761,7 @@ fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
     append_mib(&storage, log_mib);
     storage.store().seal_segment().unwrap();
     settle(storage.store());
-    drop(storage);
+    storage.close().unwrap();
 
     let storage = open(1 << 20);
     settle(storage.store());
@@ -772,51 +770,22 @@ fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
     storage
 }
 
-/// Under a quota, every rewrite could delete the reserve. Later writes took its space, which the next open needed.
+/// Rewrites used to delete the reserve. Later writes took its space, which the next open needed.
 #[test]
-fn rewrite_uses_the_reserve_only_if_it_frees_enough_to_restore_it() {
-    static REFUSALS: Refusals = Refusals(Mutex::new(String::new()));
-    log::set_logger(&REFUSALS).unwrap();
-    log::set_max_level(log::LevelFilter::Warn);
-    for (log_mib, frees_enough) in [(11, false), (28, true)] {
-        let check = |disk: &Disk, _| {
-            let _storage = compact_without_room(disk, log_mib);
-            until_blocking("the rewrite or its refusal", || {
-                let is_refused = REFUSALS.0.lock().contains(disk.store().to_str().unwrap());
-                (is_refused || has_space_returned(disk)).then_some(())
-            });
-            assert_eq!(has_space_returned(disk), frees_enough);
-            until_blocking("the reserve", || {
-                (reserved(disk) >= REWRITE_RESERVE_BYTES).then_some(())
-            });
-        };
-        run_rounds("tmpfs", || Disk::tmpfs(128 << 20), check);
-        run_rounds("quota", || Disk::with_quota(128 << 20), check);
-    }
-}
-
-/// Writes waited only while the file system had too little free space, which says nothing about a quota.
-#[test]
-fn writes_wait_for_a_rewrite_that_uses_the_reserve_of_a_quota() {
+fn rewrite_never_uses_the_reserve() {
     let check = |disk: &Disk, _| {
         let storage = compact_without_room(disk, 28);
-        until_blocking("the rewrite", || {
-            (reserved(disk) == 0 || has_space_returned(disk)).then_some(())
-        });
-        let next = entry(storage.log_range().end, 1, "after");
-        storage.append(&[next]).unwrap();
-        assert!(has_space_returned(disk));
+        // This lets the store do all that it can.
+        storage
+            .store()
+            .wait_for_space(BulkWrite::Entries, u64::MAX)
+            .unwrap_err();
+        assert!(reserved(disk) >= REWRITE_RESERVE_BYTES && !has_space_returned(disk));
+        disk.make_room(0);
+        until_blocking("the rewrite", || has_space_returned(disk).then_some(()));
+        storage.close().unwrap();
     };
-    run_rounds("quota", || Disk::with_quota(128 << 20), check);
-}
-
-/// The close cancelled a rewrite that was measuring the quota. The rewrite then deleted the reserve and freed nothing.
-#[test]
-fn close_keeps_the_reserve_or_completes_the_rewrite() {
-    let check = |disk: &Disk, _| {
-        compact_without_room(disk, 28).close().unwrap();
-        assert!(reserved(disk) >= REWRITE_RESERVE_BYTES || has_space_returned(disk));
-    };
+    run_rounds("tmpfs", || Disk::tmpfs(192 << 20), check);
     run_rounds("quota", || Disk::with_quota(128 << 20), check);
 }
 
@@ -837,7 +806,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
                         compact_keeping(&group, kept - kept / 10);
                     }
                 }
-                assert!(reserved(disk) >= options.reserve_bytes);
+                assert!(reserved(disk) >= 2 * options.memtable_bytes as u64);
             }
         },
     );
@@ -854,11 +823,7 @@ fn sliding_logs_fit_the_documented_disk() {
 #[ignore = "writes 9 GiB"]
 fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
     let options = StoreOptions::default();
-    slide(
-        &options,
-        1100,
-        2 * 1100 + ((8 * options.memtable_bytes as u64 + options.reserve_bytes) >> 20),
-    );
+    slide(&options, 1100, 2 * 1100 + 648);
 }
 
 #[test]

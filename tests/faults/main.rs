@@ -20,6 +20,7 @@ mod crash;
 mod crash_groups;
 mod disk_full;
 mod disk_snapshot;
+mod disk_space;
 mod io_faults;
 mod power_cut;
 mod resources;

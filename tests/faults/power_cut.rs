@@ -144,10 +144,10 @@ impl Setup {
         options.memtable_bytes = self.memtable_bytes;
         options.recycle_wal = self.recycle_wal;
         // An existing file needs little writeback.
-        options.reserve_bytes = 1 << 20;
+        options.reserve_bytes = Some(1 << 20);
         if self.rewrites {
             // A store without its reserve rewrites tables directly after a deletion.
-            options.reserve_bytes = DISK_BYTES;
+            options.reserve_bytes = Some(DISK_BYTES);
         }
         if self.strict {
             options.sync_marker = SyncMarkerPolicy::Strict;

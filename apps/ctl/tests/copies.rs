@@ -284,3 +284,19 @@ fn outdated_store_is_neither_repaired_nor_taken_for_corrupt() {
         assert_eq!(refused.code, 1, "{refused}");
     }
 }
+
+/// The tool opened stores with the default reserve, which is 136 MiB.
+#[test]
+fn copies_leave_the_size_of_the_reserve_alone() {
+    let reserve = |dir: &Path| dir.join("reserve").metadata().map_or(0, |file| file.len());
+    for bytes in [0, 3 << 20] {
+        let places = Places::new();
+        let options = raft_rocks::StoreOptions::default().with_reserve_bytes(bytes);
+        drop(RaftStore::create(&places.store, options).unwrap());
+        assert_eq!([places.backup().code, places.restore().code], [0, 0]);
+        assert_eq!(
+            [reserve(&places.store), reserve(&places.restored)],
+            [bytes, 0]
+        );
+    }
+}

@@ -94,7 +94,7 @@ impl Cluster {
         let mut settings = Settings::load(config).expect("valid options");
         settings.limits.request_timeout = std::time::Duration::from_secs(20);
         // The directories are in memory, where preallocation is slow. Servers in processes have the default sizes.
-        settings.store.reserve_bytes = 1 << 20;
+        settings.store.reserve_bytes = Some(1 << 20);
         settings.store.memtable_bytes = small_files().memtable_bytes;
         (self.configure)(&mut settings);
         settings

@@ -474,7 +474,7 @@ impl Bench {
     fn rocks(dir: &Path) -> Self {
         let mut options = StoreOptions::default();
         options.fsync = FsyncPolicy::Never;
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         options.memtable_bytes = 64 << 10;
         options.column_families = vec![FAMILY.to_owned()];
         let storage = RaftMachineStorage::open_or_create(dir, store_options(options)).unwrap();

@@ -21,7 +21,7 @@ impl Scratch {
         let dir = tempfile::tempdir().unwrap();
         let mut options = StoreOptions::default();
         options.column_families = vec![MACHINE_FAMILY.to_owned()];
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         let store = RaftMachineStorage::open_or_create(dir.path(), store_options(options)).unwrap();
         Scratch { store, _dir: dir }
     }

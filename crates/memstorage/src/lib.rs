@@ -61,7 +61,7 @@ impl Default for MemStorage {
     fn default() -> Self {
         let dir = stored(tempfile::tempdir());
         let mut options = StoreOptions::default();
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         let storage = stored(RaftMachineStorage::create(dir.path(), options));
         let core = MemStorageCore {
             storage,

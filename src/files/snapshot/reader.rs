@@ -3,11 +3,12 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Cursor, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{
     CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, HEADER_LEN, SnapshotDir, SnapshotId, SnapshotReference,
-    chunk_crc, deleter, encode_end, encode_header, reference_of,
+    chunk_crc, encode_end, encode_header, reference_of,
 };
 use crate::error::{CorruptionKind, Error, Result};
 use crate::format::record;
@@ -58,7 +59,7 @@ impl SnapshotReader {
             index: record.index,
             term: record.term,
         };
-        let opened = File::open(&path).and_then(deleter::pin);
+        let opened = File::open(&path).and_then(pin);
         let opened = opened.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => corrupt(
                 &path,
@@ -263,6 +264,19 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
+/// Keeps the contents of a file until it is closed: a deleted one is shortened only under its lock.
+///
+/// # Errors
+/// `NotFound` if the file was deleted since it was opened, because it may be shortened already.
+fn pin(file: File) -> io::Result<File> {
+    let locked = file.try_lock_shared();
+    if file.metadata()?.nlink() == 0 {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    locked?;
+    Ok(file)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -271,6 +285,12 @@ mod tests {
     use super::super::writer::tests::{noise, staged, temp};
     use super::*;
     use crate::error::Reason;
+
+    #[test]
+    fn file_cannot_be_pinned_after_its_deletion() {
+        let deleted = tempfile::tempfile().unwrap();
+        assert_eq!(pin(deleted).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
 
     #[test]
     fn read_all_returns_written_data_of_any_length() {

@@ -20,6 +20,9 @@ use crate::format::record;
 /// Writes a snapshot's data to a file: [`io::Write`], then [`finish`](SnapshotWriter::finish).
 /// Deletes the file when it is dropped earlier. Syncs after each 4 MiB, so that appends never wait for more.
 /// It pauses for the syncs of busy stores in this process, which can halve its speed.
+///
+/// A write that would take the space of the log fails with [`io::ErrorKind::StorageFull`]. After any
+/// failed write, the data is deleted and all further calls fail.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     dir: SnapshotDir,
@@ -33,8 +36,8 @@ pub struct SnapshotWriter {
     data_bytes: u64,
     data_crc: u32,
     finished: bool,
-    /// A write failed and may have left a part of its data in the file.
-    failed: bool,
+    /// The kind of the first failed write.
+    failed: Option<io::ErrorKind>,
 }
 
 impl SnapshotWriter {
@@ -57,7 +60,7 @@ impl SnapshotWriter {
             data_bytes: 0,
             data_crc: 0,
             finished: false,
-            failed: false,
+            failed: None,
         };
         let written = writer.out.write_all(&header);
         written.map_err(|e| Error::io("write", &writer.tmp_path(), e))?;
@@ -80,12 +83,23 @@ impl SnapshotWriter {
         }
         let crc = chunk_crc(self.header_crc, self.chunks, &self.chunk);
         self.put_chunk_header(self.chunk.len(), crc)?;
-        self.out.write_all(&self.chunk)?;
-        self.data_bytes += self.chunk.len() as u64;
+        let len = self.chunk.len() as u64;
+        self.dir
+            .space
+            .admit(len, &mut || self.out.write_all(&self.chunk))?;
+        self.data_bytes += len;
+        self.set_size(TMP_SUFFIX);
         self.data_crc = crc32c::crc32c_append(self.data_crc, &self.chunk);
         self.chunks += 1;
         self.chunk.clear();
         Ok(())
+    }
+
+    fn set_size(&self, suffix: &str) {
+        let name = format!("{}{suffix}", self.name);
+        self.dir
+            .files
+            .set_size(self.id.group, name, self.data_bytes);
     }
 
     fn put_chunk_header(&mut self, len: usize, crc: u32) -> io::Result<()> {
@@ -96,14 +110,18 @@ impl SnapshotWriter {
 
     /// Runs a write, unless an earlier one failed.
     fn unless_failed(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
-        if self.failed {
-            return Err(io::Error::other(
+        if let Some(kind) = self.failed {
+            return Err(io::Error::new(
+                kind,
                 "an earlier write failed; begin a new snapshot",
             ));
         }
-        let written = write(self);
-        self.failed = written.is_err();
-        written
+        write(self).inspect_err(|error| {
+            // The log needs the space now, and the caller may keep this writer.
+            self.out.get_ref().clear();
+            (self.failed, self.data_bytes) = (Some(error.kind()), 0);
+            self.set_size(TMP_SUFFIX);
+        })
     }
 
     fn put_end(&mut self) -> io::Result<()> {
@@ -118,7 +136,7 @@ impl SnapshotWriter {
     /// Syncs the file and renames it to its final name.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was destroyed: the file is deleted.
+    /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was destroyed: the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)
@@ -136,6 +154,7 @@ impl SnapshotWriter {
             })
         })?;
         self.finished = true;
+        self.set_size(FINAL_SUFFIX);
         let staged = StagedSnapshot {
             dir: self.dir.clone(),
             id: self.id,
@@ -174,8 +193,7 @@ impl Drop for SnapshotWriter {
         self.dir.forget(&format!("{}{TMP_SUFFIX}", self.name));
         if !self.finished {
             self.dir.forget(&format!("{}{FINAL_SUFFIX}", self.name));
-            let deleter = &self.dir.retention.lock().deleter;
-            deleter.remove(&self.tmp_path(), Some(self.id.group));
+            self.dir.space.delete(&self.tmp_path());
         }
     }
 }

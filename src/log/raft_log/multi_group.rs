@@ -64,10 +64,10 @@ impl<'a> MultiGroupWrite<'a> {
     /// Reserves queue capacity, locks the groups, and validates and encodes all parts.
     ///
     /// # Errors
-    /// [`Reason::BatchRefused`], [`Reason::NoSpaceForEntries`], [`Reason::Poisoned`]: nothing was changed, and the
+    /// [`Reason::BatchRefused`], [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`]: nothing was changed, and the
     /// staged snapshot files of all parts are deleted.
     pub(crate) fn stage(
-        db: &Db,
+        db: &'a Db,
         commits: &'a GroupCommit,
         snapshots: &'a Arc<SnapshotDir>,
         parts: Vec<Part<'a>>,
@@ -76,10 +76,11 @@ impl<'a> MultiGroupWrite<'a> {
             Part::Write(_, write) => write.estimated_len(),
             Part::Destroy(..) => DESTROY_BYTES,
         });
-        let reserved = commits.reserve(sizes.sum(), Submission::Bounded)?;
-        let has_entries =
-            |part: &Part<'_>| matches!(part, Part::Write(_, write) if !write.entries.is_empty());
-        reserved.check_space(db, || parts.iter().any(has_entries))?;
+        let kinds = parts.iter().filter_map(|part| match part {
+            Part::Write(_, write) => write.bulk(),
+            Part::Destroy(..) => None,
+        });
+        let reserved = commits.reserve(db, sizes.sum(), kinds.max(), Submission::Bounded)?;
         let logs = parts.iter().filter_map(|part| match part {
             Part::Write(log, _) => Some(*log),
             Part::Destroy(_, log) => *log,

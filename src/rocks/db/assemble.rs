@@ -44,13 +44,13 @@ pub(crate) struct Start {
     pub purpose: Purpose,
     /// Whether the store had a corrupt SST file, so that each family is read before its compaction.
     pub was_corrupt: bool,
-    pub is_nearly_full: bool,
+    pub is_scarce: bool,
 }
 
 impl Start {
     pub(crate) fn compactions(self) -> AutoCompactions {
         match self.purpose {
-            Purpose::Store if !self.was_corrupt && !self.is_nearly_full => AutoCompactions::On,
+            Purpose::Store if !self.was_corrupt && !self.is_scarce => AutoCompactions::On,
             _ => AutoCompactions::Off,
         }
     }
@@ -85,20 +85,20 @@ impl Recovered {
         let health = Health::new(
             &families,
             is_store.then(|| Suspensions::new(Some(dir))),
-            start.is_nearly_full,
+            start.is_scarce,
             options.on_corruption.clone(),
         );
         let tables = Tables::new(&families, &health, options.compress_bytes_min)?;
         for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
             compatibility::complete_segment_options(&families.rocks, family);
-            if is_store && start.is_nearly_full && !start.was_corrupt {
+            if is_store && start.is_scarce && !start.was_corrupt {
                 health.set_compactions(family, true);
             }
         }
         if is_store && start.was_corrupt {
             health.resume_intact()?;
         }
-        let length = (is_store && !start.is_nearly_full).then(|| WalLength::new(options, logs));
+        let length = (is_store && !start.is_scarce).then(|| WalLength::new(options, logs));
         let own = OwnWal {
             dir: logs.to_owned(),
             switch: WalSwitch::new(options),

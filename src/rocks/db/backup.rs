@@ -53,6 +53,9 @@ impl Db {
             copy_into(&options, to)?;
         }
         for (_, log) in logs.iter().filter(|(number, _)| *number >= state.min_log) {
+            let _promise = self
+                .space
+                .promise_backup(to, log.metadata().map_or(0, |log| log.len()))?;
             copy_into(log, to)?;
         }
         for number in &state.added_tables {
@@ -67,7 +70,7 @@ impl Db {
     /// # Errors
     /// [`Reason::Io`]: the disk is nearly full, so a flush could poison the store or wait forever.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
-        if self.space.is_nearly_full() {
+        if self.space.is_scarce() {
             let full = std::io::ErrorKind::StorageFull.into();
             return Err(Error::io("flush", self.families.path(), full));
         }

@@ -49,11 +49,7 @@ impl Db {
         };
         self.replace_corrupt_states()?;
         let is_cancelled = self.space.compactions.is_cancelled.load(Ordering::Relaxed);
-        if is_cancelled
-            || self.space.is_nearly_full()
-            || self.space.has_quota()
-            || self.wal.would_any_flush_wait()
-        {
+        if is_cancelled || self.space.is_scarce() || self.wal.would_any_flush_wait() {
             return Ok(());
         }
         for family in self.families.names() {

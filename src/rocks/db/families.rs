@@ -13,7 +13,6 @@ use crate::config::{
 };
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::forget_file;
-use crate::files::reserve;
 use crate::rocks::options::database_error;
 use crate::rocks::resources::Resources;
 
@@ -284,11 +283,6 @@ impl Families {
         let files = self.rocks.live_files().ok()?.into_iter();
         let files = files.filter(|file| file.column_family_name == family);
         files.filter_map(|file| file.end_key).max()
-    }
-
-    /// Returns the free space next to the tables; a file system that does not report it is not full.
-    pub(super) fn free_bytes(&self) -> u64 {
-        reserve::free(self.rocks.path()).unwrap_or(u64::MAX)
     }
 }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 use rocksdb::{DB, WriteBatch};
 
 use super::Db;
-use super::space::{Rewrite, rewrite_of_run, size_of_tables};
+use super::space::rewrite::{Rewrite, rewrite_of_run, size_of_tables};
+use super::space::rule::Purpose;
 use super::tables::{check_len, learn_put_tag};
 use super::wal::OwnWal;
 use super::wal_switch::WalSwitch;
@@ -233,7 +234,7 @@ fn writes_follow_syncs_until_compaction_has_flushed() {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
         write_follows_sync(&db);
-        let running = db.space.compactions.start(None);
+        let running = db.space.compactions.start();
         assert!(!write_follows_sync(&db));
         db.wal.await_flush(RAFT_COLUMN_FAMILY).unwrap();
         if has_other_flush {
@@ -294,20 +295,15 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
         let keys = rewrite_of_run(run, &tables).unwrap().keys;
         assert_eq!(keys, Some((b"/a".to_vec(), b"d".to_vec())));
     }
-    assert_eq!(estimate(&db, &rewrite), Some((10, true)));
+    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, 10));
     let pinned = db.families.rocks.snapshot();
     let all = size_of_tables(&tables);
-    assert_eq!(estimate(&db, &rewrite), Some((all, false)));
+    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Optional, all));
     drop(pinned);
     for name in tables.iter().map(|table| &table.name[1..]) {
         std::fs::hard_link(db.families.path().join(name), dir.path().join(name)).unwrap();
     }
-    assert_eq!(estimate(&db, &rewrite), None);
-}
-
-fn estimate(db: &Db, rewrite: &Rewrite) -> Option<(u64, bool)> {
-    let found = db.space.estimate(rewrite).unwrap();
-    found.map(|found| (found.output_bytes, found.freed_bytes.is_some()))
+    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Optional, 10));
 }
 
 /// Universal compaction copies all live records before it deletes a table.
@@ -317,7 +313,7 @@ fn only_the_own_database_is_rewritten_in_parts() {
     let (options, live) = (StoreOptions::default(), 20 << 30);
     let db = Db::open(own.path(), &options).unwrap();
     let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live);
-    assert_eq!(estimate(&db, &rewrite), Some((2 << 30, true)));
+    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, 2 << 30));
     let mut rocks = rocksdb::Options::default();
     rocks.create_if_missing(true);
     let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
@@ -328,7 +324,7 @@ fn only_the_own_database_is_rewritten_in_parts() {
         crate::rocks::open::contents::IfMissing::Create,
     )
     .unwrap();
-    assert_eq!(estimate(&db, &rewrite), Some((live, true)));
+    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, live));
 }
 
 #[test]
@@ -347,10 +343,7 @@ fn rewrite_syncs_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
     write_follows_sync(&db);
-    db.space
-        .rewrite(&db.wal, &Rewrite::of_family(RAFT_COLUMN_FAMILY, 0), || {
-            Ok(())
-        })
+    db.rewrite(&Rewrite::of_family(RAFT_COLUMN_FAMILY, 0))
         .unwrap();
     assert!(write_follows_sync(&db));
 }

@@ -4,7 +4,6 @@ use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
@@ -14,6 +13,8 @@ use super::claim;
 use super::families::Families;
 use super::health::Health;
 use super::segments::Segments;
+use super::space::compactions::Compactions;
+use super::space::disk::probe;
 use super::wal_length::WalLength;
 use super::wal_switch::WalSwitch;
 use crate::error::{Error, Reason, Result, RocksOp};
@@ -22,7 +23,6 @@ use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
-use crate::rocks::compactions::Compactions;
 use crate::rocks::live_logs;
 use crate::rocks::live_logs::min_log_number;
 use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
@@ -90,6 +90,8 @@ pub(super) struct OwnWal {
 #[derive(Default)]
 struct Poison {
     cause: OnceLock<Arc<str>>,
+    /// Whether a lack of space was found after the first failure.
+    is_disk_full: OnceLock<bool>,
 }
 
 impl Poison {
@@ -102,9 +104,11 @@ impl Poison {
 
     fn error(&self) -> Error {
         let cause = self.cause.get().map(Arc::clone);
-        Error(Reason::Poisoned {
-            cause: cause.unwrap_or_else(|| "a write or sync failed".into()),
-        })
+        let cause = cause.unwrap_or_else(|| "a write or sync failed".into());
+        match self.is_disk_full.get() {
+            Some(true) => Error(Reason::DiskFilled { cause }),
+            _ => Error(Reason::Poisoned { cause }),
+        }
     }
 }
 
@@ -199,7 +203,7 @@ impl Wal {
         own: Option<OwnWal>,
     ) -> Self {
         let wal = Wal {
-            compactions: Arc::new(Compactions::new(health.defers_compactions())),
+            compactions: Arc::default(),
             families,
             health,
             write_options: WriteOptions::default(),
@@ -256,21 +260,23 @@ impl Wal {
         }
     }
 
-    /// Returns the writer once a write cannot take the space that a rewrite or a move needs.
-    pub(super) fn lock_with_space(&self) -> Writer<'_> {
-        if self.compactions.is_running() {
-            let mut restraint = self.compactions.restraint.lock();
-            while restraint
-                .free_bytes_min
-                .is_some_and(|min| self.families.free_bytes() < min)
-            {
-                // Each finished part of the compaction frees space.
-                self.compactions
-                    .ended
-                    .wait_for(&mut restraint, Duration::from_millis(100));
-            }
-        }
-        self.lock()
+    /// Returns the writer at a time when no flush is running.
+    pub(super) fn lock_after_flush(&self) -> Writer<'_> {
+        self.wait_for_flush();
+        let writer = self.lock();
+        self.wait_for_flush();
+        writer
+    }
+
+    /// Returns about the bytes that the memtables have received since the last seal.
+    pub(super) fn unsealed_bytes(&self) -> u64 {
+        self.own.as_ref().map_or(0, |own| {
+            let flushed = own.switch.bytes_at_partial_flush.load(Ordering::Relaxed);
+            own.switch
+                .bytes
+                .load(Ordering::Relaxed)
+                .saturating_sub(flushed)
+        })
     }
 
     pub(crate) fn written_bytes(&self) -> u64 {
@@ -434,20 +440,20 @@ impl Wal {
     /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that is
     /// under way, and later writes sync for themselves.
     pub(super) fn await_flush(&self, family: &str) -> Result<()> {
-        let mut restraint = self.compactions.restraint.lock();
+        let mut awaited = self.compactions.awaited_flush.lock();
         let records = self
             .families
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-        restraint.awaited_flush = Some((family.to_owned(), records.unwrap_or(0)));
-        drop(restraint);
+        *awaited = Some((family.to_owned(), records.unwrap_or(0)));
+        drop(awaited);
         self.sync_if_needed()
     }
 
     /// Runs a call of RocksDB that flushes at any moment, as in invariant 6. No rewrite may be running.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
-        let _running = self.compactions.start(None);
+        let _running = self.compactions.start();
         // No number of records is lower, so writes sync until the end.
-        self.compactions.restraint.lock().awaited_flush = Some((self.families.log.clone(), 0));
+        *self.compactions.awaited_flush.lock() = Some((self.families.log.clone(), 0));
         self.sync_if_needed()?;
         let result = call();
         self.sync_if_needed().and(result)
@@ -456,17 +462,17 @@ impl Wal {
     /// Prepares a write during a manual compaction.
     #[cold]
     fn sync_before_awaited_flush(&self) -> Result<()> {
-        let mut restraint = self.compactions.restraint.lock();
-        let Some((family, before)) = &restraint.awaited_flush else {
+        let mut awaited = self.compactions.awaited_flush.lock();
+        let Some((family, before)) = &*awaited else {
             return Ok(());
         };
         let records = self
             .families
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
         if records.is_some_and(|records| records < *before) {
-            restraint.awaited_flush = None;
+            *awaited = None;
         }
-        drop(restraint);
+        drop(awaited);
         self.sync_if_needed()
     }
 
@@ -502,7 +508,26 @@ impl Wal {
             self.health.check_at_next_open();
         }
         log::error!("the store refuses all further writes: {error}");
-        error
+        // RocksDB reports ENOSPC only as text, and has deleted the output of a failed flush.
+        let lacks_space = || {
+            probe(
+                self.families.path(),
+                self.families.memtable_bytes() + (1 << 20),
+            )
+            .is_some()
+                || self
+                    .logs_dir()
+                    .is_some_and(|dir| probe(dir, 1 << 20).is_some())
+        };
+        let is_disk_full = self
+            .poison
+            .is_disk_full
+            .get_or_init(|| error.may_be_full_disk() && lacks_space());
+        if *is_disk_full {
+            self.poisoned()
+        } else {
+            error
+        }
     }
 
     /// Poisons the handle after a panic in a write or sync.

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 
 use crate::config::StoreOptions;
-use crate::files::reserve;
+use crate::files::fs::free_bytes;
 use crate::rocks::live_logs;
 
 /// The header of a record in a log, and the size of the blocks that each need another one.
@@ -60,7 +60,7 @@ impl WalLength {
         let (_, newest) = live_logs::list(dir).ok()?.pop()?;
         let len = newest.metadata().ok()?.len();
         self.allocated = self.allocated.max(len);
-        if len < self.allocated && reserve::free(dir).ok()? >= 64 * self.step_max {
+        if len < self.allocated && free_bytes(dir) >= 64 * self.step_max {
             system::allocate(
                 &File::options().write(true).open(newest).ok()?,
                 self.allocated,

@@ -11,15 +11,16 @@ use super::read_only::{self, compare, explain, plan_of};
 use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy};
 use crate::error::Result;
 use crate::files::fs::{
-    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, make_dir, remove_file, sync_dir,
+    CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, files_len, make_dir, remove_file,
+    sync_dir,
 };
-use crate::files::incremental::Deletion;
-use crate::files::reserve::{Reserve, files_len, open_with_room};
 use crate::files::sync_marker::slot::{Record, Slot};
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::files::wal_dir;
 use crate::rocks::db::assemble::{Purpose, Recovered, Start};
-use crate::rocks::db::space::ample_bytes;
+use crate::rocks::db::space::COMPACTION_BYTES_MAX;
+use crate::rocks::db::space::deleter::Deletion;
+use crate::rocks::db::space::reserve::{Reserve, open_with_room};
 use crate::rocks::db::{Db, Locks};
 use crate::rocks::options::{open, recover, writable_options};
 use crate::rocks::{format_record, live_logs};
@@ -116,40 +117,43 @@ impl Planned {
     ) -> Result<Db> {
         let (dir, logs, path) = (&self.dir, &self.logs, self.dir.join(DATABASE_DIR));
         // First of all: everything below may need the space.
-        let bytes = options.reserve_bytes;
+        let bytes = options.reserve_len();
         let logs_len = files_len(logs, "log")?;
         let mut reserves = vec![Reserve::make_room(dir, logs_len, bytes)?];
         if *logs != path {
             reserves.push(Reserve::make_room(logs, 0, bytes)?);
         }
         let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
-        let ample = [tables_len, 0].map(|len| ample_bytes(len, options.memtable_bytes as u64));
-        let is_nearly_full = || {
-            reserves
-                .iter()
-                .zip(ample)
-                .any(|(reserve, ample)| reserve.lacks(ample))
-        };
+        let (segment, merged) = (
+            options.memtable_bytes as u64,
+            tables_len.min(COMPACTION_BYTES_MAX),
+        );
+        let is_scarce = reserves
+            .first()
+            .is_some_and(|disk| disk.will_be_scarce(segment, merged, 0));
+        // The last reserve is on the disk of the WALs, where a recycled one would keep its space.
+        let is_wal_scarce = reserves
+            .last()
+            .is_some_and(|disk| disk.will_be_scarce(segment, 0, logs_len));
         let mut old_logs = Vec::new();
-        if purpose == Purpose::Store && !is_nearly_full() {
+        if purpose == Purpose::Store && !is_scarce && !is_wal_scarce {
             old_logs.extend(
                 live_logs::list(logs)?
                     .iter()
-                    .map(|(_, log)| Deletion::prepare(log)),
+                    .filter_map(|(_, log)| Deletion::prepare(log)),
             );
         }
         let (old_logs, is_repeated) = (Cell::new(old_logs), Cell::new(false));
         let open = || {
             // A failed attempt returns their space at once.
             let old_logs = old_logs.take();
-            // Without a reserve, entries are refused until enough space is free, but a recycled log keeps its space.
-            // The last reserve is the one on the disk of the logs.
+            // Only a lack of space causes a second attempt, and a quota shows in no other way.
             let mut options = options.clone();
-            options.recycle_wal &= !reserves.last().is_some_and(Reserve::is_unavailable);
+            options.recycle_wal &= !is_wal_scarce && !is_repeated.get();
             let start = Start {
                 purpose,
                 was_corrupt: dir.join(CORRUPTION_FILE).exists(),
-                is_nearly_full: is_nearly_full(),
+                is_scarce: is_scarce || is_repeated.get(),
             };
             // A failed attempt has changed the files.
             let again = is_repeated.replace(true).then(|| plan_of(dir, logs, None));
@@ -159,7 +163,6 @@ impl Planned {
             Ok((parts.map_err(|e| explain(&path, logs, e))?, old_logs))
         };
         let ((wal, tables), old_logs) = open_with_room(&reserves, &open)?;
-        reserves.iter().for_each(Reserve::refill);
         let db = Db::new(wal, tables, reserves, locks);
         *db.old_logs.lock() = old_logs;
         Ok(db)
@@ -172,7 +175,7 @@ impl Planned {
         let wanted = options.column_families.iter().chain(&reserved);
         let wanted = wanted.filter(|name| !plan.families.contains(name));
         let families: Vec<String> = plan.families.iter().chain(wanted).cloned().collect();
-        let mut rocks_options = writable_options(options, dir, logs, start.is_nearly_full)?;
+        let mut rocks_options = writable_options(options, dir, logs)?;
         // Makes errors of a log final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the log again
         // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
         rocks_options.set_manual_wal_flush(true);

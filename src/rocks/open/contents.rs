@@ -18,10 +18,10 @@ use super::manifest::{self, Manifest};
 use crate::config::SEGMENT_COLUMN_FAMILY;
 use crate::error::{Error, ForeignKind, Reason, Result};
 use crate::files::fs::{
-    CORRUPTION_FILE, DATABASE_DIR, check_directory_path, check_whole, default_snapshot_dir,
-    list_if_present, was_opened,
+    CORRUPTION_FILE, DATABASE_DIR, RESERVE_FILE, check_directory_path, check_whole,
+    default_snapshot_dir, list_if_present, was_opened,
 };
-use crate::files::{reserve, sync_marker, wal_dir};
+use crate::files::{sync_marker, wal_dir};
 
 /// The contents of a directory, as far as they concern a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -248,7 +248,7 @@ fn find_foreign(dir: &Path) -> Result<Option<(ForeignKind, PathBuf)>> {
         Some((ForeignKind::InnerStore, store.clone()))
     };
     let taken_name = || {
-        let names = [reserve::FILE, CORRUPTION_FILE, wal_dir::FILE].map(|name| dir.join(name));
+        let names = [RESERVE_FILE, CORRUPTION_FILE, wal_dir::FILE].map(|name| dir.join(name));
         let mut names = names.into_iter().chain([sync_marker::path(dir)]);
         let mut dirs = [dir.join(DATABASE_DIR), default_snapshot_dir(dir)].into_iter();
         let exists = |path: &PathBuf| fs::symlink_metadata(path).is_ok();

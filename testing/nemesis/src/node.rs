@@ -265,7 +265,7 @@ pub fn configure(settings: &mut Settings, has_small_files: bool) {
     settings.replacements_max = usize::MAX;
     if has_small_files {
         settings.store.memtable_bytes = 64 << 10;
-        settings.store.reserve_bytes = 0;
+        settings.store.reserve_bytes = Some(0);
     }
 }
 

@@ -60,7 +60,7 @@ impl Drop for Closes {
 /// the allocation of the reserve is slow.
 pub fn small_files() -> StoreOptions {
     let mut options = StoreOptions::default();
-    options.reserve_bytes = 0;
+    options.reserve_bytes = Some(0);
     options.memtable_bytes = 4 << 20;
     options
 }

@@ -48,7 +48,7 @@ impl Probe {
     ) -> Option<T> {
         let probe = Rc::downgrade(self);
         logging::listen(move |record| {
-            if record.target() == "raft_rocks::node" {
+            if ["raft_rocks::node", "raft_rocks::node::compaction"].contains(&record.target()) {
                 probe.upgrade().unwrap().stop_point(0);
             }
         });

@@ -34,7 +34,7 @@ impl Options {
         options.fsync = self.fsync;
         options.verify = VerifyOnOpen::Full;
         // `disk_full` tests the reserve.
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         RaftStore::open_or_create(root.join("store"), options)
     }
 }

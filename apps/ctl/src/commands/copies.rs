@@ -1,7 +1,7 @@
 //! `backup` and `restore`.
 
 use anyhow::{Context as _, Result};
-use raft_rocks::{RaftStore, StoreOptions, tools};
+use raft_rocks::{RaftStore, tools};
 
 use crate::args::{Common, CopyArgs};
 use crate::directory::{check_destination, check_owner};
@@ -11,9 +11,8 @@ use crate::output::hex;
 pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     // An open writes to the store.
     check_owner(&args.from)?;
-    let mut options = StoreOptions::default();
+    let mut options = tools::options(&args.from).context("opening the store")?;
     options.snapshot_dir.clone_from(&common.snapshots);
-    options.wal_dir = Some(tools::wal_dir(&args.from).context("opening the store")?);
     let store = RaftStore::open(&args.from, options).context("opening the store")?;
     for group in store.groups()? {
         store.group(group).context("checking the store")?;
@@ -29,7 +28,7 @@ pub fn restore(args: &CopyArgs) -> Result<Exit> {
     check_destination(&args.to)?;
     tools::restore(&args.from, &args.to).context("restoring the backup")?;
     let store =
-        RaftStore::open(&args.to, StoreOptions::default()).context("opening the new store")?;
+        RaftStore::open(&args.to, tools::options(&args.to)?).context("opening the new store")?;
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());
     store.close()?;
     eprintln!(

@@ -9,7 +9,7 @@ use raft_rocks::record::{
     self, AppliedConfState, FirstIndex, LastIndex, MetaRecord, UncommitIndex,
 };
 use raft_rocks::tools::{self, Change, Editor};
-use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{RaftMachineStorage, RaftStore};
 
 use super::layout::{Group, Layout};
 use crate::exit::Exit;
@@ -128,7 +128,8 @@ fn put<R: MetaRecord>(group: u64, record: &R) -> Change {
 
 /// Opens the store as a node does and compares everything.
 fn compare(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -> Result<()> {
-    let store = RaftStore::open(dir, StoreOptions::default()).context("opening the new store")?;
+    let store =
+        RaftStore::open(dir, raft_rocks::tools::options(dir)?).context("opening the new store")?;
     let mut expected: Vec<u64> = groups.iter().map(|group| group.id).collect();
     expected.sort_unstable();
     ensure!(

@@ -80,7 +80,7 @@ impl TestHost {
         host.tick = Duration::from_millis(30);
         let mut options = RecoveryOptions::default();
         options.store.fsync = FsyncPolicy::Never;
-        options.store.reserve_bytes = 0;
+        options.store.reserve_bytes = Some(0);
         options.store.scrub_bytes_per_second = Some(0);
         let (host, _port) = raft_rocks_grpc::listen(host, None).await.unwrap();
         TestHost {

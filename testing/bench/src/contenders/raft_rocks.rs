@@ -24,7 +24,7 @@ impl RaftRocks {
     /// Opens the store in `dir` and all its groups.
     pub fn open(dir: &Path, setup: Setup, mut options: StoreOptions) -> Result<Self> {
         // No other contender reserves space for a full disk.
-        options.reserve_bytes = 0;
+        options.reserve_bytes = Some(0);
         if !setup.synced {
             options.fsync = FsyncPolicy::Never;
         }

@@ -56,7 +56,7 @@ options! { |dir|
     column_families: [names(&[FAMILY]), names(&["unused", FAMILY])],
     wal_dir: [None, None, None, None, Some(dir.join("logs")), Some(dir.join("other-logs"))],
     recycle_wal: [true, false],
-    reserve_bytes: [0, 64 << 10],
+    reserve_bytes: [Some(0), Some(64 << 10)],
     block_cache_bytes: [None, Some(0)],
     corruption_policy: [CorruptionPolicy::Stop, CorruptionPolicy::Continue],
     scrub_bytes_per_second: [None, None, Some(32 << 20)],

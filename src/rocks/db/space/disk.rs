@@ -1,0 +1,168 @@
+//! The space that is promised on a file system, and the probe for quotas.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::rule::{Purpose, Sizes, needed_bytes};
+use crate::error::{Error, Reason, Result, is_out_of_space};
+use crate::files::fs::free_bytes;
+
+/// The file that measures the space; it has no name while it takes any.
+const PROBE_FILE: &str = "reserve.probe";
+const PAGE_LEN: u64 = 4096;
+
+/// The promised bytes by device. All stores of the process share them, so that two on the same
+/// disk do not count on the same free space.
+static PROMISED: Mutex<BTreeMap<u64, Arc<Mutex<u64>>>> = Mutex::new(BTreeMap::new());
+
+/// The file system of a directory.
+pub(super) struct Disk {
+    pub dir: PathBuf,
+    promised: Arc<Mutex<u64>>,
+}
+
+/// Free space that no other bulk write can get. Drop it when the bytes are written.
+#[must_use]
+pub(crate) struct Promise {
+    promised: Arc<Mutex<u64>>,
+    bytes: u64,
+}
+
+impl Promise {
+    /// Changes the size without a check, for data that the store has already accepted.
+    pub(super) fn resize(&mut self, bytes: u64) {
+        let mut promised = self.promised.lock();
+        *promised = *promised - self.bytes + bytes;
+        self.bytes = bytes;
+    }
+}
+
+impl Drop for Promise {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+impl Disk {
+    pub(super) fn of(dir: &Path) -> Disk {
+        let device = dir.metadata().map_or(0, |dir| dir.dev());
+        Disk {
+            dir: dir.to_owned(),
+            promised: Arc::clone(PROMISED.lock().entry(device).or_default()),
+        }
+    }
+
+    pub(super) fn is_same(&self, other: &Disk) -> bool {
+        Arc::ptr_eq(&self.promised, &other.promised)
+    }
+
+    pub(super) fn empty_promise(&self) -> Promise {
+        let promised = Arc::clone(&self.promised);
+        Promise { promised, bytes: 0 }
+    }
+
+    /// Applies the rule to `bytes`, and promises `kept` of them.
+    ///
+    /// # Errors
+    /// [`Reason::NoSpaceForWrite`].
+    pub(super) fn promise(
+        &self,
+        purpose: Purpose,
+        bytes: u64,
+        kept: u64,
+        sizes: Sizes,
+    ) -> Result<Promise> {
+        let mut promised = self.promised.lock();
+        let needed = needed_bytes(purpose, bytes, *promised, sizes);
+        let free = free_bytes(&self.dir);
+        if free < needed {
+            let path = self.dir.clone();
+            return Err(Error(Reason::NoSpaceForWrite { path, needed, free }));
+        }
+        *promised += kept;
+        let promised = Arc::clone(&self.promised);
+        Ok(Promise {
+            promised,
+            bytes: kept,
+        })
+    }
+}
+
+/// Creates a file without a name, which no crash leaves behind.
+pub(super) fn probe_file(dir: &Path) -> io::Result<File> {
+    let path = dir.join(PROBE_FILE);
+    let file = File::create(&path)?;
+    fs::remove_file(&path).map(|()| file)
+}
+
+/// Returns the bytes that can be allocated in `dir`, to the page, if they are fewer than `wanted`.
+/// Unlike `statvfs(2)`, this reveals a quota or a lack of inodes, but it takes the space meanwhile.
+pub(crate) fn probe(dir: &Path, wanted: u64) -> Option<u64> {
+    let free = free_bytes(dir);
+    if free < wanted {
+        return Some(free);
+    }
+    let file = match probe_file(dir) {
+        Ok(file) => file,
+        Err(e) => return is_out_of_space(&e).then_some(0),
+    };
+    let (mut len, mut piece) = (0, wanted.max(PAGE_LEN));
+    while piece >= PAGE_LEN && len < wanted {
+        match allocate(&file, len, piece.min(wanted - len)) {
+            Ok(()) => len += piece,
+            Err(e) if is_out_of_space(&e) => piece /= 2,
+            Err(_) => return None,
+        }
+    }
+    (len < wanted).then_some(len)
+}
+
+/// Allocates disk space for a range of a file.
+pub(super) fn allocate(file: &File, from: u64, len: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    {
+        use nix::fcntl::{FallocateFlags, fallocate};
+        let offset = |number| i64::try_from(number).map_err(io::Error::other);
+        match fallocate(file, FallocateFlags::empty(), offset(from)?, offset(len)?) {
+            Err(nix::errno::Errno::EOPNOTSUPP) => {}
+            done => return done.map_err(io::Error::from),
+        }
+    }
+    fill(file, from, len)
+}
+
+/// Writes zeros, for file systems without `fallocate`.
+fn fill(mut file: &File, from: u64, len: u64) -> io::Result<()> {
+    file.seek(SeekFrom::Start(from))?;
+    io::copy(&mut io::repeat(0).take(len), &mut file).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fill_allocates_full_size() {
+        let file = tempfile::tempfile().unwrap();
+        fill(&file, 0, 100_000)
+            .and_then(|()| fill(&file, 100_000, 100_000))
+            .unwrap();
+        file.sync_all().unwrap();
+        assert!(file.metadata().unwrap().blocks() * 512 >= 200_000);
+    }
+
+    #[test]
+    fn probe_reports_only_a_shortage_and_leaves_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        for wanted in [0, 1, 200_000, 1 << 60] {
+            assert_eq!(probe(dir.path(), wanted).is_some(), wanted == 1 << 60);
+        }
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,488 @@
+//! The thread that returns the space of deleted entries and merges small tables.
+//!
+//! It carries out the [plan](plan::next_step). Everything follows from the SST files and the segment
+//! map, so the thread needs no state that a restart would lose.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rocksdb::WaitForCompactOptions;
+
+use super::COMPACTION_BYTES_MAX;
+use super::plan::{self, Candidate, Load, Method, Usage};
+use super::rewrite::Rewrite;
+use super::rule::{METADATA_BYTES, Purpose};
+use super::steps::EntryTable;
+use crate::config::GROUP_ZERO_COLUMN_FAMILY;
+use crate::error::{Error, Reason, Result};
+use crate::files::fs::{free_bytes, sync_dir};
+use crate::rocks::db::Db;
+use crate::rocks::segments::map::Span;
+use crate::thread::{join, spawn};
+
+/// The interval in which the load is measured.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The least time between two rounds.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// The most bytes that a quiet store writes in a tick.
+const QUIET_BYTES_MAX: u64 = 64 << 10;
+
+/// A measurement is followed by a pause of this many times its duration.
+const PAUSE_PER_MEASUREMENT: u32 = 20;
+
+/// The longest pause after attempts without effect.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The number of flushes after which deferred compactions start even without space.
+const DEFERRED_FLUSHES_MAX: u64 = 4;
+
+/// The handle of the thread. Drop it after the last write.
+pub(crate) struct Reclaimer {
+    db: Arc<Db>,
+    /// Whether the thread may be in a rewrite, which takes too long for a close.
+    is_rewriting: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Reclaimer {
+    pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
+        db.space.budget.deleter.add(db.old_logs.lock().drain(..));
+        // An earlier run may have ended before its compactions.
+        db.space
+            .compactions
+            .update_events(|events| (events.deleted_records, events.flushed) = (true, true));
+        let is_rewriting = Arc::default();
+        let worker = Worker {
+            db: Arc::clone(&db),
+            is_rewriting: Arc::clone(&is_rewriting),
+            new_tables_min: db.families.table_stats().new_tables,
+            last_tick: (Instant::now(), db.wal.written_bytes()),
+            pause: Duration::ZERO,
+            stuck: HashMap::new(),
+            records: None,
+            next_measurement: Instant::now(),
+            merges: Backoff::default(),
+            probes: Backoff::default(),
+            has_dropped: false,
+            rechecks: Backoff::default(),
+        };
+        let thread = Some(spawn("raft-rocks-reclaim", move || worker.run())?);
+        Ok(Reclaimer {
+            db,
+            is_rewriting,
+            thread,
+        })
+    }
+
+    /// Ends the thread. A rewrite is cancelled if no write can follow.
+    pub(crate) fn stop(&mut self, have_writes_ended: bool) {
+        self.db
+            .space
+            .compactions
+            .update_events(|events| events.closed = true);
+        if have_writes_ended && !must_finish(&self.db) && self.is_rewriting.load(Ordering::SeqCst) {
+            self.db.cancel_rewrite();
+        }
+        self.thread.take().into_iter().for_each(join);
+    }
+}
+
+impl Drop for Reclaimer {
+    fn drop(&mut self) {
+        // Other handles than this one and the thread's may still write.
+        self.stop(Arc::strong_count(&self.db) <= 2);
+    }
+}
+
+/// Returns whether the space has to return before a close, because the store recovers from a full disk.
+fn must_finish(db: &Db) -> bool {
+    db.space.lacks_reserve() || db.health.defers_compactions()
+}
+
+/// Growing pauses between attempts without effect: a reader pins the old records, an entry is
+/// corrupt, or a quota is reached.
+#[derive(Default)]
+struct Backoff {
+    last_failure: Option<(Instant, Duration)>,
+}
+
+impl Backoff {
+    fn is_over(&self) -> bool {
+        self.last_failure
+            .is_none_or(|(at, pause)| at.elapsed() >= pause)
+    }
+
+    /// Returns to the shortest pause.
+    fn shorten(&mut self) {
+        self.last_failure = self.last_failure.map(|(at, _)| (at, TICK));
+    }
+
+    fn record(&mut self, has_effect: Result<bool>) {
+        match &has_effect {
+            // A refusal by the rule costs nothing, and space can return at any moment.
+            Err(Error(Reason::NoSpaceForWrite { .. })) => return,
+            Err(e) => log::warn!("cannot return the space of deleted records: {e}"),
+            Ok(_) => {}
+        }
+        let pause = self.last_failure.map_or(TICK, |(_, pause)| 2 * pause);
+        let failure = (Instant::now(), pause.min(RETRY_PAUSE_MAX));
+        self.last_failure = (!matches!(has_effect, Ok(true))).then_some(failure);
+    }
+}
+
+/// A candidate of the plan, with its SST file unless it is a whole family.
+struct Target {
+    candidate: Candidate,
+    table: Option<EntryTable>,
+}
+
+/// The method and SST file of a target, and the magnitude of its live bytes. An attempt may have
+/// failed for entries that are deleted now, so a smaller target is a new one.
+type TargetKey = (Method, Option<String>, u32);
+
+impl Target {
+    fn new(method: Method, usage: Usage, table: Option<EntryTable>) -> Self {
+        let candidate = Candidate { usage, method };
+        Target { candidate, table }
+    }
+
+    fn key(&self) -> TargetKey {
+        let Candidate { usage, method } = self.candidate;
+        let name = self.table.as_ref().map(|table| table.file.name.clone());
+        (method, name, usage.live.leading_zeros())
+    }
+}
+
+struct Worker {
+    db: Arc<Db>,
+    is_rewriting: Arc<AtomicBool>,
+    /// The lowest number of tables in level 0 since the open.
+    new_tables_min: u64,
+    /// The end of the last tick, and the bytes written until then.
+    last_tick: (Instant, u64),
+    /// The pause before the next round.
+    pause: Duration,
+    stuck: HashMap<TargetKey, Backoff>,
+    /// The records outside the segments, unless a deletion has followed their measurement.
+    records: Option<Usage>,
+    next_measurement: Instant,
+    merges: Backoff,
+    /// Paces the attempts that stop the writers to probe a quota.
+    probes: Backoff,
+    /// Whether a corrupt table may have been dropped since the last look for corruption.
+    has_dropped: bool,
+    rechecks: Backoff,
+}
+
+impl Worker {
+    fn run(mut self) {
+        let db = Arc::clone(&self.db);
+        let compactions = &db.space.compactions;
+        loop {
+            let events = compactions.take_events(self.pause, TICK);
+            if db.wal.check_poison().is_err() {
+                return;
+            }
+            self.records.take_if(|_| events.deleted_records);
+            if events.deleted_entries {
+                self.probes.shorten();
+            }
+            if let Err(e) = db.replace_corrupt_states() {
+                log::error!("cannot replace a corrupt SST file of the states: {e}");
+            }
+            if events.closed {
+                return self.finish(events.flushed);
+            }
+            let load = self.load(events.lacks_space);
+            if events.lacks_space {
+                self.stuck.values_mut().for_each(Backoff::shorten);
+                self.flush();
+                self.reclaim_all(load);
+                compactions.shortage_rounds.fetch_add(1, Ordering::SeqCst);
+            } else {
+                self.reclaim(load);
+                self.merge_small_tables();
+            }
+            if self.rechecks.is_over() && std::mem::take(&mut self.has_dropped) {
+                self.rechecks.record(Ok(db.health.recheck_segments()));
+            }
+            if self.probes.is_over() {
+                let is_restored = db.space.restore_reserves(&db.wal);
+                let resumed = self.resume_compactions();
+                self.probes.record(resumed.map(|()| is_restored));
+            }
+        }
+    }
+
+    /// Does the work that a close has to wait for.
+    fn finish(mut self, has_new_tables: bool) {
+        if must_finish(&self.db) {
+            (self.stuck, self.next_measurement) = (HashMap::new(), Instant::now());
+            self.reclaim_all(Load::Urgent);
+            self.db.space.restore_reserves(&self.db.wal);
+        } else if has_new_tables {
+            self.merge_small_tables();
+        }
+    }
+
+    fn must_stop(&self) -> bool {
+        self.db.wal.check_poison().is_err()
+            || (self.db.space.compactions.is_closed() && !must_finish(&self.db))
+    }
+
+    fn load(&mut self, lacks_space: bool) -> Load {
+        let is_scarce = self.db.space.is_scarce() || lacks_space;
+        if is_scarce {
+            self.db.space.budget.deleter.release();
+        }
+        let (since, before) = self.last_tick;
+        if since.elapsed() >= TICK {
+            self.last_tick = (Instant::now(), self.db.wal.written_bytes());
+            if self.last_tick.1 - before <= QUIET_BYTES_MAX {
+                return Load::Quiet;
+            }
+        }
+        if is_scarce { Load::Urgent } else { Load::Busy }
+    }
+
+    /// Seals the newest segment. No segment fills up while entries are refused, and only its flush
+    /// frees the WAL and the promise for deleted entries. Another program may have taken its space.
+    fn flush(&self) {
+        let Db {
+            families,
+            wal,
+            space,
+            ..
+        } = &*self.db;
+        if wal.unsealed_bytes() >= space.budget.segment_bytes.load(Ordering::Relaxed) / 8
+            && let Some(_no_checkpoint) = space.compactions.checkpoint.try_lock()
+            && free_bytes(families.path()) >= families.measure_flush() + METADATA_BYTES
+            && let Err(e) = wal.seal()
+        {
+            log::warn!("cannot flush the memtables: {e}");
+        }
+    }
+
+    /// Carries out the plan, and waits until the file system shows the result.
+    fn reclaim_all(&mut self, load: Load) {
+        let mut wait = WaitForCompactOptions::default();
+        wait.set_timeout(TICK.as_micros() as u64);
+        // New tables have to leave level 0 first. RocksDB deletes files after it has reported the end
+        // of their compaction. Those of the application may outlast the timeout.
+        let _ = self.db.families.rocks.wait_for_compact(&wait);
+        if self.reclaim(load) {
+            let _ = self.db.families.rocks.wait_for_compact(&wait);
+        }
+        self.db.space.budget.deleter.release();
+        if let Err(e) = sync_dir(self.db.families.path()) {
+            log::warn!("{e}");
+        }
+        drop(self.db.space.measure());
+    }
+
+    /// Carries out the plan for the tables that exist now. Returns whether a step had an effect.
+    fn reclaim(&mut self, load: Load) -> bool {
+        let reclaimed = self.try_reclaim(load);
+        reclaimed
+            .inspect_err(|e| log::warn!("cannot measure the deleted entries: {e}"))
+            .unwrap_or(false)
+    }
+
+    fn try_reclaim(&mut self, load: Load) -> Result<bool> {
+        let (db, start) = (Arc::clone(&self.db), Instant::now());
+        let mut targets = self.entry_targets()?;
+        self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(PAUSE, TICK);
+        self.stuck
+            .retain(|key, _| key.1.is_none() || targets.iter().any(|target| target.key() == *key));
+        targets.extend(self.record_target(load));
+        let mut has_effect = false;
+        // Constant writes must not keep the thread from its other work.
+        for _ in 0..2 * targets.len() {
+            targets.retain(|target| self.is_ready(target));
+            let candidates: Vec<_> = targets.iter().map(|target| target.candidate).collect();
+            let step = plan::next_step(&candidates, load, self.segment_bytes());
+            let Some(target) = step
+                .filter(|_| !self.must_stop())
+                .map(|at| targets.remove(at))
+            else {
+                break;
+            };
+            // After a long wait, the measurements would be out of date.
+            let Some(no_checkpoint) = db.space.compactions.checkpoint.try_lock_for(10 * PAUSE)
+            else {
+                break;
+            };
+            let result = self.execute(&target);
+            drop(no_checkpoint);
+            if matches!(result, Ok(true)) {
+                (has_effect, self.has_dropped) = (true, true);
+                self.stuck.remove(&target.key());
+                targets.retain(|target| target.candidate.method == Method::RewriteRecords);
+                targets.extend(self.entry_targets()?);
+                if db.space.is_scarce() {
+                    db.space.budget.deleter.release();
+                }
+            } else {
+                self.stuck.entry(target.key()).or_default().record(result);
+            }
+        }
+        Ok(has_effect)
+    }
+
+    fn is_ready(&self, target: &Target) -> bool {
+        self.stuck.get(&target.key()).is_none_or(Backoff::is_over)
+    }
+
+    /// Returns the unit of the plan. In a caller's database, a busy store leaves twice as much to
+    /// RocksDB, which compacts after four flushes by default.
+    fn segment_bytes(&self) -> u64 {
+        self.db.families.memtable_bytes_max() << u8::from(self.db.families.is_borrowed())
+    }
+
+    /// Returns whether the step had its effect.
+    fn execute(&self, target: &Target) -> Result<bool> {
+        let (db, Candidate { usage, method }) = (&self.db, target.candidate);
+        let rewrite =
+            |family| self.cancellable(|| db.rewrite(&Rewrite::of_family(family, usage.live)));
+        match (method, &target.table) {
+            (Method::Drop, Some(table)) => db.drop_table(table),
+            (_, Some(table)) => db.move_entries(table),
+            (Method::RewriteGroupZero, None) => {
+                rewrite(GROUP_ZERO_COLUMN_FAMILY)?;
+                let after = self.entry_targets()?.pop();
+                Ok(after.is_some_and(|zero| zero.candidate.usage.dead < usage.dead / 2))
+            }
+            (_, None) => {
+                rewrite(db.families.raft_family())?;
+                Ok(db.families.table_stats().bytes < usage.live + usage.dead / 2)
+            }
+        }
+    }
+
+    /// Returns the tables that can be dropped or moved, and last the other ones of group 0.
+    fn entry_targets(&self) -> Result<Vec<Target>> {
+        let (mut targets, mut zero) = (Vec::new(), Usage::default());
+        for table in self.db.entry_tables()? {
+            // RocksDB drops no table from level 0, which it soon leaves unless compactions are deferred.
+            let (usage, is_settled) = (table.usage, table.file.level > 0);
+            match table.span {
+                _ if is_settled && usage.live == 0 => {
+                    targets.push(Target::new(Method::Drop, usage, Some(table)))
+                }
+                Span::Segments(_) if is_settled => {
+                    targets.push(Target::new(Method::Move, usage, Some(table)))
+                }
+                Span::GroupZero(_) if usage.live > 0 || self.db.health.defers_compactions() => {
+                    zero.dead += usage.dead
+                }
+                _ => {}
+            }
+        }
+        if zero.dead > 0 {
+            // The rewrite also copies the entries of the memtable.
+            zero.live = self.db.entry_bytes(0, 0..u64::MAX)?;
+        }
+        targets.push(Target::new(Method::RewriteGroupZero, zero, None));
+        Ok(targets)
+    }
+
+    /// Measures the records outside the segments by a read of the live ones, if a rewrite may be due.
+    fn record_target(&mut self, load: Load) -> Option<Target> {
+        let (db, start) = (Arc::clone(&self.db), Instant::now());
+        let before = db.families.table_stats();
+        let target = |usage| Target::new(Method::RewriteRecords, usage, None);
+        let guess = target(self.records.unwrap_or(Usage::of(before.bytes, 0)));
+        plan::next_step(&[guess.candidate], load, self.segment_bytes())?;
+        if start < self.next_measurement
+            || !self.is_ready(&guess)
+            || db.health.is_compaction_suspended(db.families.raft_family())
+        {
+            return None;
+        }
+        let mut live = before.bytes;
+        let measured = self.cancellable(|| {
+            db.scan_live_bytes(b"", None)
+                .map(|bytes| live = live.min(bytes))
+        });
+        let pauses = if load == Load::Urgent {
+            1
+        } else {
+            PAUSE_PER_MEASUREMENT
+        };
+        self.next_measurement = Instant::now() + start.elapsed() * pauses;
+        measured
+            .inspect_err(|e| log::warn!("cannot measure the deleted records: {e}"))
+            .ok()?;
+        let is_current = db.families.table_stats().version == before.version;
+        let usage = is_current.then_some(Usage::of(before.bytes, live));
+        self.records = usage.filter(|_| !before.is_flushing);
+        usage.map(target)
+    }
+
+    /// Runs work that a close may cancel.
+    fn cancellable(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        // Set before the close is looked for: a close either sees this, or is seen.
+        self.is_rewriting.store(true, Ordering::SeqCst);
+        let done = if self.must_stop() { Ok(()) } else { work() };
+        self.is_rewriting.store(false, Ordering::SeqCst);
+        done
+    }
+
+    fn merge_small_tables(&mut self) {
+        let db = &self.db;
+        let merge = || {
+            let runs = db.small_table_runs()?;
+            runs.iter().try_for_each(|run| db.rewrite(run))?;
+            Ok(runs.is_empty() || db.small_table_runs()?.len() < runs.len())
+        };
+        if self.merges.is_over()
+            && !db.space.is_scarce()
+            && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
+        {
+            self.merges.record(merge());
+        }
+    }
+
+    /// Starts RocksDB's deferred compactions once their output fits, or if they are overdue.
+    fn resume_compactions(&mut self) -> Result<()> {
+        let db = &self.db;
+        if !db.health.defers_compactions() {
+            return Ok(());
+        }
+        let tables = db.families.table_stats().new_tables;
+        self.new_tables_min = self.new_tables_min.min(tables);
+        if tables < self.new_tables_min + DEFERRED_FLUSHES_MAX {
+            let output = db.families.merged_table_bytes().min(COMPACTION_BYTES_MAX);
+            drop(
+                db.space
+                    .promise_copy(&db.wal, Purpose::Reclaim, 2 * output, 0)?,
+            );
+        }
+        db.health.enable_unsuspended();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_until_an_attempt_has_an_effect() {
+        let mut backoff = Backoff::default();
+        for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
+            backoff.record(Ok(false));
+            assert_eq!(backoff.last_failure.unwrap().1.as_secs(), seconds);
+        }
+        assert!(!backoff.is_over());
+        backoff.shorten();
+        assert_eq!(backoff.last_failure.unwrap().1, TICK);
+        backoff.record(Ok(true));
+        assert!(backoff.is_over());
+    }
+}

@@ -1,0 +1,165 @@
+//! The rule for disk space. Pure.
+//!
+//! A bulk write is accepted only if the free space covers everything that is promised, the write
+//! itself, and a margin. The margin is the space for the way out of a full disk: a snapshot, which
+//! a compaction of the log may need first, and the move of the entries that remain in an SST file.
+
+/// The space for the MANIFEST, RocksDB's text log, and the other small files of an open.
+pub(super) const METADATA_BYTES: u64 = 1 << 20;
+
+/// The writes that a store refuses before they could fill its disk; see
+/// [`RaftStore::check_space`](crate::RaftStore::check_space).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum BulkWrite {
+    /// A snapshot of this node or from its leader. It may use the space that entries leave for it.
+    Snapshot,
+    /// Entries, as a follower receives them or a `Ready` contains them.
+    Entries,
+    /// Entries that a leader is about to propose. They are refused one segment earlier, so that its
+    /// own `Ready` and followers with disks of the same size still have space for them.
+    Proposal,
+}
+
+/// The use of disk space, which decides on its margin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// A copy after which the store deletes more than it has written.
+    Reclaim,
+    Write(BulkWrite),
+    /// Work that the log does not need now: a backup, the reserve, or a copy that frees nothing.
+    Optional,
+}
+
+/// The sizes on one disk from which its margins follow, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Sizes {
+    /// See [`segment_bytes`].
+    pub segment: u64,
+    pub largest_snapshot: u64,
+    /// The snapshot files that are being written or wait for their installation.
+    pub new_snapshots: u64,
+}
+
+/// Returns the size of the largest segment that the store has or can flush now. An almost empty
+/// store therefore needs little free space, whatever its `memtable_bytes`.
+pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_file: u64) -> u64 {
+    let least = memtable_bytes.clamp(1 << 20, 4 << 20);
+    least
+        .max(unflushed.min(memtable_bytes))
+        .max(largest_sst_file)
+}
+
+/// Returns the bytes that must be free to accept `bytes` more, if `promised` are still to come.
+pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, promised: u64, sizes: Sizes) -> u64 {
+    let segment = sizes.segment;
+    // A snapshot that outgrows its space thus fails a quarter of a segment before the entries do.
+    let for_snapshot = (sizes.largest_snapshot + segment).saturating_sub(sizes.new_snapshots);
+    let of_entries = segment / 4 * 3 + for_snapshot;
+    let margin = match purpose {
+        Purpose::Reclaim => 0,
+        Purpose::Write(BulkWrite::Snapshot) => segment,
+        Purpose::Write(BulkWrite::Entries) => of_entries,
+        Purpose::Write(BulkWrite::Proposal) | Purpose::Optional => of_entries + segment,
+    };
+    (promised + margin + METADATA_BYTES).saturating_add(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::BulkWrite::{Entries, Proposal, Snapshot};
+    use super::Purpose::{Optional, Reclaim, Write};
+    use super::*;
+
+    /// A disk that only the store writes to.
+    #[derive(Clone, Copy, Debug)]
+    struct Model {
+        free: u64,
+        promised: u64,
+        sizes: Sizes,
+    }
+
+    impl Model {
+        fn accept(mut self, purpose: Purpose, bytes: u64) -> Option<Model> {
+            let fits = self.free >= needed_bytes(purpose, bytes, self.promised, self.sizes);
+            self.promised = self.promised.saturating_add(bytes);
+            if purpose == Write(Snapshot) {
+                self.sizes.new_snapshots += bytes;
+            }
+            fits.then_some(self)
+        }
+    }
+
+    /// Calls `check` after each accepted write of random ones that fill random disks.
+    fn fill(purposes: &[Purpose], check: impl Fn(Model, Purpose)) {
+        let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
+        for _ in 0..500 {
+            let mut size = || random.u64(..1 << 30) >> random.u32(..20);
+            let sizes = Sizes {
+                segment: segment_bytes(size(), size(), size()),
+                largest_snapshot: size(),
+                new_snapshots: 0,
+            };
+            let (free, promised) = (8 * size(), 0);
+            let mut disk = Model {
+                free,
+                promised,
+                sizes,
+            };
+            for purpose in purposes.iter().cycle().take(300) {
+                if let Some(next) = disk.accept(*purpose, size()) {
+                    check(next, *purpose);
+                    let written = size().min(next.promised);
+                    disk = next;
+                    (disk.free, disk.promised) = (next.free - written, next.promised - written);
+                }
+            }
+            assert!(disk.accept(Write(Entries), u64::MAX).is_none());
+        }
+    }
+
+    #[test]
+    fn accepted_writes_fit_and_leave_space_for_an_open() {
+        let all = [Optional, Write(Entries), Write(Snapshot), Reclaim];
+        fill(&all, |disk, _| {
+            assert!(disk.free >= disk.promised + METADATA_BYTES, "{disk:?}")
+        });
+    }
+
+    #[test]
+    fn entries_leave_space_for_a_grown_snapshot_and_then_a_move() {
+        fill(&[Optional, Write(Entries)], |disk, _| {
+            let Sizes {
+                segment,
+                largest_snapshot,
+                ..
+            } = disk.sizes;
+            let after = disk.accept(Write(Snapshot), largest_snapshot + segment / 2);
+            assert!(
+                after
+                    .and_then(|disk| disk.accept(Reclaim, segment))
+                    .is_some(),
+                "{disk:?}"
+            );
+        });
+    }
+
+    #[test]
+    fn proposals_and_snapshots_are_refused_before_entries() {
+        fill(&[Write(Proposal), Write(Snapshot)], |disk, purpose| {
+            let Sizes {
+                segment,
+                largest_snapshot,
+                new_snapshots,
+            } = disk.sizes;
+            if purpose == Write(Proposal) {
+                assert!(disk.accept(Write(Entries), segment).is_some(), "{disk:?}");
+            } else if new_snapshots >= largest_snapshot + segment {
+                assert!(
+                    disk.accept(Write(Entries), segment / 4).is_some(),
+                    "{disk:?}"
+                );
+            }
+        });
+    }
+}

@@ -1,0 +1,222 @@
+//! Disks that the store's own writes fill. They are refused, and the store needs no reopen.
+//!
+//! Needs root, loop devices and ext4.
+
+mod nodes;
+mod random;
+
+use std::io::Write;
+
+use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks_testkit::until_blocking;
+
+use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
+use crate::disk::{Disk, FileSystem};
+use crate::disk_full::{reserved, run_rounds};
+
+const MIB: u64 = 1 << 20;
+
+fn options() -> StoreOptions {
+    StoreOptions::default().with_memtable_bytes(4 << 20)
+}
+
+fn on_disks(mib: u64, check: impl Fn(&Disk)) {
+    run_rounds("tmpfs", || Disk::tmpfs(mib * MIB), |disk, _| check(disk));
+    // ext4 takes some of the image for itself.
+    run_rounds(
+        "ext4",
+        || Disk::new(FileSystem::Ext4, (mib * 9 / 8 + 4) * MIB),
+        |disk, _| check(disk),
+    );
+}
+
+/// Returns false after a refusal for lack of space, and fails after any other error.
+#[track_caller]
+fn fits<T>(result: Result<T>) -> bool {
+    let Err(error) = result else { return true };
+    assert!(
+        error.kind() == ErrorKind::StorageFull && error.is_storage_full(),
+        "{error:?}"
+    );
+    false
+}
+
+fn append_kib(log: &RaftMachineStorage, kib: usize) -> bool {
+    let next = log.log_range().end;
+    let is_written = fits(log.append(&[entry(next, 1, vec![7; kib << 10])]));
+    assert_eq!(log.log_range().end, next + u64::from(is_written));
+    is_written
+}
+
+fn fill(log: &RaftMachineStorage) -> u64 {
+    (0..).take_while(|_| append_kib(log, 256)).count() as u64 / 4
+}
+
+#[test]
+fn own_entries_are_refused_until_a_compaction() {
+    on_disks(64, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        for round in 0..4 {
+            let log = store.group(round % 2).unwrap();
+            let mib = fill(&log);
+            assert!(mib >= 28, "only {mib} MiB fit");
+            let health = store.health();
+            assert!(!health.is_ok() && health.failure.is_none() && health.storage_full.is_some());
+            assert!(!fits(store.check_space(BulkWrite::Proposal, 1)));
+            log.set_hard_state(&hard_state(round + 2, 1, log.hard_state().commit))
+                .unwrap();
+            compact_keeping(&log, 0);
+            until_blocking("health", || store.health().is_ok().then_some(()));
+        }
+        assert!(reserved(disk) >= 10 * MIB);
+    });
+}
+
+#[test]
+fn small_writes_of_elections_are_exempt() {
+    on_disks(64, |disk| {
+        let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
+        disk.make_room(disk.fill() - 2 * MIB);
+        assert!(!append_kib(&log, 1));
+        let mut change = entry(2, 1, "change");
+        change.set_entry_type(raft::eraftpb::EntryType::EntryConfChangeV2);
+        log.append(&[entry(1, 1, ""), change]).unwrap();
+        assert!(!fits(log.append(&Vec::from_iter(
+            (3..50_000).map(|index| entry(index, 1, ""))
+        ))));
+        assert!(!fits(log.create_snapshot(
+            1,
+            &conf_state(&[1]),
+            &[7; 60 << 10]
+        )));
+        compact_keeping(&log, 0);
+    });
+}
+
+#[test]
+fn snapshot_that_does_not_fit_fails_while_appends_continue() {
+    on_disks(64, |disk| {
+        let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
+        append_mib(&log, 3);
+        let voters = conf_state(&[1]);
+        assert!(!fits(log.create_snapshot(1, &voters, &vec![7; 70 << 20])));
+        let mut writer = log.stage_snapshot(1, 1, &voters).unwrap();
+        let error = loop {
+            assert!(append_kib(&log, 64));
+            if let Err(error) = writer.write_all(&[7; 256 << 10]) {
+                break error;
+            }
+        };
+        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{error}");
+        append_mib(&log, 8);
+        assert!(!fits(writer.finish()));
+        assert!(log.store().health().is_ok() && snapshot_files(&disk.store()).is_empty());
+    });
+}
+
+#[test]
+fn entries_leave_space_for_the_next_snapshot() {
+    on_disks(96, |disk| {
+        for mib in [20, 21, 22] {
+            let log = RaftMachineStorage::open_or_create(disk.store(), options()).unwrap();
+            assert!(if mib == 20 {
+                append_kib(&log, 1)
+            } else {
+                fill(&log) > 0
+            });
+            let end = log.log_range().end;
+            log.create_snapshot(end - 1, &conf_state(&[1]), &vec![7; mib << 20])
+                .unwrap();
+            log.compact(end).unwrap();
+        }
+    });
+}
+
+#[test]
+fn backup_that_does_not_fit_is_refused() {
+    on_disks(64, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        fill(&store.group(1).unwrap());
+        let small = Disk::tmpfs(16 * MIB).unwrap();
+        for backup in [disk, &small].map(|disk| disk.mount_point().join("backup")) {
+            assert!(!fits(store.backup(&backup)) && !backup.exists());
+        }
+        compact_keeping(&store.group(1).unwrap(), 0);
+        store.backup(disk.mount_point().join("backup")).unwrap();
+    });
+}
+
+/// On a busy machine the moves fell behind, and the disk filled.
+#[test]
+fn writes_continue_when_the_moves_have_caught_up() {
+    on_disks(2 * 20 + 8 * 4 + 10, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        let [slow, fast] = [1, 2].map(|id| store.group(id).unwrap());
+        let mut paused = Some(store.pause_reclaiming());
+        for round in 0..400 {
+            for (log, kib, kept) in [(&slow, 64, 240), (&fast, 320, 16)] {
+                until_blocking("an append", || {
+                    let is_written = append_kib(log, kib);
+                    paused.take_if(|_| !is_written);
+                    is_written.then_some(())
+                });
+                compact_keeping(log, round.min(kept));
+            }
+        }
+        assert!(paused.is_none(), "the disk never filled");
+    });
+}
+
+#[test]
+fn stores_of_a_process_share_the_promises_of_their_disk() {
+    on_disks(64, |disk| {
+        let create = |id: u8| {
+            RaftStore::create(
+                disk.store().join(id.to_string()),
+                options().with_reserve_bytes(0),
+            )
+            .unwrap()
+        };
+        let stores = Vec::from_iter((0..7).map(create));
+        // Each store flushes when it is refused, so it is the last one that has to leave the space.
+        let (last, others) = stores.split_last().unwrap();
+        others
+            .iter()
+            .for_each(|store| append_mib(&store.group(1).unwrap(), 3));
+        fill(&last.group(1).unwrap());
+        for store in &stores {
+            store.seal_segment().unwrap();
+            store
+                .group(1)
+                .unwrap()
+                .set_hard_state(&hard_state(2, 1, 0))
+                .unwrap();
+        }
+    });
+}
+
+/// The reserves of parallel tests took all space for a moment.
+#[test]
+fn concurrent_opens_leave_each_other_space() {
+    run_rounds(
+        "opens",
+        || Disk::tmpfs(1 << 30),
+        |disk, _| {
+            let start = std::sync::Barrier::new(8);
+            let open_three = |thread| {
+                start.wait();
+                [0, 1, 2].map(|number| {
+                    let dir = disk.mount_point().join(format!("{thread}-{number}"));
+                    let log = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
+                    assert!(append_kib(&log, 1));
+                    log
+                })
+            };
+            std::thread::scope(|scope| {
+                let threads =
+                    [0, 1, 2, 3, 4, 5, 6, 7].map(|thread| scope.spawn(move || open_three(thread)));
+                threads.map(|thread| thread.join().unwrap())
+            });
+        },
+    );
+}

@@ -1,0 +1,221 @@
+//! Random work on disks that hold only the fixed part and two snapshots per group.
+//!
+//! `RAFT_ROCKS_SPACE_SEEDS` sets the number of seeds (4), and `RAFT_ROCKS_SEED` the first one.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use fastrand::Rng;
+use raft::eraftpb::Entry;
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::environment::{seed, skip, var};
+use raft_rocks_testkit::until_blocking;
+
+use super::{MIB, fits};
+use crate::common::{conf_state, entry, hard_state, snapshot};
+use crate::disk::{Disk, FileSystem};
+
+/// The expected contents of a group.
+struct Group {
+    id: u64,
+    is_idle: bool,
+    term: u64,
+    /// The term and the length of each entry.
+    log: BTreeMap<u64, (u64, usize)>,
+    snapshot_len: usize,
+    random: Rng,
+    /// The refusals of entries and of snapshots.
+    refusals: [u64; 2],
+}
+
+fn entry_of((&index, &(term, len)): (&u64, &(u64, usize))) -> Entry {
+    entry(index, term, vec![(index + term) as u8; len])
+}
+
+impl Group {
+    fn append(&mut self, log: &RaftMachineStorage, first: u64, bytes_max: usize) -> bool {
+        let count = self.random.u64(1..20);
+        let len = 1 + self.random.usize(..bytes_max) / count as usize;
+        let new =
+            BTreeMap::from_iter((first..first + count).map(|index| (index, (self.term, len))));
+        let entries = Vec::from_iter(new.iter().map(entry_of));
+        let batch = log.batch().append(&entries);
+        let is_written = fits(match self.random.u8(..3) {
+            0 => batch.write(),
+            1 => batch.submit(Result::unwrap),
+            _ => log.store().batch().push(batch).write(),
+        });
+        if is_written {
+            self.log.split_off(&first);
+            self.log.extend(new);
+        }
+        self.refusals[0] += u64::from(!is_written);
+        is_written
+    }
+
+    fn compact(&mut self, log: &RaftMachineStorage, to: u64) -> bool {
+        if to - 1 > log.applied_index()
+            && !fits(log.create_snapshot(to - 1, &conf_state(&[1]), &vec![7; self.snapshot_len]))
+        {
+            self.refusals[1] += 1;
+            return false;
+        }
+        log.compact(to).unwrap();
+        self.log = self.log.split_off(&to);
+        true
+    }
+
+    fn work(&mut self, store: &RaftStore, segment: usize) {
+        let log = store.group(self.id).unwrap();
+        let (range, commit) = (log.log_range(), log.hard_state().commit);
+        match self.random.u8(..12) {
+            _ if self.is_idle => drop(self.append(&log, range.end, segment / 16)),
+            0 | 1 => {
+                let to = self.random.u64(range.start..=range.end);
+                self.compact(&log, to);
+            }
+            2 => {
+                self.term += 1;
+                log.set_hard_state(&hard_state(self.term, 1, commit))
+                    .unwrap();
+                let first = self.random.u64(commit + 1..=range.end);
+                self.append(&log, first, segment / 4);
+            }
+            3 => {
+                let received = snapshot(range.end + 9, self.term, &[1], vec![7; self.snapshot_len]);
+                if fits(log.apply_snapshot(&received)) {
+                    self.log.clear();
+                }
+            }
+            4 => drop(self.append(&log, range.end, 2 * segment)),
+            _ => drop((0..10).all(|_| self.append(&log, log.log_range().end, segment / 4))),
+        }
+    }
+
+    fn check(&self, store: &RaftStore) {
+        let log = store.group(self.id).unwrap();
+        let found = log.read_entries(log.log_range(), None).unwrap();
+        assert!(
+            found.into_iter().eq(self.log.iter().map(entry_of)),
+            "group {}",
+            self.id
+        );
+    }
+}
+
+/// Deletes all backups, compacts all logs, and checks that each group accepts entries again.
+fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) {
+    backups
+        .drain(..)
+        .for_each(|backup| std::fs::remove_dir_all(backup).unwrap());
+    for group in &mut *groups {
+        group.check(store);
+        let log = store.group(group.id).unwrap();
+        until_blocking("a compaction", || {
+            group.compact(&log, log.log_range().end).then_some(())
+        });
+    }
+    for group in groups {
+        let log = store.group(group.id).unwrap();
+        until_blocking("an append", || {
+            group
+                .append(&log, log.log_range().end, 64 << 10)
+                .then_some(())
+        });
+    }
+}
+
+fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
+    let mut random = Rng::with_seed(seed);
+    let segment = [2 << 20, 4 << 20][random.usize(..2)];
+    let (first, count) = (random.u64(..2), random.u64(1..6));
+    let mut groups = Vec::from_iter((first..first + count).map(|id| Group {
+        id,
+        is_idle: id > first && random.u8(..3) == 0,
+        term: 1,
+        log: BTreeMap::new(),
+        snapshot_len: random.usize(..2 * segment) >> (3 * random.u32(..4)),
+        random: random.fork(),
+        refusals: [0; 2],
+    }));
+    let snapshots: usize = groups.iter().map(|group| 2 * group.snapshot_len).sum();
+    // The fixed part is eight memtables and the reserve.
+    let bytes = (10 * segment + snapshots) as u64 + 2 * MIB;
+    let disk = if random.bool() {
+        Disk::tmpfs(bytes)?
+    } else {
+        let disk = Disk::new(FileSystem::Ext4, bytes * 5 / 4 + 8 * MIB)?;
+        disk.make_room(disk.fill() - bytes);
+        disk
+    };
+    let options = StoreOptions::default().with_memtable_bytes(segment);
+    let (mut store, mut backups) = (
+        RaftStore::create(disk.store(), options.clone()).unwrap(),
+        Vec::new(),
+    );
+    for group in &groups {
+        let first = snapshot(1, 1, &[1], vec![7; group.snapshot_len]);
+        store
+            .group(group.id)
+            .unwrap()
+            .apply_snapshot(&first)
+            .unwrap();
+    }
+    let mut add = |name, count| *counts.entry(name).or_default() += count;
+    for step in 1..=30 {
+        std::thread::scope(|scope| {
+            for group in &mut groups {
+                scope.spawn(|| group.work(&store, segment));
+            }
+            if random.u8(..4) == 0 {
+                let backup = disk.mount_point().join(format!("backup-{step}"));
+                let is_made = fits(store.backup(&backup));
+                add(
+                    if is_made {
+                        "backups"
+                    } else {
+                        "refused backups"
+                    },
+                    1,
+                );
+                backups.extend(is_made.then_some(backup));
+            }
+        });
+        store.sync().unwrap();
+        if backups.len() > random.usize(..8) {
+            std::fs::remove_dir_all(backups.remove(0)).unwrap();
+        }
+        if random.u8(..8) == 0 {
+            if random.bool() {
+                store.close().unwrap()
+            } else {
+                drop(store)
+            }
+            store = RaftStore::open(disk.store(), options.clone()).unwrap();
+            add("restarts", 1);
+        }
+        if step % 15 == 0 {
+            recover(&store, &mut groups, &mut backups);
+        }
+    }
+    store.close().unwrap();
+    for group in groups {
+        add("refused appends", group.refusals[0]);
+        add("refused snapshots", group.refusals[1]);
+    }
+    Ok(())
+}
+
+#[test]
+fn random_work_never_poisons_a_store_on_a_small_disk() {
+    let (first, seeds) = (seed(), var("RAFT_ROCKS_SPACE_SEEDS").unwrap_or(4));
+    let mut counts = BTreeMap::new();
+    for seed in (0..seeds).map(|number| first.wrapping_add(number)) {
+        eprintln!("RAFT_ROCKS_SEED={seed}");
+        if let Err(error) = run(seed, &mut counts) {
+            return skip("a small disk needs root and loop devices", &error);
+        }
+    }
+    eprintln!("{seeds} seeds from {first}, never poisoned: {counts:?}");
+    assert!(counts["refused appends"] > 0, "no disk has filled");
+}
