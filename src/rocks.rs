@@ -11,6 +11,5 @@ mod live_logs;
 pub(crate) mod open;
 pub(crate) mod options;
 mod resources;
-pub(crate) mod segments;
 #[cfg(feature = "tools")]
 pub(crate) mod tools;

@@ -51,7 +51,7 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 
 /// Codecs and indexes, without I/O and clock.
 const PURE: [&str; 13] = [
-    "rocks/segments/map.rs",
+    "rocks/db/segments/map.rs",
     "rocks/db/space/plan.rs",
     "rocks/db/space/rule.rs",
     "format/write_batch.rs",

@@ -1,4 +1,12 @@
-//! The segment map of an open database, and the translation of writes to segments.
+//! Segments: the layout of entries that returns their space without a copy.
+//!
+//! A segment is the entries of one memtable, and later one table. Their keys begin with its number, so tables do not
+//! overlap and RocksDB never merges them. The keys of group 0 have no number; they ascend in a family of their own.
+//! A log dies in the order in which it was written, so most tables can be dropped whole.
+//!
+//! [`map`] knows which entries are live. This file translates writes to segments.
+
+pub(crate) mod map;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,7 +21,7 @@ use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUM
 use crate::error::Result;
 use crate::format::write_batch::{EncodedBatch, EntryChange, EntryOp, Joined, PutKey, PutTag};
 use crate::format::{keys, record};
-use crate::rocks::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
+use crate::rocks::db::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
 
 /// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a memtable again after
 /// each new one.

@@ -16,8 +16,8 @@ use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
+use crate::rocks::db::segments::map::Span;
 use crate::rocks::options::NEW_TABLES_MAX;
-use crate::rocks::segments::map::Span;
 
 #[test]
 fn check_len_refuses_lengths_that_rocksdb_drops() {

@@ -16,9 +16,9 @@ use super::rule::{METADATA_BYTES, Purpose};
 use crate::error::{Result, RocksOp};
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
+use crate::rocks::db::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
 use crate::rocks::db::segments::span_of;
 use crate::rocks::db::tables::entries::read_extent;
-use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
 
 /// Moved entries get a segment of their own if they fill this part of one. Among new entries they would have to
 /// move again when those have died.

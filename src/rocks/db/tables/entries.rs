@@ -14,11 +14,11 @@ use crate::format::keys::{self, Meta};
 use crate::format::record::{self, LastIndex};
 use crate::format::write_batch::EncodedBatch;
 use crate::rocks::db::families::scan_options;
+use crate::rocks::db::segments::map::{Extent, SegmentMap, Span};
 use crate::rocks::db::segments::{Segments, family_of, span_of};
 use crate::rocks::db::state_family::{Records, States};
 use crate::rocks::db::wal::Writer;
 use crate::rocks::options::BLOCK_LEN;
-use crate::rocks::segments::map::{Extent, SegmentMap, Span};
 
 impl Tables {
     /// Reads the states and the segment map, and chooses the next segment.
