@@ -30,7 +30,6 @@ use crate::format::write_batch::BatchEncoder;
 use crate::log::metadata;
 use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
-use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::open::contents::{check_destination, require_store};
 use crate::rocks::tools::salvage;
 use crate::rocks::tools::view::{self, write_current};
@@ -220,14 +219,6 @@ impl View {
         healing::corrupt_entries(self.db()?, &self.snapshots, group)
     }
 
-    /// Returns the value of a key in a column family of the application.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`]: there is none of this name. Otherwise as [`View::groups`].
-    pub fn application_value(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        DatabaseReader::new(self.db()?).get(family, key)
-    }
-
     /// Returns the value of a metadata record of a group.
     ///
     /// # Errors
@@ -392,14 +383,6 @@ impl Editor {
             dir: dir.to_path_buf(),
             db,
         })
-    }
-
-    /// Returns the value of a key in a column family of the application.
-    ///
-    /// # Errors
-    /// As [`View::application_value`].
-    pub fn application_value(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        DatabaseReader::new(&self.db).get(family, key)
     }
 
     /// Returns the value of a metadata record of a group.

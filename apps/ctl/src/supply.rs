@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use raft_rocks::Error;
-use raft_rocks::internal::{Reason, SuppliedEntries};
+use raft_rocks::internal::SuppliedEntries;
 use raft_rocks::tools::View;
-use raft_rocks_driver::{GroupId, Identity};
+use raft_rocks_driver::Identity;
 use raft_rocks_grpc::Tls;
 use raft_rocks_grpc::internal::fetch_entries;
 
@@ -80,11 +79,6 @@ fn fetch_group(
 /// Returns the cluster of a group, `None` if the application does not use the driver.
 fn cluster_id(view: &View, group: u64) -> Result<Option<Vec<u8>>> {
     let metadata = |name: &[u8]| view.metadata(group, name);
-    let identity = Identity::read(GroupId(group), metadata, |family, key| {
-        match view.application_value(family, key) {
-            Err(Error(Reason::ColumnFamily { .. })) => Ok(None),
-            value => value,
-        }
-    });
+    let identity = Identity::read(metadata);
     Ok(identity?.map(|identity| identity.cluster_id))
 }

@@ -21,6 +21,7 @@ use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::settings::config::OnCorruption;
 use raft_rocks_server::testing::change_value;
+use sha2::{Digest, Sha256};
 
 type Text = Option<String>;
 type Corruption = fn(&Path);
@@ -256,9 +257,16 @@ async fn store_of_a_lower_id_than_recorded_is_kept() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
     cluster.kill(3).await;
-    let former =
-        "id = 1000000003\npeers = [\"former:1\"]\ncluster = \"00\"\nvoter_id = 1000000003\n";
-    fs::write(dir.join("member.toml"), former).unwrap();
+    let former = "replaced_at = []\nrepaired_at = []\n[groups.0]\nid = 1000000003\npeers = [\"former:1\"]\ncluster = \"00\"\nvoter_id = 1000000003\n";
+    let hash: String = Sha256::digest(former)
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    fs::write(
+        dir.join("member.toml"),
+        format!("# sha256 {hash}\n{former}"),
+    )
+    .unwrap();
     fs::create_dir(dir.join("store.corrupt")).unwrap();
     cluster.start(3).await;
     until("the lower id in the record", || async {

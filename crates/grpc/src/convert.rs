@@ -113,7 +113,6 @@ pub(crate) fn status_response(
         progress: progress.collect(),
         corrupt,
         removed: status.removed,
-        replaces_members: true,
         differing_members: status.differing_members.iter().map(|id| id.0).collect(),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! openraft's indexes and terms begin at 0, the engine's at 1. The engine has no field for the node
 //! id of a leader, so its data is the whole entry with its log id. Its context is the name of the
-//! codec. An empty one stands for postcard: commit a7b9baf has left such entries in place.
+//! codec.
 
 use std::fmt::Display;
 use std::io;
@@ -26,8 +26,7 @@ pub(crate) const PURGED: &str = "openraft/purged";
 /// The name of the empty record that marks an incomplete copy of another storage.
 pub(crate) const COPYING: &str = "openraft/copying";
 
-/// The first byte of these records, for each encoding.
-const POSTCARD: u8 = 0;
+/// The first byte of these records, which names their encoding.
 const MESSAGE_PACK: u8 = 1;
 
 /// Returns the engine's index of an entry.
@@ -127,7 +126,7 @@ fn encode_unchanged<T: Serialize + DeserializeOwned + 'static>(
 
 /// Returns whether an entry is encoded without names.
 pub(crate) fn is_postcard(entry: &eraftpb::Entry) -> bool {
-    entry.context.is_empty() || *entry.context == *Postcard::NAME.as_bytes()
+    *entry.context == *Postcard::NAME.as_bytes()
 }
 
 /// Returns the codec that has written an entry of `group`: `codec`, or one of this crate.
@@ -140,7 +139,7 @@ pub(crate) fn codec_of<'a, T: Types>(
     entry: &eraftpb::Entry,
 ) -> Result<&'a dyn Codec<T::Entry>> {
     match &*String::from_utf8_lossy(&entry.context) {
-        "" | Postcard::NAME => Ok(&Postcard),
+        Postcard::NAME => Ok(&Postcard),
         MessagePack::NAME => Ok(&MessagePack),
         Ron::NAME => Ok(&Ron),
         name if name == codec.name() => Ok(codec),
@@ -187,7 +186,6 @@ pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
 /// [`Reason::InvalidArgument`]: the record has another type.
 pub(crate) fn decode_record<T: Record>(group: u64, key: &str, bytes: &[u8]) -> Result<T> {
     let decoded = match bytes {
-        [POSTCARD, value @ ..] => Postcard.decode(value),
         [MESSAGE_PACK, value @ ..] => MessagePack.decode(value),
         _ => Err(io::Error::other("unknown encoding")),
     };

@@ -69,7 +69,6 @@ pub(crate) struct Bounds<I> {
 impl<T: Types> GroupLog<T> {
     pub(crate) fn open(group: RaftMachineStorage, codec: impl Codec<T::Entry>) -> Result<Self> {
         check_name(&codec)?;
-        refuse_old_records(&group)?;
         // Refuses a failed store. The caller may be an executor, so the first read does the waiting.
         after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
@@ -306,29 +305,6 @@ pub(crate) fn create_group(dir: &Path, options: StoreOptions) -> Result<RaftMach
         }));
     }
     Ok(group)
-}
-
-/// Refuses a group whose records are in the column family of early builds: its node could vote twice in a term.
-fn refuse_old_records(group: &RaftMachineStorage) -> Result<()> {
-    let id = group.group_id();
-    for name in ["vote", "purged"] {
-        let key = [&id.to_be_bytes(), name.as_bytes()].concat();
-        let found = match group.store().database().get("openraft", key) {
-            Err(Error(Reason::ColumnFamily { .. })) => None,
-            found => found?,
-        };
-        if found.is_some() {
-            return Err(Error(Reason::InvalidArgument {
-                field: "group",
-                reason: format!(
-                    "group {id} has an unsupported layout; its record {name:?} is in the column family openraft; \
-                     call raft_rocks_openraft::upgrade of commit a7b9baf on a copy of the store that no later \
-                     build has opened, or replace the node"
-                ),
-            }));
-        }
-    }
-    Ok(())
 }
 
 /// Calls `on_durable` once all earlier writes of the group are acknowledged. Those that openraft relies on are

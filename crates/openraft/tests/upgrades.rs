@@ -1,4 +1,4 @@
-//! Logs that an earlier version of the application or of this crate has written.
+//! Logs that an earlier version of the application has written.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
 use raft_rocks::internal::Reason;
@@ -12,8 +12,7 @@ use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, RaftTypeConfig, Vote,
 };
 use raft_rocks_openraft::LogStorage;
-use raft_rocks_openraft::raft_rocks::raft::eraftpb;
-use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage, RaftStore};
+use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage};
 use raft_rocks_openraft::{Codec, Postcard};
 use raft_rocks_testkit::{scratch, small_files};
 use serde::de::DeserializeOwned;
@@ -280,55 +279,25 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
     assert_eq!(read, entries(0, [0, 1].map(Old::Touch)));
 }
 
-const FAMILY: &str = "openraft";
-
-fn old_store(dir: &Path) -> RaftStore {
-    RaftStore::open_or_create(dir, small_files().with_column_families([FAMILY])).unwrap()
-}
-
-/// Writes a vote and committed entries in postcard, as commit a7b9baf leaves them, and purges those up to `purged`.
-fn write_old_group(store: &RaftStore, id: u64, commands: &[Old], purged: Option<u64>) {
-    let group = store.group(id).unwrap();
-    // Postcard: term 3, node 2, not committed.
-    group
-        .batch()
-        .put_metadata("openraft/vote", [0, 3, 2, 0])
-        .write()
+/// Writes a vote and committed entries in postcard, and purges those up to `purged`.
+async fn write_postcard(dir: &Path, commands: &[Old], purged: Option<u64>) {
+    let mut log = LogStorage::<V1>::with_codec(group(dir), Postcard).unwrap();
+    log.save_vote(&Vote::new(3, 2)).await.unwrap();
+    log.blocking_append(entries(0, commands.to_vec()))
+        .await
         .unwrap();
-    for entry in entries::<V1>(0, commands.to_vec()) {
-        let mut old = eraftpb::Entry::default();
-        (old.index, old.term) = (entry.log_id.index + 1, 2);
-        old.data = postcard::to_stdvec(&entry).unwrap().into();
-        group
-            .batch()
-            .set_commit(old.index)
-            .append(&[old])
-            .write()
-            .unwrap();
-    }
+    log.save_committed(Some(log_id(commands.len() as u64 - 1)))
+        .await
+        .unwrap();
     if let Some(index) = purged {
-        group
-            .create_snapshot(index + 1, &group.conf_state(), b"")
-            .unwrap();
-        let record = postcard::to_stdvec(&log_id(index)).unwrap();
-        group
-            .batch()
-            .put_metadata("openraft/purged", [vec![0], record].concat())
-            .compact(index + 2)
-            .write()
-            .unwrap();
+        log.purge(log_id(index)).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn old_log_is_converted_and_survives_a_later_change_of_types() {
+async fn postcard_log_is_converted_and_survives_a_later_change_of_types() {
     let dir = scratch().unwrap();
-    write_old_group(
-        &old_store(dir.path()),
-        0,
-        &[0, 1, 2].map(Old::Touch),
-        Some(0),
-    );
+    write_postcard(dir.path(), &[0, 1, 2].map(Old::Touch), Some(0)).await;
     // An open with the wrong types changes no entry.
     drop(open::<V2>(dir.path()));
     let mut log = open::<V1>(dir.path());
@@ -353,39 +322,18 @@ async fn old_log_is_converted_and_survives_a_later_change_of_types() {
 }
 
 #[tokio::test]
-async fn old_log_that_cannot_be_converted_stays_readable() {
+async fn postcard_log_that_cannot_be_converted_stays_readable() {
     let dir = tempfile::tempdir().unwrap();
     let commands = [
         Old::Touch(0),
         Old::Text("x".repeat(64 << 20)),
         Old::Touch(2),
     ];
-    write_old_group(&old_store(dir.path()), 0, &commands[..2], None);
+    write_postcard(dir.path(), &commands[..2], None).await;
     let mut log = open::<V1>(dir.path());
     assert!(!log.convert_entries().unwrap());
     log.blocking_append(entries(2, [Old::Touch(2)]))
         .await
         .unwrap();
     assert!(log.try_get_log_entries(..).await.unwrap() == entries(0, commands));
-}
-
-#[test]
-fn group_with_records_in_the_old_family_is_refused_unchanged() {
-    let dir = scratch().unwrap();
-    let store = old_store(dir.path());
-    for (id, name) in [(1_u64, "vote"), (2, "purged")] {
-        let group = store.group(id).unwrap();
-        let key = [&id.to_be_bytes(), name.as_bytes()].concat();
-        group.batch().put(FAMILY, key, [3, 2, 0]).write().unwrap();
-    }
-    drop(store);
-    let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
-    let open = |id| LogStorage::<V1>::new(store.group(id).unwrap());
-    for id in [1, 2] {
-        let error = open(id).unwrap_err();
-        assert!(error.to_string().contains("a7b9baf"), "{error}");
-        assert!(!error.is_corruption());
-    }
-    open(3).unwrap();
-    assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 2);
 }

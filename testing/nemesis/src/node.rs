@@ -140,10 +140,7 @@ impl Node {
         ensure!(!self.is_up(), "node {} is running", self.number);
         let is_upgraded = self.starts >= self.number;
         let (mut arguments, has_small_files) = (self.arguments(join), self.flags.has_small_files);
-        if is_upgraded || !matches!(program, Program::Upgraded { .. }) {
-            // Earlier versions do not have this flag.
-            arguments.push(format!("--digest-entries={DIGEST_ENTRIES}").into());
-        }
+        arguments.push(format!("--digest-entries={DIGEST_ENTRIES}").into());
         self.starts += 1;
         let Some(program) = program.file(is_upgraded) else {
             let settings = settings(arguments, has_small_files)?;

@@ -23,7 +23,7 @@ pub fn now() -> u64 {
 /// Invariants:
 /// 1. A step of this node's clock has no effect before the clocks are compared.
 /// 2. A minority of wrong clocks has no effect on a node that has compared them once.
-/// 3. A leader waits for its first comparison, but not forever: members of earlier versions report no time.
+/// 3. A leader waits for its first comparison, but not forever: members may respond too slowly.
 #[derive(Debug)]
 pub struct ClusterClock {
     started: Instant,

@@ -1,8 +1,7 @@
 //! Encoding of commands and their results; pure.
 //!
 //! ```text
-//! command   version: u8 | stamp: u64, little-endian | operations, postcard              version 1
-//!                                                    | branches, postcard                version 2
+//! command   version: u8 | stamp: u64, little-endian | conditions and both branches, postcard
 //! results   postcard
 //! ```
 //!
@@ -17,9 +16,7 @@ use super::entry::Version;
 use super::result::OperationResult;
 use super::view::View;
 
-const VERSION_1: u8 = 1;
-/// With conditions and more operations.
-const VERSION_2: u8 = 2;
+const VERSION: u8 = 2;
 const HEADER_BYTES: usize = 9;
 
 /// When a value expires.
@@ -94,7 +91,7 @@ pub enum Operation {
     Clear,
     /// Removes a bounded number of expired keys. Returns how many.
     Purge,
-    /// Reads values. Returns [`OperationResult::Values`]. This and the following need version 2.
+    /// Reads values. Returns [`OperationResult::Values`].
     Get(Vec<Bytes>),
     /// Returns the number of keys that exist; one that is given twice counts twice.
     Exists(Vec<Bytes>),
@@ -220,22 +217,6 @@ impl Operation {
             _ => false,
         }
     }
-
-    /// Whether version 1 of the encoding lacks it.
-    fn needs_version_2(&self) -> bool {
-        !matches!(
-            self,
-            Operation::Set { .. }
-                | Operation::Delete(_)
-                | Operation::SetMany(_)
-                | Operation::Increment { .. }
-                | Operation::Append { .. }
-                | Operation::Expire { .. }
-                | Operation::Persist(_)
-                | Operation::Clear
-                | Operation::Purge
-        )
-    }
 }
 
 /// Condition for setting an expiry. A key that never expires counts as the latest.
@@ -266,7 +247,7 @@ pub struct Condition {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// A later version of this program wrote the command.
-    #[error("command has version {0}, this program supports {VERSION_2}; upgrade this node")]
+    #[error("command has version {0}, this program supports {VERSION}; upgrade this node")]
     Version(u8),
     /// The bytes are no command.
     #[error("malformed command: {0}")]
@@ -275,12 +256,7 @@ pub enum CommandError {
 
 /// Encodes operations as a command without a time stamp, which the leader adds.
 pub fn encode(operations: &[Operation]) -> Vec<u8> {
-    if operations.iter().any(Operation::needs_version_2) {
-        let conditions: Option<&[Condition]> = None;
-        let otherwise: &[Operation] = &[];
-        return encode_version(VERSION_2, &(conditions, operations, otherwise));
-    }
-    encode_version(VERSION_1, &operations)
+    encode_branches(None, operations, &[])
 }
 
 /// Encodes a transaction: operations that are applied if all conditions hold, and others that are applied
@@ -292,13 +268,18 @@ pub fn encode_transaction(
     operations: &[Operation],
     otherwise: &[Operation],
 ) -> Vec<u8> {
-    encode_version(VERSION_2, &(Some(conditions), operations, otherwise))
+    encode_branches(Some(conditions), operations, otherwise)
 }
 
-fn encode_version<T: Serialize>(version: u8, content: &T) -> Vec<u8> {
+fn encode_branches(
+    conditions: Option<&[Condition]>,
+    operations: &[Operation],
+    otherwise: &[Operation],
+) -> Vec<u8> {
+    let content = &(conditions, operations, otherwise);
     let len = postcard::serialize_with_flavor(content, Size::default()).unwrap_or(0);
     let mut command = Vec::with_capacity(HEADER_BYTES + len);
-    command.push(version);
+    command.push(VERSION);
     command.extend_from_slice(&0_u64.to_le_bytes());
     extend(&mut command, content);
     command
@@ -340,8 +321,7 @@ pub(crate) fn decode(command: &[u8]) -> Result<Decoded, CommandError> {
         .ok_or_else(short)?;
     let [version, stamp @ ..] = *header;
     let (conditions, operations, otherwise) = match version {
-        VERSION_1 => (None, take(rest)?, Vec::new()),
-        VERSION_2 => take(rest)?,
+        VERSION => take(rest)?,
         _ => return Err(CommandError::Version(version)),
     };
     Ok(Decoded {
@@ -432,7 +412,7 @@ mod tests {
         assert_eq!(stamp(newer, 1), Err(CommandError::Version(3)));
         // A length of 2^32 - 1 operations, in five bytes.
         let lying = [
-            &[1, 0, 0, 0, 0, 0, 0, 0, 0][..],
+            &[VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0][..],
             &[0xff, 0xff, 0xff, 0xff, 0x0f],
         ]
         .concat();

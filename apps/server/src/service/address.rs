@@ -7,9 +7,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedAddresses {
     /// Address for Redis clients, `host:port`.
-    #[serde(default)]
     pub client: String,
-    /// Address for HTTP, `host:port`; `None`: off, or a node of an older version.
+    /// Address for HTTP, `host:port`; `None`: off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
 }
@@ -41,16 +40,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_of_other_versions_are_read() {
+    fn missing_and_unknown_fields_are_tolerated() {
         let node = |context: &[u8]| {
             let mut info = NodeInfo::default();
             info.address = "10.0.0.1:7482".to_owned();
             info.context = context.to_vec();
             info
         };
-        let old = node(br#"{"client":"10.0.0.1:7481"}"#);
-        assert_eq!(client_address(&old), "10.0.0.1:7481");
-        assert_eq!(PublishedAddresses::of(&old).http, None);
+        let plain = node(br#"{"client":"10.0.0.1:7481"}"#);
+        assert_eq!(client_address(&plain), "10.0.0.1:7481");
+        assert_eq!(PublishedAddresses::of(&plain).http, None);
         let newer = node(br#"{"client":"c","http":"h","later":1}"#);
         assert_eq!(PublishedAddresses::of(&newer).http.unwrap(), "h");
         assert_eq!(client_address(&node(b"not JSON")), "10.0.0.1:7482");

@@ -127,7 +127,6 @@ async fn ahead_of(
     let before = clock.own_ms();
     let theirs = client.status().await.ok()?.clock_ms;
     let own = before.midpoint(clock.own_ms());
-    // An earlier version does not tell its time.
-    let theirs = i64::try_from(theirs).ok().filter(|clock| *clock != 0)?;
+    let theirs = i64::try_from(theirs).ok()?;
     Some((own - theirs, client))
 }

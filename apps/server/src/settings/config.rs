@@ -213,8 +213,7 @@ pub struct Config {
     /// never. The same on all nodes
     #[arg(long, value_name = "N", default_value_t = 1_000)]
     pub digest_entries: u64,
-    /// Length of a log entry in bytes from which it is compressed; 0: never. Older releases refuse a store with
-    /// compressed entries
+    /// Length of a log entry in bytes from which it is compressed; 0: never
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub compress_bytes_min: usize,
     /// Log entries between two compactions of the log

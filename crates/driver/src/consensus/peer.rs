@@ -396,10 +396,6 @@ impl<S: LogStore> Peer<S> {
         command: Vec<u8>,
         mut context: CommandContext,
     ) -> Result<EntryId, RequestError> {
-        if let Some(session) = &mut context.session {
-            // 0 marks the entries of versions whose sessions did not expire.
-            session.since = session.since.max(1);
-        }
         context.empty = command.is_empty() && context == CommandContext::default();
         let proposed = self.raw.propose(context.encode_to_vec(), command);
         proposed.map_err(|_| RequestError::Dropped)?;

@@ -32,8 +32,8 @@ pub fn destroy_replica<S: LogStore>(
     let empty = store.destroy()?;
     delete_data(&empty).map_err(Error::machine("delete its data"))?;
     let mut writes = Writes::default();
-    for (key, _) in empty.scan(DRIVER_FAMILY, b"")? {
-        writes.delete(DRIVER_FAMILY, key);
+    if has_machine_data(&empty)? {
+        writes.delete(DRIVER_FAMILY, MARKER_KEY);
     }
     Ok(empty.write(&writes)?)
 }
@@ -48,13 +48,4 @@ pub(crate) fn mark_machine_data<S: LogStore>(store: &S) -> Result<()> {
 /// Returns whether the machine of this or an earlier replica has data in the store.
 pub(crate) fn has_machine_data<S: LogStore>(store: &S) -> Result<bool> {
     Ok(store.get(DRIVER_FAMILY, MARKER_KEY)?.is_some())
-}
-
-/// Refuses a group whose records are still outside of its metadata. It would seem to belong to no node.
-pub(crate) fn refuse_old_records<S: LogStore>(store: &S) -> Result<()> {
-    let records = store.scan(DRIVER_FAMILY, b"")?;
-    if records.iter().any(|(key, _)| key != MARKER_KEY) {
-        return Err(Error::OldLayout);
-    }
-    Ok(())
 }

@@ -160,13 +160,6 @@ pub enum Error {
         "cannot read random bytes: {0}; make the system's random source available, then try again"
     )]
     Random(io::Error),
-    /// The node last ran on a build that kept its records outside of their group.
-    #[doc(hidden)]
-    #[error(
-        "the group has an unsupported layout; its records are in the column family raft-driver; start the node \
-         with commit a7b9baf on a copy of the store that no later build has opened, or join with an empty directory"
-    )]
-    OldLayout,
     /// A record in the store was not written by this driver, or is corrupt.
     #[doc(hidden)]
     #[error("invalid {what}: {found}; open the store with the program that wrote it")]
@@ -202,7 +195,6 @@ impl Error {
             Self::MissingState { .. }
             | Self::UnsupportedLevel { .. }
             | Self::OtherCluster { .. }
-            | Self::OldLayout
             | Self::Format { .. } => ErrorKind::Refused,
             Self::Panicked(_)
             | Self::Store(_)
@@ -258,7 +250,6 @@ impl Error {
             | Error::Thread { .. }
             | Error::Random(_)
             | Error::OtherCluster { .. }
-            | Error::OldLayout
             | Error::Format { .. } => false,
         }
     }

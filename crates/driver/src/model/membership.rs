@@ -363,7 +363,7 @@ impl Membership {
     }
 
     /// Refuses new nodes at the address of a member that stays: that member would count for the
-    /// quorum but never respond. Only the leader checks this, because older logs have such changes.
+    /// quorum but never respond. The leader checks this before it proposes the change.
     pub(crate) fn check_addresses(
         &self,
         change: &ConfChangeV2,

@@ -8,7 +8,7 @@
 //! 2. A client has one command at a time: a number below its last one is stale and not applied.
 //! 3. The last command of a forgotten session precedes those of all remembered ones. So a command
 //!    that was first sent after the oldest of them cannot belong to a forgotten session. Other
-//!    commands of unknown clients are refused, except in entries of earlier versions (`since` 0).
+//!    commands of unknown clients are refused.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap};
@@ -73,8 +73,7 @@ impl Sessions {
     pub(crate) fn earlier_result(&self, session: &Session) -> Option<CommandResult> {
         let Some(last) = self.by_client.get(&session.client) else {
             let may_precede = |oldest: &u64| session.since.saturating_add(1) < *oldest;
-            let may_be_forgotten = session.since != 0
-                && self.by_client.len() >= SESSIONS_MAX
+            let may_be_forgotten = self.by_client.len() >= SESSIONS_MAX
                 && self.by_age.keys().next().is_some_and(may_precede);
             return may_be_forgotten.then_some(Err(RequestError::SessionExpired));
         };

@@ -252,7 +252,8 @@ impl Host {
         let (group, incarnation) = (GroupId(store.group_id()), u64::from_be_bytes(random()?));
         let place = self.register(group, incarnation, options);
         let place = place.ok_or(StartError::GroupInUse(group))?;
-        destruction::refuse_old_records(&store)?;
+        // Refuses a store without the driver's column family before anything is written.
+        destruction::has_machine_data(&store)?;
         Ok(Builder {
             store,
             machine,

@@ -6,7 +6,7 @@
 use crate::model::{GroupId, NodeId};
 use crate::protocol::transport::Packet;
 
-/// The version of the protocol. The packets of earlier ones, also those in protobuf, begin with a lower byte.
+/// The version of the protocol.
 const PROTOCOL: u8 = 33;
 /// The number of the variant with raft's messages in a body.
 const RAFT: u32 = 0;
@@ -257,13 +257,10 @@ mod tests {
 
     #[test]
     fn packets_of_other_versions_are_refused() {
-        // Protobuf's fields 1 to 3, with which earlier packets began, and the first version in postcard.
-        for first in [0x0a, 0x10, 0x1a, 32] {
-            assert_eq!(
-                Packet::decode(&[first, 0]),
-                Err(PacketError::EarlierProtocol)
-            );
-        }
+        assert_eq!(
+            Packet::decode(&[PROTOCOL - 1, 0]),
+            Err(PacketError::EarlierProtocol)
+        );
         let mut later = packet(Body::Moved).encode().unwrap();
         later[0] += 1;
         assert!(matches!(

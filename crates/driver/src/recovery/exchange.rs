@@ -43,7 +43,7 @@ pub(super) enum Content {
 pub(super) struct ReportsRequest {
     #[prost(uint64, repeated, tag = "1")]
     pub groups: Vec<u64>,
-    /// The id of the sender in each group. Earlier versions send none.
+    /// The id of the sender in each group.
     #[prost(btree_map = "uint64, uint64", tag = "2")]
     pub ids: BTreeMap<u64, RaftId>,
 }

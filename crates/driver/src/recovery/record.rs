@@ -17,7 +17,7 @@ use crate::model::ids::{GroupId, NodeId};
 use crate::model::membership::NodeInfo;
 
 const FILE: &str = "member.toml";
-/// Starts the first line, which has the hash of the others. Records of earlier versions lack it.
+/// Starts the first line, which has the hash of the others.
 const CHECKSUM: &str = "# sha256 ";
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
@@ -39,10 +39,8 @@ pub(super) struct GroupRecord {
     /// The addresses of the other members.
     pub peers: Vec<String>,
     /// The id of the cluster in hexadecimal digits.
-    #[serde(default)]
     pub cluster: String,
     /// The latest id under which the node was a voter, or 0 since its store was set aside.
-    #[serde(default)]
     pub voter_id: NodeId,
     /// An index that the node had applied when it first recorded other voters; `None` while there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -100,9 +98,9 @@ impl GroupRecord {
             && self.id > stored.node_id
     }
 
-    /// Returns whether the current store has caught up. Earlier versions kept a higher id of a former cluster.
+    /// Returns whether the current store has caught up.
     pub fn was_voter(&self) -> bool {
-        self.voter_id >= self.id.max(NodeId(1))
+        self.id != 0 && self.voter_id == self.id
     }
 }
 
@@ -126,16 +124,11 @@ pub(super) struct Record {
     pub repaired_at: Vec<u64>,
 }
 
-/// The layout of the file. Group 0 is at the top, where versions with one group read and write it.
+/// The layout of the file. The keys of a TOML table are strings.
 #[derive(Serialize, Deserialize)]
 struct Layout {
-    #[serde(flatten)]
-    first: Option<GroupRecord>,
-    #[serde(default)]
     replaced_at: Vec<u64>,
-    #[serde(default)]
     repaired_at: Vec<u64>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     groups: BTreeMap<String, GroupRecord>,
 }
 
@@ -147,17 +140,10 @@ impl Record {
         let body = match checked {
             Some((checksum, body)) if checksum == hash(body) => body,
             Some(_) => return Err("wrong checksum".to_owned()),
-            None => text,
+            None => return Err("no checksum".to_owned()),
         };
         let layout: Layout = toml::from_str(body).map_err(|e| e.message().to_owned())?;
-        if checked.is_none() && (layout.first.is_none() || !layout.groups.is_empty()) {
-            return Err("no checksum".to_owned());
-        }
-        let mut groups: BTreeMap<_, _> = layout
-            .first
-            .map(|first| (GroupId(0), first))
-            .into_iter()
-            .collect();
+        let mut groups = BTreeMap::new();
         for (name, group) in layout.groups {
             groups.insert(
                 name.parse().map_err(|_| format!("invalid group {name}"))?,
@@ -171,9 +157,8 @@ impl Record {
         })
     }
 
-    fn into_text(mut self) -> io::Result<String> {
+    fn into_text(self) -> io::Result<String> {
         let layout = Layout {
-            first: self.groups.remove(&GroupId(0)),
             replaced_at: self.replaced_at,
             repaired_at: self.repaired_at,
             groups: self
@@ -401,10 +386,9 @@ mod tests {
     }
 
     #[test]
-    fn records_of_earlier_versions_describe_group_zero() {
-        let first = Record::parse("id = 3\npeers = [\"b:1\"]\n").unwrap();
-        assert!(first.groups[&GroupId(0)].has_peers());
-        let body = "id = 3\npeers = [\"b:1\"]\ncluster = \"01\"\nvoter_id = 0\nreplaced_at = [5]\nrepaired_at = []\n";
+    fn layout_of_the_file_is_stable() {
+        let body = "replaced_at = [5]\nrepaired_at = []\n\n[groups.0]\nid = 3\npeers = [\"b:1\"]\ncluster = \"01\"\nvoter_id = 0\n";
+        assert!(Record::parse(body).is_err());
         let text = format!("{CHECKSUM}{}\n{body}", hash(body));
         let record = Record::parse(&text).unwrap();
         assert_eq!(record.groups, [(GroupId(0), member(3, 1))].into());

@@ -202,7 +202,7 @@ pub enum Obstacle {
         /// The intact voters, ascending.
         intact: Vec<NodeId>,
     },
-    /// A member neither has this node in its configuration nor reports its removal: it lags, or is of an earlier version.
+    /// A member neither has this node in its configuration nor reports its removal, so it lags.
     #[doc(hidden)]
     #[error(
         "a member of group {group} knows neither this node nor its removal; try again when it has caught up"

@@ -19,7 +19,7 @@ use crate::apply::applier::MEMBERSHIP_KEY;
 use crate::model::error::Error;
 use crate::model::identity::{IDENTITY_KEY, Identity, parse};
 use crate::model::ids::{GroupId, NodeId};
-use crate::model::log_store::{DRIVER_FAMILY, METADATA_PREFIX};
+use crate::model::log_store::METADATA_PREFIX;
 use crate::options::store_options;
 
 /// The store that was set aside, next to the current one.
@@ -94,30 +94,21 @@ pub(super) async fn edit(site: &Arc<Site>) -> Result<Arc<Editor>> {
 
 impl Identity {
     /// Reads the identity of a group's node in a closed store, if there is one. `metadata` returns a
-    /// metadata record of the group, and `get` the value of a key in a column family.
+    /// metadata record of the group.
     ///
     /// # Errors
-    /// The errors of these functions, or the record cannot be decoded.
+    /// The error of that function, or the record cannot be decoded.
     #[doc(hidden)]
     pub fn read(
-        group: GroupId,
         metadata: impl FnOnce(&[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
-        get: impl FnOnce(&str, &[u8]) -> raft_rocks::Result<Option<Vec<u8>>>,
     ) -> Result<Option<Identity>, Error> {
-        if let Some(identity) = parse(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)? {
-            return Ok(Some(identity));
-        }
-        // A node in the old layout must not pass for a group without a node.
-        let key = [&group.0.to_be_bytes()[..], IDENTITY_KEY].concat();
-        get(DRIVER_FAMILY, &key)?.map_or(Ok(None), |_| Err(Error::OldLayout))
+        parse(metadata(&[METADATA_PREFIX, IDENTITY_KEY].concat())?)
     }
 }
 
 pub(super) fn identity_in(editor: &Editor, group: GroupId) -> Result<Option<Identity>> {
     let metadata = |name: &[u8]| editor.metadata(group.0, name);
-    Ok(Identity::read(group, metadata, |family, key| {
-        editor.application_value(family, key)
-    })?)
+    Ok(Identity::read(metadata)?)
 }
 
 /// Ends the use of an editor, and waits for the responses that read it.

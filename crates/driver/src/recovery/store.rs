@@ -22,7 +22,7 @@ use super::replicas::AnyNode;
 use super::reports;
 use super::site::{Site, stored_member};
 use crate::apply::applier::MEMBERSHIP_KEY;
-use crate::model::destruction::{destroy_replica, refuse_old_records};
+use crate::model::destruction::destroy_replica;
 use crate::model::error::Error;
 use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId};
@@ -139,7 +139,6 @@ impl Store {
             }
             blocking(move || {
                 let storage = store.group(group.0)?;
-                refuse_old_records(&storage)?;
                 Ok(identity::load(&storage)?)
             })
             .await
@@ -386,10 +385,6 @@ impl Store {
             for group in unknown {
                 let known = match describe(&store, group) {
                     Ok(known) => known,
-                    // `groups` would leave such a group out without an error.
-                    Err(e @ RecoveryError::Start(StartError::Node(Error::OldLayout))) => {
-                        return Err(e);
-                    }
                     Err(e) => {
                         failure = Some(e);
                         Some(GroupRecord::default())
@@ -526,7 +521,6 @@ impl Drop for Busy<'_> {
 /// Describes a group of the store, unless it holds nothing.
 fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
     let storage = store.group(group.0)?;
-    refuse_old_records(&storage)?;
     let Some(identity) = identity::load(&storage)? else {
         return Ok((storage.log_range().end > 1).then(GroupRecord::default));
     };

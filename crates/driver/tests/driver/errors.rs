@@ -77,7 +77,6 @@ fn error_texts_match_the_golden_file() {
             Error::OtherCluster {
                 addresses: vec!["two:7000".to_owned()],
             },
-            Error::OldLayout,
             Error::Format {
                 what: "applied index",
                 found: "3 bytes".to_owned(),

@@ -1,6 +1,5 @@
 //! Replicas that are destroyed or lost, and the new ones in their places.
 
-use raft_rocks::record::{AppliedConfState, decode_meta, encode_meta};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 use raft_rocks_driver::{
     Builder, Consistency, Error, JoinOptions, Lane, MembershipError, NodeId, Origin, RequestError,
@@ -211,56 +210,6 @@ async fn new_member_does_not_serve_leftover_data() {
     cluster.machine.stored = Some(100);
     let refused = rejoin(&cluster, 3).await.err();
     assert!(matches!(refused, Some(StartError::LeftoverData)));
-}
-
-/// Removes the creation id, which groups that commit a7b9baf has upgraded do not have.
-fn remove_creation_id(store: &RaftMachineStorage) {
-    let (db, key) = (
-        raft_rocks_testkit::Records(store.store().raw_database()),
-        "/raft/conf_state",
-    );
-    let mut state: AppliedConfState = decode_meta(0, &db.get(key).unwrap().unwrap()).unwrap();
-    state.creation_id = None;
-    db.put(key, encode_meta(0, &state)).unwrap();
-}
-
-#[tokio::test]
-async fn group_opens_without_creation_id_but_not_with_records_in_the_old_family() {
-    let cluster = Cluster::empty();
-    durable(&cluster, 1).node_info(1).unwrap();
-    remove_creation_id(&cluster.store(1));
-    let store_id = cluster.store(1).store().store_id().unwrap();
-    let node = durable(&cluster, 1)
-        .start(Origin::Bootstrap(NodeId(1)))
-        .await
-        .unwrap();
-    assert_eq!(node.membership().nodes[0].store_id, store_id);
-    count_once(&node).await;
-    node.halt().await;
-
-    remove_creation_id(&cluster.store(1));
-    let node = durable(&cluster, 1)
-        .expect_id(1)
-        .start(Origin::Existing)
-        .await
-        .unwrap();
-    assert_eq!(count_once(&node).await, 1);
-    node.halt().await;
-
-    let key = [&[0; 8][..], b"identity"].concat();
-    let store = cluster.store(1);
-    let identity = store.metadata("driver/identity").unwrap().unwrap();
-    let batch = store.batch().put("raft-driver", &*key, &*identity);
-    batch.delete_metadata("driver/identity").write().unwrap();
-    let (machine, transport) = (
-        cluster.machine.clone(),
-        cluster.network.endpoint(address(1)),
-    );
-    let refused = prepare(store.clone(), machine, transport, node_options(1)).err();
-    assert!(matches!(refused, Some(StartError::Node(Error::OldLayout))));
-    let stored = store.store().database().get("raft-driver", &key).unwrap();
-    assert_eq!(stored, Some(identity));
-    assert_eq!(store.metadata("driver/identity").unwrap(), None);
 }
 
 /// With `alone_when_removed` it became a writable cluster with old data, next to the real one.

@@ -255,24 +255,3 @@ async fn unchanged_groups_start_without_a_write_of_the_record() {
     })
     .await;
 }
-
-/// Without the error, the application would start the other groups and never notice this one.
-#[tokio::test(flavor = "multi_thread")]
-async fn store_with_a_group_in_the_old_layout_is_refused() {
-    let dir = scratch().unwrap();
-    let store =
-        RaftStore::open_or_create(dir.path().join("store"), store_options(small_files())).unwrap();
-    let (group, key) = (store.group(0).unwrap(), b"\0\0\0\0\0\0\0\0identity");
-    let batch = group.batch().put_metadata("any", []);
-    batch.put("raft-driver", key, [8, 1]).write().unwrap();
-    drop((group, store));
-    let host = host(&LocalNetwork::new(0), "one");
-    with_store(&host, dir.path(), async |store| {
-        let refused = store.groups().await.unwrap_err();
-        assert!(matches!(
-            refused,
-            RecoveryError::Start(StartError::Node(Error::OldLayout))
-        ));
-    })
-    .await;
-}

@@ -1,8 +1,7 @@
 //! A leader's knowledge of its followers beyond their logs, and the choice of its successor.
 //!
 //! Followers report their state in two fields that raft-rs reads only in rejections: `reject_hint` has the applied
-//! index plus one, or [`STALLED`], and `log_term` has the number of leaders on the follower's host. Earlier versions
-//! leave both 0, and count as having applied everything.
+//! index plus one, or [`STALLED`], and `log_term` has the number of leaders on the follower's host.
 //!
 //! Invariants:
 //! 1. A report has no effect on a vote or a commit.
@@ -56,8 +55,7 @@ impl<S: LogStore> Peer<S> {
         let [expected, _] = self.applied_at_heartbeats;
         follower.host_leaders = message.log_term;
         follower.lag = match message.reject_hint {
-            0 => Some(0),
-            1 | STALLED => None,
+            0 | 1 | STALLED => None,
             next => Some(expected.saturating_sub(next - 1)),
         };
         if message.reject_hint != STALLED {
