@@ -58,9 +58,8 @@ impl Db {
                 .promise_backup(to, log.metadata().map_or(0, |log| log.len()))?;
             copy_into(log, to)?;
         }
-        for number in &state.added_tables {
-            let table = from.join(format!("{number:06}.sst"));
-            link_into(&table, to).or_else(|e| if table.exists() { Err(e) } else { Ok(()) })?;
+        for number in state.live_tables.keys() {
+            link_into(&from.join(format!("{number:06}.sst")), to)?;
         }
         sync_dir(to)
     }
