@@ -50,7 +50,7 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 ];
 
 /// Codecs and indexes, without I/O and clock.
-const PURE: [&str; 13] = [
+const PURE: [&str; 14] = [
     "rocks/db/segments/map.rs",
     "rocks/db/space/plan.rs",
     "rocks/db/space/rule.rs",
