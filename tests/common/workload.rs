@@ -243,18 +243,13 @@ impl Expected {
 
     /// Reads the state of a group that may be corrupt.
     pub fn read_from(storage: &RaftMachineStorage) -> Result<Expected> {
-        Expected::read_with(storage, is_of_workload)
-    }
-
-    /// Reads the state of a group whose snapshot need not be one of a workload.
-    pub fn read_with(storage: &RaftMachineStorage, is_valid: SnapshotCheck) -> Result<Expected> {
         let range = storage.log_range();
         Ok(Expected {
             first: range.start,
             entries: storage.read_entries(range, None)?,
             hard_state: storage.hard_state(),
             applied: storage.applied_index(),
-            snapshot: found_snapshot(storage, is_valid)?,
+            snapshot: found_snapshot(storage)?,
         })
     }
 }
@@ -268,20 +263,13 @@ fn in_term(term: u64, commit: u64) -> HardState {
     hard_state(term, term % 3 + 1, commit)
 }
 
-/// Returns whether the data of a snapshot is the expected one.
-pub type SnapshotCheck = fn(&[u8]) -> bool;
-
-pub fn is_of_workload(data: &[u8]) -> bool {
-    data.iter().all(|byte| *byte == FILL)
-}
-
-fn found_snapshot(storage: &RaftMachineStorage, is_valid: SnapshotCheck) -> Result<(u64, usize)> {
+fn found_snapshot(storage: &RaftMachineStorage) -> Result<(u64, usize)> {
     let Some(metadata) = storage.snapshot_metadata() else {
         return Ok((0, 0));
     };
     let mut data = Vec::new();
     let mut reader = storage.open_snapshot()?.expect("a snapshot");
     reader.read_to_end(&mut data).unwrap();
-    assert!(is_valid(&data), "a snapshot's data");
+    assert!(data.iter().all(|byte| *byte == FILL), "a snapshot's data");
     Ok((metadata.index, data.len()))
 }

@@ -253,6 +253,25 @@ fn repair_by_rocksdb_is_recognised() {
     assert_eq!(entries(&store), expected);
 }
 
+#[test]
+fn doctor_prints_the_plan_of_the_next_open() {
+    let dir = tempfile::tempdir().unwrap();
+    make_store(dir.path());
+    let orphan = dir.path().join("db/000999.sst");
+    std::fs::write(&orphan, "").unwrap();
+    let step = format!("delete {}", orphan.display());
+    for command in [&["doctor"][..], &["doctor", "--json"]] {
+        let doctor = on(dir.path(), command);
+        assert!(
+            doctor.code == 0 && doctor.stdout.contains(&step),
+            "{doctor}"
+        );
+    }
+    assert!(orphan.exists());
+    drop(open(dir.path()));
+    assert!(!orphan.exists());
+}
+
 /// As in `raft-rocks-ctl dump STORE | head`.
 #[test]
 fn closed_pipe_is_not_reported() {

@@ -7,7 +7,7 @@ use super::child::{Setup, Task};
 use super::run::{Left, contents, run};
 use super::{describe, points_of, points_wanted, report, sample, shim, try_all};
 use crate::common::copy_store;
-use crate::common::workload::{Expected, SnapshotCheck, is_of_workload};
+use crate::common::workload::Expected;
 use crate::io_shim::{Case, Fault, Point, Shim, cases};
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::scratch;
@@ -66,31 +66,23 @@ struct Base {
     name: String,
     root: PathBuf,
     contents: Vec<Expected>,
-    is_valid: SnapshotCheck,
     /// The points of an open.
     points: Vec<Point>,
 }
 
 impl Base {
-    fn new(
-        shim: &Shim,
-        setup: &Setup,
-        name: String,
-        root: PathBuf,
-        is_valid: SnapshotCheck,
-    ) -> Base {
+    fn new(shim: &Shim, setup: &Setup, name: String, root: PathBuf) -> Base {
         let counted = run(shim, setup, Task::Open, Some(&root), None);
         let checked = counted.check_end(None);
         checked.unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
         let clean = scratch().unwrap();
         copy_store(&root, clean.path());
-        let contents = contents(setup, clean.path(), is_valid);
+        let contents = contents(setup, clean.path());
         Base {
             contents: contents.unwrap_or_else(|wrong| panic!("{name}: {wrong}")),
             points: points_of(&counted.places),
             name,
             root,
-            is_valid,
         }
     }
 
@@ -100,7 +92,7 @@ impl Base {
         let happened = ran.places.happened();
         let checked = ran.check_end(Some(case)).and_then(|()| {
             for left in Left::ALL {
-                let found = contents(setup, &ran.left(left), self.is_valid);
+                let found = contents(setup, &ran.left(left));
                 let found = found.map_err(|e| format!("after a {}: {e}", left.name()))?;
                 if found != self.contents {
                     return Err(format!("after a {}: different contents", left.name()));
@@ -141,7 +133,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     let numbered = crashes.into_iter().enumerate();
     let bases = numbered.map(|(n, crash)| {
         crash.leave(&shim, &setup, &root(n));
-        Base::new(&shim, &setup, crash.name(), root(n), is_of_workload)
+        Base::new(&shim, &setup, crash.name(), root(n))
     });
     let bases: Vec<Base> = bases.collect();
     let (mut points, mut tries) = (0, Vec::new());

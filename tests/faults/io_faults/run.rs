@@ -9,7 +9,7 @@ use raft_rocks::RaftStore;
 
 use super::child::{GROUPS, Job, Setup, Task, UNDER_WAY_MAX};
 use crate::common::groups::Group;
-use crate::common::workload::{Expected, SnapshotCheck};
+use crate::common::workload::Expected;
 use crate::common::{copy_store, mount_logs};
 use crate::io_shim::{Case, DIED, Durable, Places, Point, Shim, ShimRun, Thread};
 use crate::process::test_process;
@@ -277,18 +277,14 @@ fn check_group(
 }
 
 /// Returns the data of all groups after an undisturbed open.
-pub fn contents(
-    setup: &Setup,
-    root: &Path,
-    is_valid: SnapshotCheck,
-) -> Result<Vec<Expected>, String> {
+pub fn contents(setup: &Setup, root: &Path) -> Result<Vec<Expected>, String> {
     mount_logs(root);
     guarded(|| {
         let store = RaftStore::open_or_create(root.join("store"), setup.options(root));
         let store = store.map_err(|e| format!("refused: {e}"))?;
         let group = |id| {
             let storage = store.group(id).map_err(|e| e.to_string())?;
-            Ok(Expected::read_with(&storage, is_valid).unwrap())
+            Ok(Expected::read_from(&storage).unwrap())
         };
         let stored = store.groups().map_err(|e| e.to_string())?;
         let others = stored.into_iter().filter(|id| *id >= GROUPS);
