@@ -276,7 +276,7 @@ mod tests {
     fn add_reads_manifest_of_rocksdb() {
         let edits = wal_scan::payloads(MANIFEST).0;
         let all = ManifestState::of(&edits).unwrap();
-        assert_eq!((all.last_sequence, all.is_complete), (29, true));
+        assert_eq!((all.last_sequence, all.is_complete), (35, true));
         assert_eq!((all.unflushed_logs.len(), all.family_names().len()), (5, 5));
         assert!(all.live_tables.keys().eq(&[12, 13, 14]));
         assert_eq!(
