@@ -300,7 +300,9 @@ impl Space {
 
     /// Returns whether the reserve next to the SST files is missing for lack of space.
     fn lacks_reserve(&self) -> bool {
-        self.reserves.first().is_some_and(Reserve::is_missing)
+        // A tool does not know the size of the reserve.
+        let is_started = self.budget.snapshots.get().is_some();
+        is_started && self.reserves.first().is_some_and(Reserve::is_missing)
     }
 
     /// Creates the missing reserves that the rule accepts. Returns false if a quota has refused one.

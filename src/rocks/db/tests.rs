@@ -271,6 +271,8 @@ fn nearly_full_disk_refuses_a_call_that_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions::default().with_reserve_bytes(1 << 60);
     let db = Db::open(dir.path(), &options).unwrap();
+    let mut snapshots = crate::files::snapshot::SnapshotDir::unlocked(dir.path().into());
+    db.space.start(&db.wal, &mut snapshots).unwrap();
     assert!(matches!(
         db.with_flushes(|| Ok(())),
         Err(Error(Reason::Io { .. }))
