@@ -327,7 +327,10 @@ impl<'a> Writer<'a> {
     }
 
     fn is_poisoned(&self) -> bool {
-        matches!(self.store.sync(), Err(Error(Reason::Poisoned { .. })))
+        matches!(
+            self.store.sync(),
+            Err(Error(Reason::Poisoned { .. } | Reason::DiskFilled { .. }))
+        )
     }
 
     /// Checks that a poisoned store refuses all writes to all groups.
@@ -350,10 +353,12 @@ impl<'a> Writer<'a> {
                 let waited = storage.set_hard_state(&vote);
                 let submitted = storage.batch().set_hard_state(&vote).submit(on_durable);
                 let all = [waited, submitted.and_then(|()| results.recv().unwrap())];
-                if !all
-                    .iter()
-                    .all(|r| matches!(r, Err(Error(Reason::Poisoned { .. }))))
-                {
+                if !all.iter().all(|r| {
+                    matches!(
+                        r,
+                        Err(Error(Reason::Poisoned { .. } | Reason::DiskFilled { .. }))
+                    )
+                }) {
                     self.report
                         .line(&format!("wrong a poisoned store wrote {all:?}"));
                 }

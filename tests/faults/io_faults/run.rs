@@ -61,6 +61,12 @@ pub fn run(
         let ran = run_once(shim, setup, task, base, case);
         // A stalled machine looks like a process that hangs.
         let hung = ran.status.signal() == Some(libc::SIGALRM);
+        if hung {
+            eprintln!(
+                "timed out in attempt {tries}: {:?}",
+                case.map(Case::to_string)
+            );
+        }
         // Thread schedules differ between runs, so the next one may reach the point.
         let missed = case.is_some() && !ran.places.happened();
         if tries == TRIES_MAX || !(hung || missed) {

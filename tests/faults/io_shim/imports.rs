@@ -40,6 +40,7 @@ const HARMLESS: &[(&str, &str)] = &[
     ("readlinkat", "reads only"),
     ("opendir", "reads only"),
     ("fdopendir", "reads only"),
+    ("symlink", "only tools call it, in their scratch directory"),
     ("dlopen", "loads code"),
     ("catopen", "reads only"),
     ("snprintf", "writes to memory"),
