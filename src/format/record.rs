@@ -121,7 +121,7 @@ pub struct HardState {
     /// The node that got the vote of this term, or 0.
     #[prost(uint64, tag = "2")]
     pub vote: u64,
-    /// The last index known to be committed when term or vote changed; see [`LastIndex::commit`].
+    /// The last index known to be committed.
     #[prost(uint64, tag = "3")]
     pub commit: u64,
 }
@@ -440,7 +440,7 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
     append_envelope(kind_of(R::META), group, record, out);
 }
 
-/// The bytes of [`append_meta`] for a last or uncommit index, on the stack. Appends need them, and
+/// The bytes of [`append_meta`] for an index or a hard state, on the stack. Appends need them, and
 /// `prost` checks the capacity for each byte.
 pub(crate) struct EncodedIndex {
     /// A field has a tag of one byte and at most ten more.
@@ -453,6 +453,15 @@ impl EncodedIndex {
     pub(crate) fn last(group: u64, record: &LastIndex) -> Self {
         let fields = [record.last_index, record.last_term, record.commit];
         Self::new(group, Meta::LastIndex, fields)
+    }
+
+    #[inline(always)]
+    pub(crate) fn hard_state(group: u64, state: &HardState) -> Self {
+        Self::new(
+            group,
+            Meta::HardState,
+            [state.term, state.vote, state.commit],
+        )
     }
 
     #[inline(always)]

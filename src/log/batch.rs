@@ -892,8 +892,7 @@ impl Draft<'_> {
         if all || last != last_of(old) {
             metas.put(&last)?;
         }
-        let vote_of = |state: &GroupState| (state.hard_state.term, state.hard_state.vote);
-        if all || vote_of(next) != vote_of(old) {
+        if all || next.hard_state != old.hard_state {
             metas.put(&next.hard_state)?;
         }
         if all || next.commit() != old.commit() {

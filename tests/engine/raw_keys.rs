@@ -59,7 +59,7 @@ fn assert_keys(db: &DB, log: &RaftMachineStorage) {
     );
     let hard: HardState = read(db, "/raft/hard_state");
     assert_eq!((hard.term, hard.vote), (state.term, state.vote));
-    assert!(hard.commit <= state.commit);
+    assert_eq!(hard.commit, state.commit);
     let conf: AppliedConfState = read(db, "/raft/conf_state");
     assert_eq!(conf.conf_state, (&log.conf_state()).into());
     assert_eq!(conf.applied, log.applied_index());
@@ -112,11 +112,11 @@ fn keys_hold_the_state_in_a_borrowed_database() {
 
 /// The figures of `docs/internals/format.md`.
 #[test]
-fn new_commit_index_costs_one_record_in_the_wal() {
+fn new_commit_index_costs_two_records_in_the_wal() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, unsynced()).unwrap();
     let wal = wal_files(dir.path()).pop().unwrap();
-    for (group, cost) in [(0, 34), (1, 49)] {
+    for (group, cost) in [(0, 68), (1, 98)] {
         let log = store.group(group).unwrap();
         let [_, unchanged, raised] = [1, 1, 2].map(|commit| {
             let before = wal.metadata().unwrap().len();

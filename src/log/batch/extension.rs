@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::{Effect, INDEX_MAX, Staged, Sync, Write, is_conf_change};
 use crate::format::keys::Meta;
-use crate::format::record::{self, EncodedIndex, LastIndex};
+use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
 use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, Joined, PutKey};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
@@ -23,6 +23,7 @@ pub(crate) struct Keys {
     group: u64,
     entry: PutKey,
     last_index: PutKey,
+    hard_state: PutKey,
     uncommit_index: PutKey,
 }
 
@@ -32,6 +33,7 @@ impl Keys {
             group,
             entry: db.tables.entry_key(group),
             last_index: db.tables.meta_key(group, Meta::LastIndex),
+            hard_state: db.tables.meta_key(group, Meta::HardState),
             uncommit_index: db.tables.meta_key(group, Meta::UncommitIndex),
         }
     }
@@ -40,7 +42,8 @@ impl Keys {
 /// The end of a log after an extension.
 pub(crate) struct End {
     last: LastIndex,
-    raises_commit: bool,
+    /// `None` unless the write raises the commit index.
+    hard_state: Option<HardState>,
 }
 
 /// Returns the end of the log after `write`, if that only extends it. [`stage`] checks the entries between the first and
@@ -62,7 +65,10 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
         && end.last_term != 0
         && (end.commit..=INDEX_MAX).contains(&end.last_index);
     extends.then_some(End {
-        raises_commit: end.commit > old.commit,
+        hard_state: (end.commit > old.commit).then_some(HardState {
+            commit: end.commit,
+            ..*old
+        }),
         last: end,
     })
 }
@@ -72,14 +78,21 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
 #[inline]
 pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> Option<Staged> {
     let (group, entries) = (keys.group, &*write.entries);
-    let (raises_commit, end) = (end.raises_commit, &end.last);
-    let uncommit = raises_commit.then(|| EncodedIndex::uncommit(group, end.commit + 1));
-    let uncommit = uncommit.as_ref().map(EncodedIndex::bytes);
+    let committed = end.hard_state.as_ref().map(|state| {
+        (
+            EncodedIndex::hard_state(group, state),
+            EncodedIndex::uncommit(group, state.commit + 1),
+        )
+    });
+    let end = &end.last;
     let last_index = EncodedIndex::last(group, end);
     let last_index = last_index.bytes();
     let kept_last = entries.first()?.index - 1;
     let (mut index, mut bytes) = (kept_last, keys.last_index.put_len(last_index.len()));
-    bytes += uncommit.map_or(0, |record| keys.uncommit_index.put_len(record.len()));
+    if let Some((state, uncommit)) = &committed {
+        bytes += keys.hard_state.put_len(state.bytes().len())
+            + keys.uncommit_index.put_len(uncommit.bytes().len());
+    }
     for entry in entries {
         let len = record::entry_len(entry, None);
         index = index.checked_add(1)?;
@@ -111,8 +124,9 @@ pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> O
         db.tables.list_meta(&mut changes, group, meta, place);
     };
     put(&keys.last_index, Meta::LastIndex, last_index);
-    if let Some(record) = uncommit {
-        put(&keys.uncommit_index, Meta::UncommitIndex, record);
+    if let Some((state, uncommit)) = &committed {
+        put(&keys.hard_state, Meta::HardState, state.bytes());
+        put(&keys.uncommit_index, Meta::UncommitIndex, uncommit.bytes());
     }
     Some(Staged {
         changes: Arc::new(changes.finish()),
