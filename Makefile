@@ -22,6 +22,7 @@ PROST_TESTS := --lib --test conformance --test engine --test driver --test scrip
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys peer_frames resp storage_ops transactions
 CRASH_ROUNDS ?= 160
+SPACE_SEEDS ?= 200
 CLUSTER_SEEDS ?= 2000
 IMPORT_SEEDS ?= 300
 CARGO_TARGET_DIR ?= target
@@ -122,6 +123,7 @@ crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and corru
 	@$(if $(CRASH),,$(STAGE) "kills, a second disk and openraft" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) \
 		RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) $(CAMPAIGN) --test faults --test crashes \
 		-- crash:: crash_groups:: survive_with_logs_on_another_disk survive_a_)
+	@$(if $(CRASH),,$(STAGE) "small disks" env RAFT_ROCKS_SPACE_SEEDS=$(SPACE_SEEDS) $(CAMPAIGN) --test faults -- disk_space:: --nocapture)
 	@$(if $(CRASH),,$(STAGE) "crashes within a write" env RAFT_ROCKS_CRASH_STATES=$$((2 * $(CRASH_ROUNDS))) $(CAMPAIGN) \
 		--test engine -- scenarios:: sync_marker:: wal_recycling::)
 
