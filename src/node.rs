@@ -23,6 +23,7 @@ use self::machine::{Applier, StateMachine};
 use self::requests::{Outcome, RequestId, Requests};
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::format::messages::RaftMessage;
+use crate::log::batch::entries_len;
 use crate::rocks::db::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
@@ -39,8 +40,9 @@ use crate::storage::RaftMachineStorage;
 /// The transport may lose, repeat and reorder messages, but has to keep all their fields. A
 /// snapshot is one message, and the node does nothing else while it creates or restores one.
 ///
-/// When the disk fills, the node compacts its applied entries. If that frees too little, it refuses
-/// proposals and drops entries and snapshots, but still votes, and continues when space returns.
+/// The node compacts early enough to leave disk space for a copy of its state. If the disk fills
+/// all the same, it refuses proposals and drops entries and snapshots, but still votes, and
+/// continues when space returns.
 ///
 /// Invariants:
 /// 1. A term, a vote or an acknowledgement leaves the node only when it is durable.
@@ -67,6 +69,10 @@ pub struct DurableNode<M: StateMachine> {
     needs_snapshot: Arc<AtomicBool>,
     /// The tick from which the node tries a snapshot again that did not fit on the disk.
     next_snapshot_tick: u64,
+    /// The bytes of the entries that were applied since the last compaction.
+    applied_bytes: u64,
+    /// Their number at which the node looks at the free disk space again.
+    next_space_check: u64,
     /// A Ready that the store has refused for lack of space. raft-rs takes no input until its write.
     refused_ready: Option<Ready>,
     /// The cause of the stop (invariant 4).
@@ -383,6 +389,7 @@ impl<M: StateMachine> DurableNode<M> {
         committed.extend(light.take_committed_entries());
         messages.into_iter().for_each(send);
         // 4. raft-rs accepts inputs again, and a configuration change is one.
+        self.applied_bytes += entries_len(&committed) as u64;
         for entry in &committed {
             self.apply(entry)?;
         }

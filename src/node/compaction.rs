@@ -16,6 +16,9 @@ use crate::rocks::db::space::rule::BulkWrite;
 /// The most that an entry takes in a write besides its data.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
 
+/// The fewest bytes of applied entries between two looks at the free disk space.
+const CHECK_BYTES_MIN: u64 = 1 << 20;
+
 impl<M: StateMachine> DurableNode<M> {
     /// Returns whether the store has space for the contents of a message.
     pub(super) fn has_space_for(&mut self, message: &Message) -> Result<bool> {
@@ -81,8 +84,28 @@ impl<M: StateMachine> DurableNode<M> {
             || self.applied_entries() > self.kept_entries.saturating_mul(2)
         {
             self.compact(self.kept_entries)?;
+        } else if self.may_outgrow_disk() {
+            self.compact(self.applied_entries() / 2)?;
         }
         Ok(())
+    }
+
+    /// Returns whether a copy of the state would hardly fit if it has grown by all new entries. The
+    /// store leaves space only for a snapshot of the last one's size, and for no compaction of the
+    /// application's families.
+    fn may_outgrow_disk(&mut self) -> bool {
+        let store = self.raw.store().store();
+        let is_due = self.applied_bytes >= self.next_space_check.max(CHECK_BYTES_MIN);
+        let Some(Ok(usage)) = is_due.then(|| store.disk_usage()) else {
+            return false;
+        };
+        let state = usage.snapshot_bytes + usage.application_bytes;
+        self.next_space_check = self.applied_bytes + CHECK_BYTES_MIN;
+        // On a tight disk, a large state must not be written again for every few entries.
+        self.applied_bytes >= state / 8
+            && store
+                .check_space(BulkWrite::Snapshot, state + 2 * self.applied_bytes)
+                .is_err()
     }
 
     fn applied_entries(&self) -> u64 {
@@ -110,6 +133,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// fits. Returns whether the log is shorter.
     fn compact(&mut self, kept: u64) -> Result<bool> {
         if self.may_snapshot() {
+            (self.applied_bytes, self.next_space_check) = (0, 0);
             let recorded = self.applier.record_applied(self.raw.store(), &self.members);
             self.pause_snapshots_if_full(recorded)?;
         }

@@ -37,7 +37,7 @@ pub struct NodeConfig {
     pub raft: Config,
     /// The number of applied entries that a compaction leaves for slow followers; the default is
     /// 10,000. The node compacts its log when it has more than twice as many, and keeps fewer
-    /// if the disk is full.
+    /// if disk space is short.
     pub kept_entries: u64,
 }
 
@@ -170,6 +170,8 @@ impl<M: StateMachine> DurableNode<M> {
             heard: BTreeMap::new(),
             needs_snapshot,
             next_snapshot_tick: 0,
+            applied_bytes: 0,
+            next_space_check: 0,
             refused_ready: None,
             failure: None,
         })

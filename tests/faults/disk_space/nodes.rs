@@ -11,10 +11,11 @@ use super::{MIB, fits, options};
 use crate::disk::Disk;
 use crate::disk_full::run_rounds;
 
-/// A count of commands whose snapshots need a file.
+/// A count of commands whose snapshots need a file, and grow with it.
 struct Count(usize);
 
 const SNAPSHOT_LEN: usize = 1 << 20;
+const GROWTH: usize = 60 << 10;
 
 impl StateMachine for Count {
     type Output = usize;
@@ -25,11 +26,12 @@ impl StateMachine for Count {
     }
 
     fn snapshot(&self, _: &Context<'_>) -> MachineResult<Vec<u8>> {
-        Ok(vec![7; SNAPSHOT_LEN + self.0])
+        let padding = vec![7; SNAPSHOT_LEN + self.0.min(150) * GROWTH];
+        Ok([&self.0.to_be_bytes()[..], &padding].concat())
     }
 
     fn restore(&mut self, snapshot: &[u8], _: &mut Context<'_>) -> MachineResult<()> {
-        self.0 = snapshot.len() - SNAPSHOT_LEN;
+        self.0 = usize::from_be_bytes(*snapshot.first_chunk().unwrap());
         Ok(())
     }
 }
