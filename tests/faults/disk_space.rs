@@ -72,6 +72,71 @@ fn own_entries_are_refused_until_a_compaction() {
     });
 }
 
+/// RocksDB did not count all of such a write, its SST file raised the margin so that no snapshot
+/// fitted, and its recycled WAL kept the space.
+#[test]
+fn writes_of_many_memtables_leave_a_way_out() {
+    for (disk_mib, write_mib) in [(100, 24), (110, 16), (128, 30)] {
+        run_rounds(
+            "large",
+            || Disk::tmpfs(disk_mib * MIB),
+            |disk, _| {
+                let store = RaftStore::create(disk.store(), options().with_memtable_bytes(2 << 20))
+                    .unwrap();
+                let log = store.group(1).unwrap();
+                let append = || {
+                    let indexes = (log.log_range().end..).take(64 * write_mib);
+                    fits(log.append(&Vec::from_iter(
+                        indexes.map(|index| entry(index, 1, vec![7; 16 << 10])),
+                    )))
+                };
+                for _ in 0..2 {
+                    until_blocking("a large write", || append().then_some(()));
+                    // The flush of that write is still to come.
+                    let free = disk_mib * MIB - store.disk_usage().unwrap().total_bytes();
+                    assert!(!fits(store.check_space(
+                        BulkWrite::Entries,
+                        (free - write_mib as u64 * MIB) / 3
+                    )));
+                    while append() {}
+                    let end = log.log_range().end;
+                    log.create_snapshot(end - 1, &conf_state(&[1]), &[7; 1 << 20])
+                        .unwrap();
+                    log.compact(end).unwrap();
+                }
+            },
+        );
+    }
+}
+
+/// The replaced records took the space for the next snapshots, and were too few for a rewrite.
+#[test]
+fn many_groups_replace_their_inline_snapshots_on_a_full_disk() {
+    run_rounds(
+        "inline",
+        || Disk::tmpfs(64 * MIB),
+        |disk, _| {
+            let store = RaftStore::create(disk.store(), options()).unwrap();
+            let logs = Vec::from_iter((1..200).map(|id| store.group(id).unwrap()));
+            let create_snapshots = |index| {
+                for log in &logs {
+                    until_blocking("a snapshot", || {
+                        fits(log.create_snapshot(index, &conf_state(&[1]), &[7; 60_000]))
+                            .then_some(())
+                    });
+                }
+            };
+            assert!(
+                logs.iter()
+                    .all(|log| append_kib(log, 1) && append_kib(log, 1))
+            );
+            create_snapshots(1);
+            fill(&store.group(200).unwrap());
+            create_snapshots(2);
+        },
+    );
+}
+
 #[test]
 fn small_writes_of_elections_are_exempt() {
     on_disks(64, |disk| {

@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::properties::{self, PropName};
 use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions, ReadTier};
@@ -42,6 +43,8 @@ pub(crate) struct Families {
     /// The family of the snapshots, the metadata and the entries outside the segments.
     pub(super) log: String,
     ownership: Ownership,
+    /// The size of the last write to the active memtables; see [`Families::uncounted_bytes`].
+    pub(super) last_write_bytes: AtomicU64,
 }
 
 /// The state of the raft column family at one moment.
@@ -64,6 +67,7 @@ impl Families {
             rocks,
             log,
             ownership,
+            last_write_bytes: AtomicU64::new(0),
         })
     }
 
@@ -151,6 +155,14 @@ impl Families {
                 .any(|family| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0)),
             is_compacting: get(properties::NUM_RUNNING_COMPACTIONS) > 0,
         }
+    }
+
+    /// Returns the most that [`Families::memtable_bytes`] misses. RocksDB 11.8 stops counting within a
+    /// write once a memtable is full (`MemTable::UpdateFlushState`), until that becomes immutable. The
+    /// store begins each write at least half a memtable below that limit.
+    pub(super) fn uncounted_bytes(&self) -> u64 {
+        let last = self.last_write_bytes.load(Ordering::SeqCst);
+        last.saturating_sub(self.memtable_bytes_max() / 2)
     }
 
     /// Returns the size of all memtables, also of those that are being flushed.

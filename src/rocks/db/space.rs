@@ -67,6 +67,9 @@ struct Standing {
     for_sst_files: Promise,
     /// The part of `for_sst_files` that is not for the queue.
     stored_bytes: u64,
+    /// The memtables and the queue.
+    unflushed: u64,
+    /// The largest SST file at the last listing, or a segment that may have been flushed since.
     largest_sst_file: u64,
     /// The last refusal of entries, unless some were accepted since.
     refused: Option<(BulkWrite, u64)>,
@@ -95,6 +98,7 @@ impl Space {
             for_wal: budget.wal_disk.empty_promise(),
             for_sst_files: budget.sst_disk.empty_promise(),
             stored_bytes: 0,
+            unflushed: 0,
             largest_sst_file: 0,
             refused: None,
         };
@@ -177,10 +181,10 @@ impl Space {
     fn decide(&self, write: BulkWrite, bytes: u64, kept: u64) -> Result<()> {
         let mut standing = self.measure();
         let with_credit = bytes.saturating_add(CREDIT_BYTES);
-        let decided = match self.promise_write(BulkWrite::Proposal, with_credit) {
+        let decided = match self.promise_write(&standing, BulkWrite::Proposal, with_credit) {
             Ok(promises) => Ok((promises, CREDIT_BYTES)),
             Err(_) => self
-                .promise_write(write, bytes)
+                .promise_write(&standing, write, bytes)
                 .map(|promises| (promises, 0)),
         };
         if decided.is_err() || kept > 0 {
@@ -194,8 +198,14 @@ impl Space {
 
     /// Promises the space of a write in the WAL and in an SST file. The owner of a borrowed database
     /// decides on its flushes, so the store could not end a refusal there.
-    fn promise_write(&self, write: BulkWrite, bytes: u64) -> Result<Vec<Promise>> {
+    fn promise_write(
+        &self,
+        standing: &Standing,
+        write: BulkWrite,
+        bytes: u64,
+    ) -> Result<Vec<Promise>> {
         let (budget, purpose) = (&self.budget, Purpose::Write(write));
+        let segment = self.segment_with(standing, bytes);
         let parts = if self.families.is_borrowed() {
             vec![]
         } else if budget.wal_disk.is_same(&budget.sst_disk) {
@@ -205,7 +215,7 @@ impl Space {
         };
         parts
             .into_iter()
-            .map(|(disk, bytes)| budget.promise(disk, purpose, bytes, bytes))
+            .map(|(disk, bytes)| disk.promise(purpose, bytes, bytes, budget.sizes(disk, segment)))
             .collect()
     }
 
@@ -214,7 +224,7 @@ impl Space {
         let (mut standing, families) = (self.standing.lock(), &self.families);
         self.release(self.credit.swap(0, Ordering::SeqCst));
         let queued = self.queued.load(Ordering::SeqCst);
-        let unflushed = families.memtable_bytes();
+        let unflushed = families.uncounted_bytes() + families.memtable_bytes();
         // RocksDB merges the SST files of these families, and a new one of group 0 after a truncation.
         let merged = [
             (RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
@@ -228,13 +238,22 @@ impl Space {
             .sum();
         standing.stored_bytes = unflushed + merged.min(COMPACTION_BYTES_MAX);
         standing.cover(queued);
-        let segment = rule::segment_bytes(
-            families.memtable_bytes_max(),
-            unflushed + queued,
-            standing.largest_sst_file,
-        );
-        self.budget.segment_bytes.store(segment, Ordering::Relaxed);
+        standing.unflushed = unflushed + queued;
+        standing.largest_sst_file = self.segment_with(&standing, 0);
+        self.budget
+            .segment_bytes
+            .store(standing.largest_sst_file, Ordering::Relaxed);
         standing
+    }
+
+    /// Returns the size of a segment once a write of `bytes` is accepted.
+    fn segment_with(&self, standing: &Standing, bytes: u64) -> u64 {
+        let unflushed = standing.unflushed + bytes.min(u32::MAX.into());
+        rule::segment_bytes(
+            self.families.memtable_bytes_max(),
+            unflushed,
+            standing.largest_sst_file,
+        )
     }
 
     /// Lists the SST files of the entries, and notes the size of the largest.

@@ -165,6 +165,7 @@ impl Writer<'_> {
             return Ok(());
         }
         wal.written_bytes.fetch_add(len, Ordering::Relaxed);
+        wal.families.last_write_bytes.store(len, Ordering::Release);
         if let Some(memory) = wal
             .own
             .as_ref()
@@ -389,6 +390,7 @@ impl Wal {
                     .compactions
                     .with_other_flush(|| self.start_flush(family))?;
         }
+        self.families.last_write_bytes.store(0, Ordering::Release);
         let left = if is_complete { 0 } else { bytes };
         switch.bytes.store(left, Ordering::Relaxed);
         switch.bytes_at_partial_flush.store(left, Ordering::Relaxed);

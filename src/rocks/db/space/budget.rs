@@ -39,16 +39,22 @@ impl Budget {
         bytes: u64,
         kept: u64,
     ) -> Result<Promise> {
+        let segment = self.segment_bytes.load(Ordering::Relaxed);
+        disk.promise(purpose, bytes, kept, self.sizes(disk, segment))
+    }
+
+    /// Returns the sizes of the store's files on any disk.
+    pub(super) fn sizes(&self, disk: &Disk, segment: u64) -> Sizes {
         let mut sizes = Sizes::default();
         if disk.is_same(&self.sst_disk) {
-            sizes.segment = self.segment_bytes.load(Ordering::Relaxed);
+            sizes.segment = segment;
         } else if disk.is_same(&self.wal_disk) {
             sizes.segment = self.segment_bytes_min;
         }
         if let Some((_, files)) = self.snapshots.get().filter(|(own, _)| own.is_same(disk)) {
             (sizes.largest_snapshot, sizes.new_snapshots) = files.largest_and_new();
         }
-        disk.promise(purpose, bytes, kept, sizes)
+        sizes
     }
 
     /// Repeats an attempt that lacks space until the reclaimer has done what it can. A write after

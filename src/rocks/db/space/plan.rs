@@ -13,6 +13,8 @@ pub(crate) enum Load {
     Busy,
     /// Busy while space is scarce.
     Urgent,
+    /// A write waits for space.
+    Refused,
 }
 
 /// The bytes of one or more tables.
@@ -63,6 +65,7 @@ pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64
     let least = dead_bytes_min(segment_bytes);
     let allowance = match load {
         Load::Quiet | Load::Urgent => least.max(live / 16),
+        Load::Refused => least / 4,
         Load::Busy => segment_bytes.saturating_mul(2).max(live / 6),
     };
     let pays = |Candidate { usage, method }: &Candidate| {
@@ -70,6 +73,8 @@ pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64
             (Method::Drop | Method::Move, Load::Quiet) => (3, 1),
             (Method::Drop | Method::Move, _) => (1, 1),
             (Method::RewriteGroupZero, _) => (1, least),
+            // Replaced snapshot records take the space that the next ones need.
+            (Method::RewriteRecords, Load::Refused) => (1024, least / 4),
             (Method::RewriteRecords, Load::Quiet) => (4, least),
             (Method::RewriteRecords, _) => (2, least),
         };

@@ -18,7 +18,7 @@ use super::rule::{METADATA_BYTES, Purpose};
 use super::steps::EntryTable;
 use crate::config::GROUP_ZERO_COLUMN_FAMILY;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{free_bytes, sync_dir};
+use crate::files::fs::{files_len, free_bytes, sync_dir};
 use crate::rocks::db::Db;
 use crate::rocks::db::segments::map::Span;
 use crate::thread::{join, spawn};
@@ -34,6 +34,9 @@ const QUIET_BYTES_MAX: u64 = 64 << 10;
 
 /// A measurement is followed by a pause of this many times its duration.
 const PAUSE_PER_MEASUREMENT: u32 = 20;
+
+/// The most WALs of a store, with those that wait for reuse.
+const WALS_MAX: usize = 4;
 
 /// The longest pause after attempts without effect.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -67,6 +70,7 @@ impl Reclaimer {
             records: None,
             next_measurement: Instant::now(),
             merges: Backoff::default(),
+            seals: Backoff::default(),
             probes: Backoff::default(),
             has_dropped: false,
             rechecks: Backoff::default(),
@@ -172,6 +176,7 @@ struct Worker {
     records: Option<Usage>,
     next_measurement: Instant,
     merges: Backoff,
+    seals: Backoff,
     /// Paces the attempts that stop the writers to probe a quota.
     probes: Backoff,
     /// Whether a corrupt table may have been dropped since the last look for corruption.
@@ -200,8 +205,11 @@ impl Worker {
             }
             let load = self.load(events.lacks_space);
             if events.lacks_space {
-                self.stuck.values_mut().for_each(Backoff::shorten);
-                self.flush();
+                let tables = self.stuck.iter_mut().filter(|(key, _)| key.1.is_some());
+                tables.for_each(|(_, backoff)| backoff.shorten());
+                if let Err(e) = self.flush() {
+                    log::warn!("cannot flush the memtables: {e}");
+                }
                 self.reclaim_all(load);
                 compactions.shortage_rounds.fetch_add(1, Ordering::SeqCst);
             } else {
@@ -247,25 +255,48 @@ impl Worker {
                 return Load::Quiet;
             }
         }
-        if is_scarce { Load::Urgent } else { Load::Busy }
+        if lacks_space && !self.db.families.is_borrowed() {
+            Load::Refused
+        } else if is_scarce {
+            Load::Urgent
+        } else {
+            Load::Busy
+        }
     }
 
-    /// Seals the newest segment. No segment fills up while entries are refused, and only its flush
-    /// frees the WAL and the promise for deleted entries. Another program may have taken its space.
-    fn flush(&self) {
-        let Db {
-            families,
-            wal,
-            space,
-            ..
-        } = &*self.db;
-        if wal.unsealed_bytes() >= space.budget.segment_bytes.load(Ordering::Relaxed) / 8
-            && let Some(_no_checkpoint) = space.compactions.checkpoint.try_lock()
-            && free_bytes(families.path()) >= families.measure_flush() + METADATA_BYTES
-            && let Err(e) = wal.seal()
-        {
-            log::warn!("cannot flush the memtables: {e}");
+    /// Seals segments until the WALs are short. No segment fills up while entries are refused, and only
+    /// its flush ends the promise for deleted entries. A recycled WAL shrinks when it is closed again.
+    fn flush(&mut self) -> Result<()> {
+        let db = &*self.db;
+        let (Some(dir), Some(_no_checkpoint)) = (
+            db.wal.logs_dir(),
+            db.space.compactions.checkpoint.try_lock(),
+        ) else {
+            return Ok(());
+        };
+        let short = db
+            .space
+            .budget
+            .segment_bytes
+            .load(Ordering::Relaxed)
+            .min(db.families.memtable_bytes_max())
+            / 8;
+        for _ in 0..WALS_MAX {
+            let is_due = db.wal.unsealed_bytes() >= short
+                || (self.seals.is_over() && files_len(dir, "log")? >= 8 * short);
+            // Another program may have taken the promised space.
+            if !is_due
+                || free_bytes(dir) < METADATA_BYTES / 4
+                || free_bytes(db.families.path()) < db.families.measure_flush() + METADATA_BYTES
+            {
+                return Ok(());
+            }
+            db.start_new_wal()?;
         }
+        self.seals
+            .record(files_len(dir, "log").map(|len| len < 8 * short));
+        self.seals.shorten();
+        Ok(())
     }
 
     /// Carries out the plan, and waits until the file system shows the result.
@@ -396,9 +427,12 @@ impl Worker {
         let (db, start) = (Arc::clone(&self.db), Instant::now());
         let before = db.families.table_stats();
         let target = |usage| Target::new(Method::RewriteRecords, usage, None);
+        // A flush may have replaced records.
+        self.records
+            .take_if(|old| load == Load::Refused && old.live + old.dead != before.bytes);
         let guess = target(self.records.unwrap_or(Usage::of(before.bytes, 0)));
         plan::next_step(&[guess.candidate], load, self.segment_bytes())?;
-        if start < self.next_measurement
+        if (start < self.next_measurement && (load != Load::Refused || self.records.is_some()))
             || !self.is_ready(&guess)
             || db.health.is_compaction_suspended(db.families.raft_family())
         {
@@ -409,7 +443,7 @@ impl Worker {
             db.scan_live_bytes(b"", None)
                 .map(|bytes| live = live.min(bytes))
         });
-        let pauses = if load == Load::Urgent {
+        let pauses = if matches!(load, Load::Urgent | Load::Refused) {
             1
         } else {
             PAUSE_PER_MEASUREMENT

@@ -154,6 +154,15 @@ impl Db {
             return Ok(());
         }
         let (purpose, bytes) = self.estimate(rewrite)?;
+        // The standing promise covers one compaction of the store's own records.
+        let is_promised = rewrite.family == self.families.log
+            && !self.families.is_borrowed()
+            && purpose == Purpose::Reclaim;
+        let bytes = if is_promised {
+            bytes.saturating_sub(COMPACTION_BYTES_MAX)
+        } else {
+            bytes
+        };
         let _promises = self.space.promise_copy(&self.wal, purpose, bytes, 0)?;
         let _running = self.space.compactions.start();
         self.verify_and_compact(rewrite)

@@ -45,9 +45,10 @@ pub(super) struct Sizes {
 /// store therefore needs little free space, whatever its `memtable_bytes`.
 pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_file: u64) -> u64 {
     let least = memtable_bytes.clamp(1 << 20, 4 << 20);
-    least
-        .max(unflushed.min(memtable_bytes))
-        .max(largest_sst_file)
+    // More than a memtable can be two segments, or one with a large write. A segment can then grow
+    // by half, and the margin of entries still covers that of a snapshot.
+    let next = unflushed.min(memtable_bytes).max(unflushed / 3 * 2);
+    least.max(next).max(largest_sst_file)
 }
 
 /// Returns the bytes that must be free to accept `bytes` more, if `promised` are still to come.

@@ -8,12 +8,14 @@
 
 use std::sync::atomic::Ordering;
 
-use rocksdb::LiveFile;
+use rocksdb::{LiveFile, WriteBatch};
 
 use super::deleter::Deletion;
 use super::plan::Usage;
 use super::rule::{METADATA_BYTES, Purpose};
+use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
+use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
 use crate::rocks::db::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
@@ -55,6 +57,18 @@ impl Db {
             .into_iter()
             .filter_map(measure)
             .collect())
+    }
+
+    /// Seals the newest segment. RocksDB would keep an empty WAL, so this first deletes a key that
+    /// cannot exist.
+    pub(super) fn start_new_wal(&self) -> Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.delete_cf(
+            &self.families.handle(STATE_COLUMN_FAMILY)?,
+            keys::extent(0, u64::MAX),
+        );
+        self.write(&[BatchEncoder::of(batch.data()).finish()])?;
+        self.wal.seal()
     }
 
     /// Drops a table without reading it, unless it has live entries. Returns whether it is gone.
