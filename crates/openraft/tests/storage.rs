@@ -286,6 +286,7 @@ async fn entries_of_another_type_are_refused() {
     let mut entry = raft_rocks::raft::eraftpb::Entry::default();
     (entry.index, entry.term) = (1, 1);
     entry.data = b"\xff".to_vec().into();
+    entry.context = b"@postcard".to_vec().into();
     group.append(&[entry]).unwrap();
     let mut log = Log::new(group).unwrap();
     let refused = log.get_log_state().await.unwrap_err();
