@@ -280,6 +280,13 @@ fn concurrent_opens_leave_each_other_space() {
             std::thread::scope(|scope| {
                 let threads =
                     [0, 1, 2, 3, 4, 5, 6, 7].map(|thread| scope.spawn(move || open_three(thread)));
+                // An open fails only if it writes in that moment, so this looks for the moment itself.
+                while !threads.iter().all(|thread| thread.is_finished()) {
+                    let found = nix::sys::statvfs::statvfs(&disk.mount_point()).unwrap();
+                    let free_mib = found.blocks_available() * found.fragment_size() / MIB;
+                    assert!(free_mib >= 64, "{free_mib} MiB are free");
+                    std::thread::yield_now();
+                }
                 threads.map(|thread| thread.join().unwrap())
             });
         },
