@@ -161,7 +161,7 @@ impl RaftStore {
 
     /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
     /// opened again. The memtables are written to SST files first, so that the next open has nothing to replay. The store
-    /// skips that step on a nearly full disk, during a rewrite of SST files, or after [`open_with_db`](Self::open_with_db).
+    /// skips that step if disk space is scarce, during a rewrite of SST files, or after [`open_with_db`](Self::open_with_db).
     ///
     /// Dropping the last handle syncs and closes the store too, but writes no SST files and cannot return an error.
     ///

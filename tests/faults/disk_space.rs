@@ -41,6 +41,11 @@ fn fits<T>(result: Result<T>) -> bool {
     false
 }
 
+fn free_mib(disk: &Disk) -> u64 {
+    let found = nix::sys::statvfs::statvfs(&disk.mount_point()).unwrap();
+    found.blocks_available() * found.fragment_size() / MIB
+}
+
 fn append_kib(log: &RaftMachineStorage, kib: usize) -> bool {
     let next = log.log_range().end;
     let is_written = fits(log.append(&[entry(next, 1, vec![7; kib << 10])]));
@@ -249,6 +254,7 @@ fn stores_of_a_process_share_the_promises_of_their_disk() {
             .iter()
             .for_each(|store| append_mib(&store.group(1).unwrap(), 3));
         fill(&last.group(1).unwrap());
+        assert!(free_mib(disk) > 6 * 3, "the other memtables have no space");
         for store in &stores {
             store.seal_segment().unwrap();
             store
@@ -282,8 +288,7 @@ fn concurrent_opens_leave_each_other_space() {
                     [0, 1, 2, 3, 4, 5, 6, 7].map(|thread| scope.spawn(move || open_three(thread)));
                 // An open fails only if it writes in that moment, so this looks for the moment itself.
                 while !threads.iter().all(|thread| thread.is_finished()) {
-                    let found = nix::sys::statvfs::statvfs(&disk.mount_point()).unwrap();
-                    let free_mib = found.blocks_available() * found.fragment_size() / MIB;
+                    let free_mib = free_mib(disk);
                     assert!(free_mib >= 64, "{free_mib} MiB are free");
                     std::thread::yield_now();
                 }

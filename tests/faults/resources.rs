@@ -260,7 +260,7 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
             if lease(libc::F_SETLEASE, libc::F_WRLCK) != 0 {
                 return skip(
                     "the test needs file leases",
-                    &std::io::Error::last_os_error().to_string(),
+                    std::io::Error::last_os_error().to_string(),
                 );
             }
             thread::scope(|scope| {

@@ -67,7 +67,7 @@ impl Db {
     /// Runs a call of RocksDB that flushes.
     ///
     /// # Errors
-    /// [`Reason::Io`]: the disk is nearly full, so a flush could poison the store or wait forever.
+    /// [`Reason::Io`]: space is scarce, so a flush could poison the store or wait forever.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         if self.space.is_scarce() {
             let full = std::io::ErrorKind::StorageFull.into();

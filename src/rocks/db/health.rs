@@ -30,7 +30,7 @@ pub(crate) struct Health {
     families: Arc<Families>,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
     suspensions: Option<Suspensions>,
-    /// Whether RocksDB's own compactions are off since an open on a nearly full disk.
+    /// Whether RocksDB's own compactions are off since an open with scarce disk space.
     is_deferred: AtomicBool,
     on_corruption: Option<CorruptionCallback>,
     /// The number of reads that have failed for corruption.
