@@ -121,6 +121,12 @@ impl Space {
             .get_or_init(|| (Disk::of(snapshots.path()), files));
         self.sst_files()?;
         self.restore_reserves(wal);
+        if self.reserves.iter().any(Reserve::is_missing) {
+            log::warn!(
+                "the store in {} has no space for its reserve; compact the logs or free disk space",
+                self.families.path().display()
+            );
+        }
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 //! another program has filled its disk, or after it has reached a quota.
 //!
 //! Invariants:
-//! 1. Only an open or the drop of an SST file deletes the file, and only if it lacks space.
+//! 1. Only an open or the drop of an SST file deletes the file to use its space.
 //! 2. The file is created only if the rule accepts twice its size, so that it does not take back the
 //!    space that it has just released.
 //! 3. The file needs no sync: if a crash loses it, the next open creates it again. Its deletion is
@@ -46,7 +46,13 @@ impl Reserve {
             bytes,
             needed,
         };
-        reserve.release_for(if bytes == 0 { u64::MAX } else { needed })?;
+        // Only an open looks for holes, because a file system that compresses always reports some.
+        let has_holes = !reserve.is_missing() && reserve.present_bytes() < bytes;
+        reserve.release_for(if bytes == 0 || has_holes {
+            u64::MAX
+        } else {
+            needed
+        })?;
         Ok(reserve)
     }
 
@@ -95,18 +101,18 @@ impl Reserve {
         fs::metadata(self.path()).map_or(0, |file| file.len()) != self.bytes
     }
 
-    /// Returns whether the file is missing or has holes, and the disk has space for it.
+    /// Returns whether the file is missing, and the disk has space for it.
     pub(super) fn is_due(&self, budget: &Budget) -> bool {
         let present = self.present_bytes();
         let wanted = self.bytes.saturating_mul(2).saturating_sub(present);
-        (self.is_missing() || present < self.bytes)
+        self.is_missing()
             && (present > self.bytes
                 || budget
                     .promise(&self.disk, Purpose::Optional, wanted, 0)
                     .is_ok())
     }
 
-    /// Gives the file its size, and returns whether it has its space now. A store works without it.
+    /// Gives the file its size, and returns whether that has succeeded. A store works without it.
     pub(super) fn restore(&self, budget: &Budget) -> bool {
         let path = self.path();
         let file = File::options()
@@ -126,7 +132,7 @@ impl Reserve {
         if let Err(e) = restored {
             log::warn!("cannot create the reserve {}: {e}", path.display());
         }
-        self.present_bytes() >= self.bytes
+        !self.is_missing()
     }
 
     fn grow(&self, file: &File, budget: &Budget) -> io::Result<()> {
