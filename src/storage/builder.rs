@@ -294,8 +294,8 @@ impl<'a> Batch<'a> {
     /// store can fill the queue at any time.
     ///
     /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
-    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. On a disk without the reserve, it waits
-    /// for a running compaction of SST files before it refuses entries.
+    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. It also waits for disk space before it
+    /// refuses entries, which [`check_space`](crate::RaftStore::check_space) does not.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).
