@@ -294,6 +294,8 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
     options.column_families = vec!["kv".to_owned()];
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     prepare(&store);
+    // A merge of small SST files syncs too, at any moment.
+    let _paused = store.pause_reclaiming();
     let groups = [1, 2, 3, 4].map(|group| store.group(group).unwrap());
     let (mut newest, mut switches) = (wal_files(dir.path()).pop(), 0);
     for (count, storage) in groups.iter().cycle().take(2000).enumerate() {
