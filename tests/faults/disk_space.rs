@@ -239,22 +239,18 @@ fn writes_continue_when_the_moves_have_caught_up() {
 
 #[test]
 fn stores_of_a_process_share_the_promises_of_their_disk() {
-    on_disks(64, |disk| {
-        let create = |id: u8| {
-            RaftStore::create(
-                disk.store().join(id.to_string()),
-                options().with_reserve_bytes(0),
-            )
-            .unwrap()
-        };
-        let stores = Vec::from_iter((0..7).map(create));
+    on_disks(128, |disk| {
+        let stores = [("a", 16), ("b", 16), ("c", 2)].map(|(name, memtable_mib)| {
+            let options = options().with_memtable_bytes(memtable_mib << 20);
+            RaftStore::create(disk.store().join(name), options.with_reserve_bytes(0)).unwrap()
+        });
         // Each store flushes when it is refused, so it is the last one that has to leave the space.
-        let (last, others) = stores.split_last().unwrap();
-        others
-            .iter()
-            .for_each(|store| append_mib(&store.group(1).unwrap(), 3));
+        let [others @ .., last] = &stores;
+        for store in others {
+            append_mib(&store.group(1).unwrap(), 14);
+        }
         fill(&last.group(1).unwrap());
-        assert!(free_mib(disk) > 6 * 3, "the other memtables have no space");
+        assert!(free_mib(disk) > 2 * 14, "the other memtables have no space");
         for store in &stores {
             store.seal_segment().unwrap();
             store
