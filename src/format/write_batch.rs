@@ -127,8 +127,8 @@ pub(crate) enum EntryOp {
 
 type EntryChanges = SmallVec<[EntryChange; 1]>;
 
-/// Most writes change only the last index and the uncommit index.
-type StateChanges = SmallVec<[StateChange; 2]>;
+/// Most writes change only the last index, the hard state and the uncommit index.
+type StateChanges = SmallVec<[StateChange; 3]>;
 
 /// A builder of the encoded changes of one atomic write.
 ///
