@@ -269,9 +269,7 @@ impl Error {
             Reason::Io { source, .. } | Reason::SyncMarker { source, .. } => {
                 is_out_of_space(source)
             }
-            Reason::Rocks { source, .. } => {
-                source.kind() == rocksdb::ErrorKind::IOError && descriptor_remedy(source).is_none()
-            }
+            Reason::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::IOError,
             _ => false,
         }
     }
