@@ -23,6 +23,8 @@ const FOOTER_LEN: usize = 53;
 const TRAILER_LEN: u64 = 5;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 const EXTENDED_MAGIC: [u8; 4] = [0x3e, 0, 0x7a, 0];
+/// The type of RocksDB's default checksum.
+const XXH3: u8 = 4;
 /// The newest format that the supported versions of RocksDB read.
 const FORMAT_MAX: u32 = 7;
 
@@ -94,12 +96,15 @@ fn verify(
     LittleEndian::read_u32_into(&footer[5..45], &mut words);
     let [stored, salt, metaindex_len, .., format] = words;
     footer[5..9].fill(0);
-    match (format, footer[0]) {
+    // A footer that is valid with the usual type has a corrupt type, not that of another program.
+    let checksum_type = std::mem::replace(&mut footer[0], XXH3);
+    let is_valid = checksum(&footer, salt, end) == Some(stored);
+    match (format, checksum_type) {
         _ if LittleEndian::read_u64(&footer[45..]) != MAGIC => return Err(Fault::Footer),
         _ if format > FORMAT_MAX => return Err(Fault::NewerFormat),
-        _ if checksum(&footer, salt, end) == Some(stored) => {}
+        (_, XXH3) if is_valid => {}
         (..6, _) if footer[1..5] != EXTENDED_MAGIC => return Ok(None),
-        (6.., 1..=3) => return Ok(None),
+        (6.., 1..=3) if !is_valid => return Ok(None),
         _ => return Err(Fault::Footer),
     }
     let mut block = |offset: u64, len: u64| {
@@ -157,4 +162,20 @@ fn origin_of(properties: &[u8]) -> Option<Origin> {
         number: take("rocksdb.original.file.number")?.number()?,
         session: u64::from_str_radix(str::from_utf8(session.last_chunk::<12>()?).ok()?, 36).ok()?,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corrupt_checksum_type_is_not_taken_for_a_foreign_file() {
+        let mut file = include_bytes!("../../../tests/fixtures/format-7/db/000012.sst").to_vec();
+        let len = file.len();
+        for checksum_type in 0..=u8::MAX {
+            file[len - FOOTER_LEN] = checksum_type;
+            let read = |at, count| Some(file[at as usize..][..count as usize].to_vec());
+            assert_eq!(verify(len as u64, read).is_ok(), checksum_type == XXH3);
+        }
+    }
 }
