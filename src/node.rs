@@ -104,7 +104,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, and was ignored.
-    /// - [`ErrorKind::Failed`]: the store is poisoned, or the node has stopped.
+    /// - [`ErrorKind::Failed`]: the store is poisoned, or a compaction has failed and stopped the node.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped; replace it under a new id.
     pub fn step(&mut self, mut message: Message) -> Result<()> {

@@ -50,7 +50,7 @@ pub enum Meta {
     FirstIndex,
     /// The last index and its term.
     LastIndex,
-    /// Term and vote, with the commit index at their last change.
+    /// Term, vote and commit index.
     HardState,
     /// The configuration and the applied index it belongs to.
     ConfState,

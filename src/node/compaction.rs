@@ -1,7 +1,7 @@
 //! Snapshots and compactions, and the node's conduct on a full disk.
 //!
 //! A refused Ready blocks the node, so it asks for disk space before entries or a snapshot reach
-//! raft-rs. A lack of space never stops the node.
+//! raft-rs. A refusal for lack of space never stops the node.
 
 use std::sync::atomic::Ordering;
 
