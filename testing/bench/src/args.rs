@@ -21,7 +21,7 @@ pub struct CompareArgs {
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     pub out: PathBuf,
 
-    /// Finish in about ten minutes, with fewer rounds and shorter bursts
+    /// Finish in about a quarter of an hour, with fewer rounds and shorter bursts
     #[arg(long)]
     pub quick: bool,
 

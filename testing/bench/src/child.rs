@@ -14,7 +14,7 @@ use nix::sys::resource::{UsageWho, getrusage};
 use raft_rocks::{MemoryBudget, StoreOptions};
 use serde::{Deserialize, Serialize};
 
-use crate::clients::submit_round;
+use crate::clients::{MESSAGE_BYTES, catch_up, submit_round};
 use crate::contenders::{self, Contender, RaftRocks, Setup, System};
 use crate::disk;
 use crate::entries::{Noise, Source};
@@ -63,6 +63,8 @@ enum Kind {
     Written,
     /// Appends of several groups, one of each in flight, for `scripts/instructions`.
     Submitted,
+    /// One read of the log that `Written` has left, for `scripts/instructions`.
+    Read,
     /// Appends to several stores of raft-rocks, with a thread for each.
     Stores,
 }
@@ -165,11 +167,12 @@ pub fn run(task: &Task) -> Result<()> {
             let contender = open()?;
             let source = Source::new(Noise::new(task.seed), 0);
             let page_faults = || getrusage(UsageWho::RUSAGE_SELF).map(|of| of.minor_page_faults());
-            let before = (disk::bytes_written()?, cpu_time()?, page_faults()?);
+            // The kernel's count of dirty pages would miss the unsynced overwrites of a recycled file.
+            let before = (disk::bytes_passed_to_write()?, cpu_time()?, page_faults()?);
             let entry_bytes = write(&*contender, task, source)?;
             contender.close()?;
             Measurement {
-                written: disk::bytes_written()? - before.0,
+                written: disk::bytes_passed_to_write()? - before.0,
                 entry_bytes,
                 cpu_seconds: (cpu_time()? - before.1).as_secs_f64(),
                 page_faults: page_faults()? - before.2,
@@ -178,6 +181,10 @@ pub fn run(task: &Task) -> Result<()> {
         }
         Kind::Submitted => {
             submit(&*open()?, task)?;
+            Measurement::default()
+        }
+        Kind::Read => {
+            catch_up(&*open()?, 0, 1..task.entries + 1, MESSAGE_BYTES)?;
             Measurement::default()
         }
         Kind::Stores => fill_stores(task, setup)?,
@@ -238,7 +245,7 @@ fn fill_stores(task: &Task, setup: Setup) -> Result<Measurement> {
         Arc::new(store).close()?;
     }
     Ok(Measurement {
-        resident_kib: status_kib("VmHWM:")?.saturating_sub(base),
+        resident_kib: peak_resident()?.saturating_sub(base),
         entry_bytes,
         cpu_seconds: (cpu_time()? - cpu).as_secs_f64(),
         seconds: start.elapsed().as_secs_f64(),
@@ -266,6 +273,11 @@ fn submit(contender: &dyn Contender, task: &Task) -> Result<()> {
 /// Returns the resident memory of this process in KiB.
 pub fn resident() -> Result<u64> {
     status_kib("VmRSS:")
+}
+
+/// Returns the highest resident memory of this process so far, in KiB.
+pub fn peak_resident() -> Result<u64> {
+    status_kib("VmHWM:")
 }
 
 fn status_kib(name: &str) -> Result<u64> {

@@ -1,5 +1,6 @@
-//! Clients that append. All contenders have the same clients, whose own cost is negligible.
+//! Clients that append and read. All contenders have the same clients, whose own cost is negligible.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
@@ -24,7 +25,7 @@ pub enum Model {
     /// One thread for all groups, which submits the next append of a group when the last one is
     /// durable, as the poller of a raftstore does.
     Poller,
-    /// One thread that submits the appends of all groups as one batch, and waits for it.
+    /// One thread that writes the appends of all groups as one batch.
     Rounds,
 }
 
@@ -33,8 +34,12 @@ impl Model {
     pub fn of(system: System, groups: usize) -> Option<Model> {
         match (system, groups) {
             (System::RaftRocksThreads | System::RaftEngineWriterThreads, 1) => None,
-            (System::RaftRocksBatch, 1) | (System::RaftRocksQuick, _) => None,
-            (System::RaftRocksBatch, _) => Some(Model::Rounds),
+            (System::RaftRocksBatch | System::RaftEngineBatch, 1) | (System::RaftRocksQuick, _) => {
+                None
+            }
+            (System::RaftRocksBatch | System::RaftEngineBatch | System::RocksdbTuned, 2..) => {
+                Some(Model::Rounds)
+            }
             (System::RawAppend | System::RawOverwrite, 2..) => None,
             (System::MemStorage | System::RaftRocksBudget, _) => None,
             (System::RaftRocks | System::RaftRocksPlain | System::RaftEngineWriter, 2..) => {
@@ -229,19 +234,42 @@ fn threads(
 /// Submits appends of different groups, as one batch if the system has batches, and waits for all.
 /// Sleeps instead of polling, which would count as work.
 pub fn submit_round(contender: &dyn Contender, system: System, appends: Vec<Append>) -> Result<()> {
+    if Model::of(system, 2) == Some(Model::Rounds) {
+        return contender.append_all(&appends);
+    }
     let (ended, end) = mpsc::sync_channel::<Result<()>>(1);
     let last: Done = Box::new(move |result| drop(ended.send(result)));
-    if system == System::RaftRocksBatch {
-        contender.submit_all(&appends, last)?;
-    } else {
-        // Completions come in order, and none succeeds after a failure.
-        let dones = std::iter::repeat_with(|| Box::new(drop) as Done);
-        let dones = dones.take(appends.len() - 1).chain([last]);
-        for ((group, entries, hard_state), done) in appends.into_iter().zip(dones) {
-            contender.submit(group, entries, hard_state, done)?;
-        }
+    // Completions come in order, and none succeeds after a failure.
+    let dones = std::iter::repeat_with(|| Box::new(drop) as Done);
+    let dones = dones.take(appends.len() - 1).chain([last]);
+    for ((group, entries, hard_state), done) in appends.into_iter().zip(dones) {
+        contender.submit(group, entries, hard_state, done)?;
     }
     end.recv()?
+}
+
+/// A usual `max_size_per_msg`. With the default of raft-rs, which is 0, a message has one entry.
+pub const MESSAGE_BYTES: u64 = 1 << 20;
+
+/// Reads entries as a leader does for a follower: it asks for all, and gets those of one message.
+/// Not inlined, because `scripts/instructions` counts the instructions of its calls.
+#[inline(never)]
+pub fn catch_up(
+    contender: &dyn Contender,
+    group: u64,
+    mut lacking: Range<u64>,
+    message_bytes: u64,
+) -> Result<()> {
+    while !lacking.is_empty() {
+        let entries = contender.fetch(group, lacking.start, lacking.end, Some(message_bytes))?;
+        let first = entries.first().map(|entry| entry.index);
+        ensure!(
+            first == Some(lacking.start),
+            "a read of {lacking:?} began at {first:?}"
+        );
+        lacking.start += entries.len() as u64;
+    }
+    Ok(())
 }
 
 /// A completed append.
@@ -338,7 +366,6 @@ fn rounds(
     shape: Shape,
     length: Duration,
 ) -> Result<Burst> {
-    let (completions, mut arrived) = (Arc::new(Completions::default()), Vec::new());
     let mut latencies = Vec::with_capacity(1 << 12);
     let start = Instant::now();
     while start.elapsed() < length {
@@ -347,13 +374,11 @@ fn rounds(
             .iter_mut()
             .map(|client| client.next(shape))
             .collect();
-        contender.submit_all(&appends, completion(&completions, 0, round))?;
-        drop(appends);
-        completions.take(&mut arrived)?;
-        for done in arrived.drain(..) {
-            done.result?;
-            latencies.extend(clients.iter().map(|_| done.latency.as_nanos() as u64));
-        }
+        contender.append_all(&appends)?;
+        latencies.extend(std::iter::repeat_n(
+            round.elapsed().as_nanos() as u64,
+            appends.len(),
+        ));
     }
     Ok(Burst {
         latencies,

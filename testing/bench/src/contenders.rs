@@ -22,7 +22,7 @@ use clap::ValueEnum;
 
 pub use self::contender::{Append, Contender, Done, Setup};
 pub use self::memory::Memory;
-pub use self::raft_rocks::{RaftRocks, budget_bytes};
+pub use self::raft_rocks::RaftRocks;
 
 /// A system in the comparison: a store and the way its clients use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -45,8 +45,12 @@ pub enum System {
     RaftEngineWriter,
     /// [`System::RaftEngineWriter`] with a blocking thread per group.
     RaftEngineWriterThreads,
+    /// `raft-engine` with one batch for all groups in each round.
+    RaftEngineBatch,
+    /// RocksDB with recycled WALs, and one writer with one batch for all groups in each round.
+    RocksdbTuned,
     /// One synced WriteBatch per append with RocksDB's defaults and a thread per group.
-    RocksdbBatch,
+    RocksdbUntuned,
     /// Three synced puts per append: entry, last index and hard state.
     RocksdbNaive,
     /// The same bytes and fdatasync on a growing file.
@@ -70,8 +74,10 @@ pub enum Store {
     RaftEngine,
     /// [`System::RaftEngineWriter`] and its thread model.
     RaftEngineWriter,
-    /// [`System::RocksdbBatch`].
-    RocksdbBatch,
+    /// [`System::RocksdbTuned`].
+    RocksdbTuned,
+    /// [`System::RocksdbUntuned`].
+    RocksdbUntuned,
     /// [`System::RocksdbNaive`].
     RocksdbNaive,
     /// [`System::RawAppend`].
@@ -98,7 +104,9 @@ impl System {
             System::RaftEngine => "raft-engine",
             System::RaftEngineWriter => "raft-engine-writer",
             System::RaftEngineWriterThreads => "raft-engine-writer-threads",
-            System::RocksdbBatch => "rocksdb-batch",
+            System::RaftEngineBatch => "raft-engine-batch",
+            System::RocksdbTuned => "rocksdb-tuned",
+            System::RocksdbUntuned => "rocksdb-untuned",
             System::RocksdbNaive => "rocksdb-naive",
             System::RawAppend => "raw-append",
             System::RawOverwrite => "raw-overwrite",
@@ -115,11 +123,12 @@ impl System {
             | System::RaftRocksBudget => Some(Store::RaftRocks),
             System::RaftRocksQuick => Some(Store::RaftRocksQuick),
             System::RaftRocksPlain => Some(Store::RaftRocksPlain),
-            System::RaftEngine => Some(Store::RaftEngine),
+            System::RaftEngine | System::RaftEngineBatch => Some(Store::RaftEngine),
             System::RaftEngineWriter | System::RaftEngineWriterThreads => {
                 Some(Store::RaftEngineWriter)
             }
-            System::RocksdbBatch => Some(Store::RocksdbBatch),
+            System::RocksdbTuned => Some(Store::RocksdbTuned),
+            System::RocksdbUntuned => Some(Store::RocksdbUntuned),
             System::RocksdbNaive => Some(Store::RocksdbNaive),
             System::RawAppend => Some(Store::RawAppend),
             System::RawOverwrite => Some(Store::RawOverwrite),
@@ -148,7 +157,8 @@ pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>
         Store::RaftEngineWriter => {
             Arc::new(raft_engine_writer::RaftEngineWriter::open(dir, setup)?)
         }
-        Store::RocksdbBatch => Arc::new(rocksdb_batch::RocksdbBatch::open(dir, setup)?),
+        Store::RocksdbTuned => Arc::new(rocksdb_batch::RocksdbBatch::tuned(dir, setup)?),
+        Store::RocksdbUntuned => Arc::new(rocksdb_batch::RocksdbBatch::untuned(dir, setup)?),
         Store::RocksdbNaive => Arc::new(rocksdb_naive::RocksdbNaive::open(dir)?),
         Store::RawAppend => Arc::new(raw_file::RawFile::growing(dir)?),
         Store::RawOverwrite => Arc::new(raw_file::RawFile::allocated(dir, setup)?),

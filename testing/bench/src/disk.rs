@@ -141,13 +141,28 @@ impl SyncLatency {
 
 /// Syncs all files of a directory, so that no turn pays for earlier writes.
 pub fn sync_all(dir: &Path) -> Result<()> {
+    for_each_file(dir, |file| Ok(file.sync_all()?))
+}
+
+/// Removes all files of a directory from the page cache.
+pub fn evict_all(dir: &Path) -> Result<()> {
+    sync_all(dir)?;
+    #[cfg(target_os = "linux")]
+    for_each_file(dir, |file| {
+        use nix::fcntl::{PosixFadviseAdvice::POSIX_FADV_DONTNEED, posix_fadvise};
+        Ok(posix_fadvise(file, 0, 0, POSIX_FADV_DONTNEED)?)
+    })?;
+    Ok(())
+}
+
+fn for_each_file(dir: &Path, visit: fn(&File) -> Result<()>) -> Result<()> {
     for file in fs::read_dir(dir)? {
         let file = file?;
         if file.file_type()?.is_dir() {
-            sync_all(&file.path())?;
+            for_each_file(&file.path(), visit)?;
         } else {
             match File::open(file.path()) {
-                Ok(open) => open.sync_all()?,
+                Ok(open) => visit(&open)?,
                 // RocksDB may delete files at any time.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
                 Err(e) => return Err(e).context(file.path().display().to_string()),
@@ -232,4 +247,17 @@ pub fn counts_bytes(dir: &Path) -> Result<bool> {
     file.write_all(&vec![1; BYTES])?;
     file.sync_all()?;
     Ok(bytes_written()? - before >= BYTES as u64)
+}
+
+/// Waits until the process has read and written next to nothing for `quiet`, and returns its written bytes.
+pub fn settled(quiet: Duration) -> Result<u64> {
+    const NOISE_BYTES: u64 = 4 << 20;
+    loop {
+        let before = bytes_written()? + bytes_read()?;
+        idle(quiet);
+        let written = bytes_written()?;
+        if written + bytes_read()? - before < NOISE_BYTES {
+            return Ok(written);
+        }
+    }
 }

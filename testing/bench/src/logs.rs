@@ -116,7 +116,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
         if file.file_type()?.is_dir() {
             fs::create_dir(&target)?;
             copy(&path, &target)?;
-        } else if is_final {
+        } else if is_final || name == "reserve" {
             fs::hard_link(path, target)?;
         } else {
             fs::copy(path, target)?;

@@ -3,21 +3,21 @@
 use std::fs;
 use std::path::Path;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Hardware and system, from `/proc`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Machine {
     cpu: String,
     cores: usize,
     memory_mib: u64,
     kernel: String,
-    /// File system and device of the measured directory.
+    /// File system of the measured directory.
     disk: String,
     ram_disk: String,
     /// Whether RocksDB was built with the CPU's CRC instructions.
     crc_instructions: bool,
-    version: &'static str,
+    version: String,
 }
 
 impl Machine {
@@ -36,7 +36,7 @@ impl Machine {
             disk: file_system(dir),
             ram_disk: file_system(ram_dir),
             crc_instructions,
-            version: env!("CARGO_PKG_VERSION"),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
         }
     }
 
@@ -67,15 +67,15 @@ fn field(path: &str, name: &str) -> String {
     value.unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// Returns type and device of the file system of a directory: the mount with the longest prefix.
+/// Returns the type of the file system of a directory: the mount with the longest prefix.
 pub fn file_system(dir: &Path) -> String {
     let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
     let mounts = read("/proc/self/mounts");
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ');
-        let (device, place, kind) = (fields.next()?, fields.next()?, fields.next()?);
+        let (_device, place, kind) = (fields.next()?, fields.next()?, fields.next()?);
         dir.starts_with(place)
-            .then(|| (place.len(), format!("{kind} on {device}")))
+            .then(|| (place.len(), kind.to_owned()))
     });
     let longest = mounts.max_by_key(|(len, _)| *len);
     longest.map_or_else(|| "unknown".to_owned(), |(_, text)| text)

@@ -25,8 +25,10 @@ mod scenarios;
 mod settings;
 mod soak;
 mod steady;
+mod summary;
 mod targets;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -51,6 +53,13 @@ struct Cli {
 enum Command {
     /// Compares storage engines; writes compare.json, compare.md and SVG plots
     Compare(Box<CompareArgs>),
+    /// Puts the results of `compare` into the plot and the tables of the documents; run it in the
+    /// root of the repository
+    Publish {
+        /// The results of a run with all scenarios and systems
+        #[arg(default_value = "target/bench/compare.json")]
+        results: PathBuf,
+    },
     /// Compares three nodes of raft-rocks-server with three of etcd, if installed; writes
     /// cluster.json and an SVG plot
     Cluster(ClusterArgs),
@@ -76,6 +85,7 @@ enum Command {
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
+        Command::Publish { results } => summary::publish(&results),
         Command::Cluster(args) => cluster::run(&args),
         Command::Groups(args) => groups::run(&args),
         Command::Hosts(args) => hosts::run(&args),

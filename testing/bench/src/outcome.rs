@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::harness::Summary;
 
 /// The result of one system in one scenario. A field that does not apply is `None`.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Outcome {
     /// Name of the scenario.
     pub scenario: &'static str,
@@ -26,9 +26,9 @@ pub struct Outcome {
     pub unit: Option<&'static str>,
     /// Number of turns.
     pub rounds: u32,
-    /// Details of `value`.
+    /// Further figures by name.
     #[serde(flatten)]
-    pub details: BTreeMap<&'static str, f64>,
+    pub details: BTreeMap<String, f64>,
     /// Percentiles 0 to 99 of the latency in microseconds.
     #[serde(skip)]
     pub percentiles: Vec<f64>,
@@ -81,7 +81,7 @@ impl Outcome {
 
     /// Adds a detail of the value.
     pub fn with_detail(mut self, name: &'static str, detail: f64) -> Self {
-        self.details.insert(name, detail);
+        self.details.insert(name.to_owned(), detail);
         self
     }
 
@@ -97,9 +97,9 @@ impl Outcome {
         line + &self.detail_text()
     }
 
-    /// Formats the details, each after a comma.
+    /// Formats the details, each after a semicolon.
     pub fn detail_text(&self) -> String {
-        let text = |(name, value): (_, &f64)| format!(", {name} {}", format_number(*value));
+        let text = |(name, value): (_, &f64)| format!("; {name}: {}", format_number(*value));
         self.details.iter().map(text).collect()
     }
 

@@ -135,55 +135,81 @@ impl Chart {
     }
 }
 
-/// The costs of raft-rocks in one scenario, divided by those of each peer that takes part.
-pub struct Ratios {
-    pub label: &'static str,
-    pub by_peer: [Option<f64>; 2],
+/// A line of the summary.
+pub enum Bars {
+    Heading(&'static str),
+    /// A measure, with the cost of raft-rocks divided by that of each peer that takes part.
+    Ratios(&'static str, [Option<f64>; 2]),
 }
 
-/// Draws a bar for each ratio: to the left for a win, to the right for a loss.
-pub fn draw_ratios(path: &Path, peers: [&str; 2], rows: &[Ratios]) -> Result<()> {
-    const LABELS: i32 = 290;
+/// Returns an SVG with a bar for each ratio: to the left for a win, to the right for a loss.
+pub fn draw_ratios(peers: [&str; 2], rows: &[Bars]) -> Result<String> {
+    const LABELS: i32 = 350;
     const PANEL: i32 = 300;
-    const ROW: i32 = 24;
-    const DOUBLING: f64 = 30.0;
-    let bottom = ROW * (rows.len() as i32 + 2);
-    let size = ((LABELS + 2 * PANEL) as u32, (bottom + ROW) as u32);
-    let root = SVGBackend::new(path, size).into_drawing_area();
+    const ROW: i32 = 22;
+    const DOUBLING: f64 = 22.0;
+    const TICKS: [(f64, &str); 5] = [
+        (0.0625, "1/16"),
+        (0.25, "1/4"),
+        (1.0, "1"),
+        (4.0, "4"),
+        (16.0, "16"),
+    ];
+    let offset = |ratio: f64| (ratio.log2().clamp(-5.0, 5.0) * DOUBLING).round() as i32;
+    let (mut svg, bottom) = (String::new(), ROW * (rows.len() as i32 + 3));
+    let size = ((LABELS + 2 * PANEL) as u32, (bottom + 2 * ROW) as u32);
+    let root = SVGBackend::with_string(&mut svg, size).into_drawing_area();
     root.fill(&WHITE)?;
-    let text = |text: &str, align, at| {
-        let style = TextStyle::from(("sans-serif", 16));
+    let styled = |text: &str, weight: FontStyle, align, at| {
+        let style = TextStyle::from(("sans-serif", 16, weight));
         root.draw_text(text, &style.pos(Pos::new(align, VPos::Center)), at)
     };
+    let text = |text: &str, align, at| styled(text, FontStyle::Normal, align, at);
     let middles = [LABELS + PANEL / 2, LABELS + PANEL * 3 / 2];
-    for (peer, x) in peers.iter().zip(middles) {
-        text(
-            &format!("raft-rocks / {peer}"),
+    for (peer, middle) in peers.iter().zip(middles) {
+        styled(
+            &format!("against {peer}"),
+            FontStyle::Bold,
             HPos::Center,
-            (x, ROW * 3 / 4),
+            (middle, ROW * 3 / 4),
         )?;
-        root.draw(&PathElement::new(
-            [(x, ROW * 3 / 2), (x, bottom - ROW / 2)],
-            BLACK,
-        ))?;
-        text("raft-rocks is better", HPos::Right, (x - 10, bottom))?;
-        text("is worse", HPos::Left, (x + 10, bottom))?;
+        text("raft-rocks wins", HPos::Right, (middle - 10, ROW * 7 / 4))?;
+        text("raft-rocks loses", HPos::Left, (middle + 10, ROW * 7 / 4))?;
+        for (ratio, name) in TICKS {
+            let (x, colour) = (
+                middle + offset(ratio),
+                BLACK.mix(if ratio == 1.0 { 1.0 } else { 0.12 }),
+            );
+            root.draw(&PathElement::new(
+                [(x, ROW * 5 / 2), (x, bottom - ROW / 2)],
+                colour,
+            ))?;
+            text(name, HPos::Center, (x, bottom))?;
+        }
     }
-    for (row, y) in rows.iter().zip((2..).map(|line| line * ROW)) {
-        text(row.label, HPos::Left, (10, y))?;
-        for (ratio, x) in row.by_peer.iter().zip(middles) {
-            let Some(ratio) = *ratio else { continue };
-            let end = x + (ratio.log2().clamp(-3.5, 3.5) * DOUBLING) as i32;
+    let axis = "cost of raft-rocks divided by that of the peer (logarithmic; no bar: not measured)";
+    text(axis, HPos::Center, (LABELS + PANEL, bottom + ROW))?;
+    for (row, y) in rows.iter().zip((3..).map(|line| line * ROW)) {
+        let (label, weight, indent, ratios) = match *row {
+            Bars::Heading(label) => (label, FontStyle::Bold, 10, [None; 2]),
+            Bars::Ratios(label, ratios) => (label, FontStyle::Normal, 24, ratios),
+        };
+        styled(label, weight, HPos::Left, (indent, y))?;
+        for (ratio, x) in ratios.into_iter().zip(middles) {
+            let Some(ratio) = ratio else { continue };
+            let end = x + offset(ratio);
             let (colour, align, gap) = if ratio <= 1.0 {
                 (RGBColor(31, 119, 180), HPos::Right, -5)
             } else {
                 (RGBColor(255, 127, 14), HPos::Left, 5)
             };
-            root.draw(&Rectangle::new([(x, y - 8), (end, y + 8)], colour.filled()))?;
+            root.draw(&Rectangle::new([(x, y - 7), (end, y + 7)], colour.filled()))?;
             text(&format!("{ratio:.2}"), align, (end + gap, y))?;
         }
     }
-    Ok(root.present()?)
+    root.present()?;
+    drop(root);
+    Ok(svg)
 }
 
 fn label(value: f64) -> String {
@@ -204,7 +230,9 @@ fn colour(system: &str) -> RGBColor {
         "raft-engine" => RGBColor(31, 119, 180),
         "raft-engine-writer" => RGBColor(23, 60, 120),
         "raft-engine-writer-threads" => RGBColor(140, 170, 220),
-        "rocksdb-batch" => RGBColor(255, 127, 14),
+        "raft-engine-batch" => RGBColor(23, 190, 207),
+        "rocksdb-untuned" => RGBColor(255, 187, 120),
+        "rocksdb-tuned" => RGBColor(255, 127, 14),
         "rocksdb-naive" => RGBColor(188, 189, 34),
         "raw-append" => RGBColor(127, 127, 127),
         "raw-overwrite" => RGBColor(44, 160, 44),

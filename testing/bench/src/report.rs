@@ -11,8 +11,9 @@ use serde::Serialize;
 use crate::contenders::System;
 use crate::machine::Machine;
 use crate::outcome::Outcome;
-use crate::plot::{self, Chart, Line, Ratios};
+use crate::plot::{self, Chart, Line};
 use crate::settings::Settings;
+use crate::summary::Results;
 use crate::targets::{self, TargetResult};
 
 /// The results of a run.
@@ -57,9 +58,9 @@ impl Report {
             let path = out.join(name);
             fs::write(&path, text).with_context(|| path.display().to_string())
         };
-        write("compare.json", &serde_json::to_string_pretty(&self)?)?;
-        let peers = ["raft-engine 0.4.2", "a RocksDB batch per append"];
-        plot::draw_ratios(&out.join("summary.svg"), peers, &summary(&self.results))?;
+        let json = serde_json::to_string_pretty(&self)?;
+        write("compare.json", &json)?;
+        write("summary.svg", &Results::parse(&json)?.plot()?)?;
         let mut plots = vec!["summary.svg"];
         for (name, charts) in [
             ("latency.svg", latency(&self.results)),
@@ -113,39 +114,6 @@ impl Report {
         }
         text
     }
-}
-
-/// Compares raft-rocks with the best way to use each peer, by median time or by the scenario's value.
-fn summary(results: &[Outcome]) -> Vec<Ratios> {
-    const ROWS: [(&str, &str); 14] = [
-        ("append_sync_1x256_g1", "synced append, 256 B"),
-        ("append_sync_64x256_g1", "synced append, 64 x 256 B"),
-        ("append_sync_1x256_g8", "synced appends of 8 groups"),
-        ("append_sync_1x256_g32", "synced appends of 32 groups"),
-        ("append_sync_1x256_g128", "synced appends of 128 groups"),
-        ("steady_first_writes", "first synced appends after an open"),
-        ("steady_p99", "p99 of appends at 25 MiB/s"),
-        ("append_cpu_1x256", "append in RAM, 256 B"),
-        ("append_cpu_64x256", "append in RAM, 64 x 256 B"),
-        ("read_cold_1000x256", "read of 1,000 cold entries"),
-        ("open_1m_256", "open with a million entries"),
-        ("compact_1m", "call to compact a million entries"),
-        ("write_amp_keep100k", "bytes written, 100,000 entries kept"),
-        ("steady_disk_use", "peak disk use, 1 GiB kept"),
-    ];
-    let row = |(scenario, label)| {
-        let best = |is_system: fn(&str) -> bool| {
-            let same = |o: &&Outcome| o.scenario == scenario && is_system(o.system);
-            let costs = results.iter().filter(same);
-            costs.filter_map(|o| o.value.or(o.p50_us)).reduce(f64::min)
-        };
-        let ours = best(|system| system == "raft-rocks")?;
-        let engine = best(|system| system.starts_with("raft-engine"));
-        let batch = best(|system| system == "rocksdb-batch");
-        let by_peer = [engine, batch].map(|theirs| Some(ours / theirs?));
-        Some(Ratios { label, by_peer })
-    };
-    ROWS.into_iter().filter_map(row).collect()
 }
 
 /// Returns a chart of the latency distribution for each append scenario.

@@ -88,7 +88,9 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
             Kind::Budget => bytes::budget(run, scenario),
             Kind::Written(keep) => bytes::written(run, scenario, keep),
             Kind::Stall => stall::stall(run, scenario),
-            Kind::Steady(load, figure, unit) => steady::steady(run, scenario, load, figure, unit),
+            Kind::Steady(load, _) | Kind::LongSteady(load, _) => {
+                steady::steady(run, scenario, load)
+            }
         };
         result.with_context(|| format!("scenario {}", scenario.name))?;
     }
@@ -130,7 +132,7 @@ fn possible(
             Kind::Kept(..) if settings.scale == "quick" && !by_name => {
                 Some(anyhow!("it takes too long for --quick"))
             }
-            Kind::Written(_) | Kind::Kept(..) => check_counted(&settings.dir).err(),
+            Kind::Kept(..) => check_counted(&settings.dir).err(),
             Kind::Stall => image::check(&settings.ram_dir).err(),
             _ => None,
         };

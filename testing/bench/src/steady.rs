@@ -3,15 +3,16 @@
 //! Each run has a process of its own, which may be another build of this program. The contenders take turns.
 
 mod figures;
+mod options;
 mod sliding;
 mod starts;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Parser};
 use serde::{Deserialize, Serialize};
 
@@ -59,6 +60,7 @@ pub struct SteadyArgs {
 }
 
 #[derive(Parser, Serialize, Deserialize)]
+#[command(args_override_self = true)]
 enum Load {
     /// Latency of synced appends at a fixed rate, through flushes and deletions
     Paced(sliding::Paced),
@@ -66,8 +68,12 @@ enum Load {
     Sliding(sliding::Sliding),
     /// Latency of the first synced appends after an open
     FirstWrites(starts::FirstWrites),
-    /// Time from the open after a kill to the first durable append
+    /// Time from the open after a kill to the first durable append, and then for a follower to catch up
     Killed(starts::Killed),
+    /// Appends per second under each fsync policy; needs --system raft-rocks
+    Policies(options::Policies),
+    /// Written bytes of a state machine in the store; needs --system raft-rocks
+    Machine(options::Machine),
 }
 
 /// Arguments of one run.
@@ -91,19 +97,35 @@ struct Entrant {
 }
 
 impl Entrant {
-    fn run(&self, load: &Load, dir: &Path) -> Result<Figures> {
+    fn run(&self, args: &SteadyArgs) -> Result<Figures> {
+        let Load::Killed(load) = args.load else {
+            return self.run_once(&args.load, args);
+        };
+        let levels = load
+            .levels()
+            .map(|level| self.run_once(&Load::Killed(level), args));
+        let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
+        Ok(Figures::combined(
+            &levels.collect::<Result<Vec<_>>>()?,
+            mean,
+        ))
+    }
+
+    fn run_once(&self, load: &Load, args: &SteadyArgs) -> Result<Figures> {
+        let dir = tempfile::tempdir_in(&args.dir)?;
         let json = serde_json::to_string(load)?;
         let command = || {
             let mut command = Command::new(&self.program);
             command
                 .args(["steady-run", &json, self.system.name()])
-                .arg(dir)
+                .arg(dir.path())
                 .stderr(Stdio::inherit());
             command
         };
         if let Load::Killed(_) = load {
             starts::kill_when_prepared(command().arg("--prepare"))?;
         }
+        idle(Duration::from_millis(args.pause_ms));
         let output = command().output()?;
         ensure!(output.status.success(), "{}", output.status);
         Ok(serde_json::from_slice(&output.stdout)?)
@@ -116,33 +138,41 @@ pub fn compare(args: &SteadyArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the median of one figure for each system, under the load of this name.
+/// Returns the medians of each system's figures. `load` has the arguments of `steady`.
 pub fn medians(
     settings: &Settings,
     systems: &[System],
     load: &str,
-    figure: &str,
-) -> Result<Vec<f64>> {
+    runs: u32,
+) -> Result<Vec<Figures>> {
     if systems.is_empty() {
         return Ok(Vec::new());
     }
-    let minimal = if load == "first-writes" {
-        "--appends=3"
-    } else {
-        "--live-mib=1"
+    let parse = |more| Load::try_parse_from(format!("steady {load} {more}").split_whitespace());
+    let minimal = match parse("")? {
+        Load::Paced(_) => "--live-mib=3 --mib-per-second=1000",
+        Load::Sliding(_) => "--live-mib=1 --written-mib=2",
+        Load::FirstWrites(_) => "--appends=3",
+        Load::Killed(_) => "--written-mib=1 --levels=1",
+        Load::Policies(_) => "--burst-ms=5",
+        Load::Machine(_) => "--written-mib=1",
     };
-    let size = (settings.scale == "smoke").then_some(minimal);
     let columns = measure(&SteadyArgs {
-        load: Load::try_parse_from(["steady", load].into_iter().chain(size))?,
+        load: parse(if settings.scale == "smoke" {
+            minimal
+        } else {
+            ""
+        })?,
         dir: settings.dir.clone(),
         system: systems.to_vec(),
         other_build: Vec::new(),
-        runs: settings.steady_rounds,
-        pause_ms: settings.settle.as_millis().try_into()?,
+        runs,
+        pause_ms: (settings.settle / 2).as_millis().try_into()?,
     })?;
+    let median = |values: &[f64]| percentile(values, 50);
     Ok(columns
         .iter()
-        .map(|(_, runs)| percentile(&figures::sorted(figure, runs), 50))
+        .map(|(_, runs)| Figures::combined(runs, median))
         .collect())
 }
 
@@ -167,9 +197,7 @@ fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
     let mut entrants: Vec<_> = entrants.collect();
     fs::create_dir_all(&args.dir).context("creating --dir")?;
     take_turns(&mut entrants, args.runs, 1, |entrant| {
-        let dir = tempfile::tempdir_in(&args.dir)?;
-        idle(Duration::from_millis(args.pause_ms));
-        let figures = entrant.run(&args.load, dir.path());
+        let figures = entrant.run(args);
         entrant
             .runs
             .push(figures.with_context(|| format!("running {}", entrant.name))?);
@@ -193,6 +221,11 @@ pub fn run(args: &RunArgs) -> Result<()> {
         Load::FirstWrites(load) => load.run(store, dir)?,
         Load::Killed(load) if args.prepare => return load.prepare(store, dir),
         Load::Killed(load) => load.run(store, dir)?,
+        Load::Policies(_) | Load::Machine(_) if args.system != System::RaftRocks => {
+            bail!("this load needs --system raft-rocks")
+        }
+        Load::Policies(load) => load.run(dir)?,
+        Load::Machine(load) => load.run(dir)?,
     };
     println!("{}", serde_json::to_string(&figures)?);
     Ok(())

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use self::Metric::{Detail, P50, Value};
 use crate::contenders::System::{
-    self, RaftEngine, RaftEngineWriter, RaftRocks, RaftRocksQuick, RocksdbBatch,
+    self, RaftEngine, RaftEngineWriter, RaftRocks, RaftRocksQuick, RocksdbTuned,
 };
 use crate::outcome::Outcome;
 
@@ -47,7 +47,12 @@ const fn target(
 }
 
 #[rustfmt::skip]
-const TARGETS: [Target; 13] = [
+const TARGETS: [Target; 18] = [
+    target("steady_paced_g1", Detail("p99, ms"), RaftRocks, Some(RaftEngine), None, Some(1.0)),
+    target("steady_paced_g64", Detail("p99, ms"), RaftRocks, Some(RaftEngine), None, Some(1.0)),
+    target("steady_short_log", Detail("peak disk use, MiB"), RaftRocks, None, Some(120.0), Some(60.0)),
+    target("steady_short_log", Detail("written per byte"), RaftRocks, None, Some(2.0), None),
+    target("steady_short_killed", Detail("read per byte of single entries"), RaftRocks, None, Some(3.0), Some(1.3)),
     // Bytes written per byte of data.
     target("kept_1k_g1", Value, RaftRocksQuick, None, Some(2.3), Some(2.1)),
     target("kept_1k_g64", Value, RaftRocksQuick, None, Some(2.6), Some(2.2)),
@@ -59,7 +64,7 @@ const TARGETS: [Target; 13] = [
     target("open_1m_256", Value, RaftRocks, Some(RaftEngine), None, None),
     target("kept_1k_g64", Detail("disk_per_live"), RaftRocksQuick, None, Some(2.0), Some(1.3)),
     target("read_hot_8_of_10k", Value, RaftRocks, None, Some(1.5), Some(1.1)),
-    target("write_amp_keep10k", Detail("cpu_us_per_append"), RaftRocks, Some(RocksdbBatch), None, Some(1.0)),
+    target("write_amp_keep10k", Detail("cpu_us_per_append"), RaftRocks, Some(RocksdbTuned), None, Some(1.0)),
     target("append_sync_1x256_g1", P50, RaftRocks, Some(RaftEngine), None, Some(1.0)),
     target("append_sync_1x256_g32", P50, RaftRocks, Some(RaftEngineWriter), None, Some(0.6)),
     target("append_sync_1x256_g128", P50, RaftRocks, Some(RaftEngineWriter), None, Some(0.85)),

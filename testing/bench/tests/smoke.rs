@@ -13,33 +13,36 @@ use std::process::{Command, Output};
 use serde_json::Value;
 use tempfile::TempDir;
 
-const APPENDERS: [&str; 7] = [
+const APPENDERS: [&str; 8] = [
     "raft-rocks",
     "raft-engine",
     "raft-engine-writer",
-    "rocksdb-batch",
+    "rocksdb-tuned",
+    "rocksdb-untuned",
     "rocksdb-naive",
     "raw-append",
     "raw-overwrite",
 ];
-const MANY_GROUPS: [&str; 8] = [
+const MANY_GROUPS: [&str; 10] = [
     "raft-rocks",
     "raft-rocks-batch",
     "raft-rocks-threads",
     "raft-engine",
     "raft-engine-writer",
     "raft-engine-writer-threads",
-    "rocksdb-batch",
+    "raft-engine-batch",
+    "rocksdb-tuned",
+    "rocksdb-untuned",
     "rocksdb-naive",
 ];
-const STORES: [&str; 3] = ["raft-rocks", "raft-engine", "rocksdb-batch"];
+const STORES: [&str; 3] = ["raft-rocks", "raft-engine", "rocksdb-tuned"];
 const OPENERS: [&str; 2] = ["raft-rocks", "raft-engine"];
 const QUICK_OPENERS: [&str; 2] = ["raft-rocks-quick", "raft-engine"];
 const SUBMITTERS: [&str; 3] = ["raft-rocks", "raft-rocks-batch", "raft-engine-writer"];
 const IN_MEMORY: [&str; 2] = ["raft-rocks", "mem-storage"];
 
 /// The scenarios with their systems, and whether a machine may be unable to run them.
-const SCENARIOS: [(&str, &[&str], bool); 31] = [
+const SCENARIOS: [(&str, &[&str], bool); 32] = [
     ("append_sync_1x256_g1", &APPENDERS, false),
     ("append_sync_64x256_g1", &APPENDERS, false),
     ("append_sync_1x4096_g1", &APPENDERS, false),
@@ -69,8 +72,9 @@ const SCENARIOS: [(&str, &[&str], bool); 31] = [
     ("write_amp_keep100k", &STORES, true),
     ("stall_max", &STORES, true),
     ("steady_first_writes", &OPENERS, false),
-    ("steady_p99", &OPENERS, false),
-    ("steady_disk_use", &OPENERS, false),
+    ("steady_paced_g64", &OPENERS, false),
+    ("steady_short_log", &OPENERS, false),
+    ("steady_long_killed", &QUICK_OPENERS, false),
 ];
 
 fn compare(dir: &Path, more: &[&str]) -> Output {
@@ -164,7 +168,7 @@ fn check_result(result: &Value) {
     }
     assert!(result["rounds"].as_u64().unwrap() >= 1, "{result}");
     assert_eq!(result["unit"].is_null(), result["value"].is_null());
-    let measured = !result["p50_us"].is_null() || !result["value"].is_null();
+    let measured = result.as_object().unwrap().values().any(Value::is_f64);
     assert!(measured, "{result}");
 }
 
@@ -250,7 +254,16 @@ fn steady_reports_each_load_for_each_build() {
             3,
         ),
         ("first-writes --appends 3", "maximum", 3),
-        ("killed --written-mib 1", "first durable append", 3),
+        (
+            "killed --written-mib 2 --live-mib 1 --levels 1",
+            "first durable append",
+            3,
+        ),
+        (
+            "machine --written-mib 6 --system raft-rocks",
+            "written per byte",
+            2,
+        ),
     ] {
         let mut command = Command::new(program);
         command.args([

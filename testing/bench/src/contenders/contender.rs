@@ -34,6 +34,20 @@ impl Default for Setup {
     }
 }
 
+impl Setup {
+    /// Returns the setup for logs that keep `live_bytes`. Short logs get smaller files, which saves
+    /// the peers disk space and time at a restart.
+    pub fn sliding(groups: u64, synced: bool, live_bytes: u64) -> Self {
+        Setup {
+            groups,
+            synced,
+            prefill: false,
+            file_bytes: live_bytes.clamp(16 << 20, 64 << 20),
+            live_bytes,
+        }
+    }
+}
+
 /// Called when a submitted append is durable or has failed.
 pub type Done = Box<dyn FnOnce(Result<()>) + Send>;
 
@@ -61,8 +75,8 @@ pub trait Contender: Send + Sync {
         bail!("this contender has no asynchronous appends")
     }
 
-    /// Appends to several groups in one write without waiting; calls `done` when all are durable.
-    fn submit_all(&self, _appends: &[Append], _done: Done) -> Result<()> {
+    /// Appends to several groups in one write, and returns when it is durable.
+    fn append_all(&self, _appends: &[Append]) -> Result<()> {
         bail!("this contender has no batches of several groups")
     }
 
@@ -91,8 +105,14 @@ pub trait Contender: Send + Sync {
         bail!("this contender stores no snapshots; choose another with --system")
     }
 
-    /// Reads the entries `[low, high)`.
-    fn fetch(&self, _group: u64, _low: u64, _high: u64) -> Result<Vec<Entry>> {
+    /// Reads the entries `[low, high)` up to about `max_size` bytes, but at least one.
+    fn fetch(
+        &self,
+        _group: u64,
+        _low: u64,
+        _high: u64,
+        _max_size: Option<u64>,
+    ) -> Result<Vec<Entry>> {
         bail!("this contender has no reads")
     }
 }

@@ -1,4 +1,4 @@
-//! The `raft-engine` crate with one writing thread per group.
+//! The `raft-engine` crate without a thread between its callers and the engine.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use raft_engine::{Config, Engine, LogBatch, ReadableSize};
 use raft_rocks::raft::eraftpb::{Entry, HardState};
 
-use super::contender::{Contender, Setup};
+use super::contender::{Append, Contender, Setup};
 use super::message::{self, Entries};
 
 /// A short key in the group, as in TiKV.
@@ -35,15 +35,17 @@ impl RaftEngine {
 /// Opens the engine with the best settings for this comparison.
 pub fn open(dir: &Path, setup: Setup) -> Result<Engine> {
     let file = ReadableSize(setup.file_bytes);
+    // A purge near the size of the logs saves space, but its rewrites delay syncs.
+    let spare = setup.live_bytes / if setup.synced { 1 } else { 4 };
     let config = Config {
         dir: dir.to_string_lossy().into_owned(),
         // Payloads cannot be compressed; the default tries for each batch over 8 KiB.
         batch_compression_threshold: ReadableSize(0),
-        // Half the default: a run should write only into reused files, which must exist before.
+        // At most half the default: a run should write only into reused files, which must exist before.
         target_file_size: file,
         // With the default of 10 GB a run would never reuse a file. This leaves room for the
-        // longest log, and for a quarter more than sliding logs keep.
-        purge_threshold: ReadableSize((4 * setup.file_bytes).max(setup.live_bytes / 4 * 5)),
+        // longest log.
+        purge_threshold: ReadableSize((4 * setup.file_bytes).max(setup.live_bytes + spare)),
         enable_log_recycle: true,
         // Syncs of preallocated files write no metadata. Disabled where the open is measured, which
         // would include the allocation.
@@ -70,9 +72,16 @@ pub fn add(
 }
 
 /// Reads the entries `[low, high)` of a group.
-pub fn fetch(engine: &Engine, group: u64, low: u64, high: u64) -> Result<Vec<Entry>> {
-    let mut entries = Vec::with_capacity((high - low) as usize);
-    engine.fetch_entries_to::<Entries>(group, low, high, None, &mut entries)?;
+pub fn fetch(
+    engine: &Engine,
+    group: u64,
+    low: u64,
+    high: u64,
+    max_size: Option<u64>,
+) -> Result<Vec<Entry>> {
+    let mut entries = Vec::with_capacity(max_size.map_or(high - low, |_| 0) as usize);
+    let max_size = max_size.map(|bytes| bytes as usize);
+    engine.fetch_entries_to::<Entries>(group, low, high, max_size, &mut entries)?;
     Ok(entries)
 }
 
@@ -91,6 +100,15 @@ impl Contender for RaftEngine {
         Ok(())
     }
 
+    fn append_all(&self, appends: &[Append]) -> Result<()> {
+        let mut batch = self.batches.first().context("no group")?.lock();
+        for (group, entries, hard_state) in appends {
+            add(&mut batch, *group, entries, hard_state.as_ref())?;
+        }
+        self.engine.write(&mut batch, self.synced)?;
+        Ok(())
+    }
+
     fn compact(&self, group: u64, first: u64) -> Result<()> {
         self.engine.compact_to(group, first);
         Ok(())
@@ -101,7 +119,7 @@ impl Contender for RaftEngine {
         Ok(())
     }
 
-    fn fetch(&self, group: u64, low: u64, high: u64) -> Result<Vec<Entry>> {
-        fetch(&self.engine, group, low, high)
+    fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
+        fetch(&self.engine, group, low, high, max_size)
     }
 }

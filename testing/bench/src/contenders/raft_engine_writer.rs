@@ -180,7 +180,7 @@ impl Contender for RaftEngineWriter {
         Ok(())
     }
 
-    fn fetch(&self, group: u64, low: u64, high: u64) -> Result<Vec<Entry>> {
-        raft_engine::fetch(&self.engine, group, low, high)
+    fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
+        raft_engine::fetch(&self.engine, group, low, high, max_size)
     }
 }

@@ -15,16 +15,9 @@ pub struct RaftRocks {
     groups: Vec<RaftMachineStorage>,
 }
 
-/// Returns the configured memory of a store: the memtables, and two caches of half their size.
-pub fn budget_bytes() -> u64 {
-    2 * StoreOptions::default().memtable_bytes as u64
-}
-
 impl RaftRocks {
     /// Opens the store in `dir` and all its groups.
     pub fn open(dir: &Path, setup: Setup, mut options: StoreOptions) -> Result<Self> {
-        // No other contender reserves space for a full disk.
-        options.reserve_bytes = Some(0);
         if !setup.synced {
             options.fsync = FsyncPolicy::Never;
         }
@@ -42,7 +35,8 @@ impl RaftRocks {
         Ok(RaftRocks { groups })
     }
 
-    fn group(&self, id: u64) -> Result<&RaftMachineStorage> {
+    /// Returns an open group.
+    pub fn group(&self, id: u64) -> Result<&RaftMachineStorage> {
         self.groups.get(id as usize).context("unknown group")
     }
 }
@@ -79,7 +73,7 @@ impl Contender for RaftRocks {
         Ok(batch.submit(move |result| done(result.map_err(Into::into)))?)
     }
 
-    fn submit_all(&self, appends: &[Append], done: Done) -> Result<()> {
+    fn append_all(&self, appends: &[Append]) -> Result<()> {
         let mut all = self.group(0)?.store().batch();
         for (group, entries, hard_state) in appends {
             let mut batch = self.group(*group)?.batch().append(entries);
@@ -88,7 +82,7 @@ impl Contender for RaftRocks {
             }
             all = all.push(batch);
         }
-        Ok(all.submit(move |result| done(result.map_err(Into::into)))?)
+        Ok(all.write()?)
     }
 
     fn close(self: Arc<Self>) -> Result<()> {
@@ -116,7 +110,7 @@ impl Contender for RaftRocks {
         Ok(())
     }
 
-    fn fetch(&self, group: u64, low: u64, high: u64) -> Result<Vec<Entry>> {
-        Ok(self.group(group)?.read_entries(low..high, None)?)
+    fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
+        Ok(self.group(group)?.read_entries(low..high, max_size)?)
     }
 }

@@ -1,26 +1,47 @@
-//! The usual way to store a log in RocksDB: one synced batch per append, one key per entry, default
-//! options. RocksDB's group commit merges concurrent writes.
+//! The usual way to store a log in RocksDB: a key per entry, and a synced batch per write. It stores
+//! no bounds of the logs, and no checksums of its own.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use raft_rocks::raft::eraftpb::{Entry, HardState};
-use raft_rocks::rocksdb::{DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
+use raft_rocks::rocksdb::{
+    BlockBasedOptions, DB, DBCompressionType, Options, WriteBatch, WriteOptions,
+};
 
-use super::contender::{Contender, Setup};
+use super::contender::{Append, Contender, Setup};
 use super::message;
 
-/// RocksDB with default options.
+/// A database with the logs of all groups.
 pub struct RocksdbBatch {
     rocks: DB,
     synced: bool,
 }
 
 impl RocksdbBatch {
-    /// Opens the database in `dir`.
-    pub fn open(dir: &Path, setup: Setup) -> Result<Self> {
+    /// Opens the database with RocksDB's defaults. Its group commit merges concurrent writes.
+    pub fn untuned(dir: &Path, setup: Setup) -> Result<Self> {
+        Self::open(dir, setup, Options::default())
+    }
+
+    /// Opens the database with the best settings for one writer.
+    pub fn tuned(dir: &Path, setup: Setup) -> Result<Self> {
         let mut options = Options::default();
+        // The sync of an overwritten WAL writes no metadata.
+        options.set_recycle_log_file_num(2);
+        options.set_write_buffer_size(setup.file_bytes as usize);
+        options.set_allow_concurrent_memtable_write(false);
+        // Payloads cannot be compressed.
+        options.set_compression_type(DBCompressionType::None);
+        // Reads cover many entries.
+        let mut table = BlockBasedOptions::default();
+        table.set_block_size(16 << 10);
+        options.set_block_based_table_factory(&table);
+        Self::open(dir, setup, options)
+    }
+
+    fn open(dir: &Path, setup: Setup, mut options: Options) -> Result<Self> {
         options.create_if_missing(true);
         Ok(RocksdbBatch {
             rocks: DB::open(&options, dir)?,
@@ -52,6 +73,28 @@ fn key(group: u64, kind: u8, index: u64) -> [u8; LEN] {
 const HARD_STATE: u8 = 0;
 const ENTRY: u8 = 1;
 
+/// Adds an append to a batch. `value` is a buffer.
+fn add(
+    batch: &mut WriteBatch,
+    value: &mut Vec<u8>,
+    group: u64,
+    entries: &[Entry],
+    hard_state: Option<&HardState>,
+) -> Result<()> {
+    for entry in entries {
+        value.clear();
+        message::encode(entry, value)?;
+        batch.put(key(group, ENTRY, entry.index), &value);
+    }
+    if let Some(hard_state) = hard_state {
+        batch.put(
+            key(group, HARD_STATE, 0),
+            message::encode_hard_state(hard_state)?,
+        );
+    }
+    Ok(())
+}
+
 impl Contender for RocksdbBatch {
     fn close(self: Arc<Self>) -> Result<()> {
         Ok(self.rocks.flush()?)
@@ -64,15 +107,14 @@ impl Contender for RocksdbBatch {
         hard_state: Option<&HardState>,
     ) -> Result<()> {
         let mut batch = WriteBatch::default();
-        let mut value = Vec::new();
-        for entry in entries.iter() {
-            value.clear();
-            message::encode(entry, &mut value)?;
-            batch.put(key(group, ENTRY, entry.index), &value);
-        }
-        if let Some(hard_state) = hard_state {
-            let value = message::encode_hard_state(hard_state)?;
-            batch.put(key(group, HARD_STATE, 0), value);
+        add(&mut batch, &mut Vec::new(), group, entries, hard_state)?;
+        self.write(batch)
+    }
+
+    fn append_all(&self, appends: &[Append]) -> Result<()> {
+        let (mut batch, mut value) = (WriteBatch::default(), Vec::new());
+        for (group, entries, hard_state) in appends {
+            add(&mut batch, &mut value, *group, entries, hard_state.as_ref())?;
         }
         self.write(batch)
     }
@@ -83,17 +125,19 @@ impl Contender for RocksdbBatch {
         self.write(batch)
     }
 
-    fn fetch(&self, group: u64, low: u64, high: u64) -> Result<Vec<Entry>> {
-        let start = key(group, ENTRY, low);
-        let records = self
-            .rocks
-            .iterator(IteratorMode::From(&start, Direction::Forward));
-        let count = (high - low) as usize;
-        let mut entries = Vec::with_capacity(count);
-        for record in records.take(count) {
-            let (_, value) = record.context("reading the log")?;
-            entries.push(message::decode(&value)?);
+    fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
+        let mut entries = Vec::with_capacity(max_size.map_or(high - low, |_| 0) as usize);
+        let (mut records, mut bytes) = (self.rocks.raw_iterator(), 0);
+        records.seek(key(group, ENTRY, low));
+        while let Some(value) = records.value() {
+            entries.push(message::decode(value)?);
+            bytes += value.len() as u64;
+            if entries.len() as u64 == high - low || max_size.is_some_and(|max| bytes >= max) {
+                break;
+            }
+            records.next();
         }
+        records.status()?;
         Ok(entries)
     }
 }

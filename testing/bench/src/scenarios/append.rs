@@ -122,11 +122,11 @@ fn warm_up(
 ) -> Result<()> {
     let reuses = matches!(
         store,
-        Store::RaftRocks | Store::RaftEngine | Store::RaftEngineWriter
+        Store::RaftRocks | Store::RocksdbTuned | Store::RaftEngine | Store::RaftEngineWriter
     );
     let bytes = match store {
         // The third log reuses the first one.
-        Store::RaftRocks => file_bytes * 5 / 2,
+        Store::RaftRocks | Store::RocksdbTuned => file_bytes * 5 / 2,
         _ if reuses => file_bytes * 5 / 4,
         _ => 0,
     };

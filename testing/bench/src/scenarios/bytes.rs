@@ -4,14 +4,13 @@ use anyhow::Result;
 
 use super::run::{Run, Scenario};
 use crate::child;
-use crate::contenders::{System, budget_bytes};
+
 use crate::logs::End;
 use crate::outcome::Outcome;
 
 const KIB_PER_MIB: f64 = 1024.0;
 
-/// Measures the resident memory of an open log beyond that of an empty one. The value excludes the
-/// configured sizes of caches and memtables.
+/// Measures the resident memory of an open log beyond that of an empty one.
 pub fn resident(run: &mut Run, scenario: &Scenario) -> Result<()> {
     run.start(scenario);
     let entries = run.settings.log_entries;
@@ -20,16 +19,8 @@ pub fn resident(run: &mut Run, scenario: &Scenario) -> Result<()> {
         let base = child::resident_kib(&run.settings, system, empty.path())?;
         let full = run.logs.copy(system, entries, End::Closed)?;
         let resident = child::resident_kib(&run.settings, system, full.path())?;
-        let raw = (resident as f64 - base as f64) / KIB_PER_MIB;
-        let budget = match system {
-            System::RaftRocks => budget_bytes() as f64 / (1 << 20) as f64,
-            _ => 0.0,
-        };
-        let beyond = (raw - budget).max(0.0);
-        let outcome = Outcome::value(scenario.name, system.name(), beyond, "MiB", 1)
-            .with_detail("raw_mib", raw)
-            .with_detail("budget_mib", budget);
-        run.add(outcome);
+        let mib = resident.saturating_sub(base) as f64 / KIB_PER_MIB;
+        run.add(Outcome::value(scenario.name, system.name(), mib, "MiB", 1));
         run.progress.inc(1);
     }
     Ok(())

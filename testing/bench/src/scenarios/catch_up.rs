@@ -101,7 +101,7 @@ fn read(contender: &dyn Contender, pieces: &mut u64, settings: &Settings) -> Res
     let (before, start) = (*pieces, Instant::now());
     while *pieces == before || start.elapsed() < settings.burst {
         let low = 1 + (*pieces % (settings.log_entries / PIECE)) * PIECE;
-        let entries = contender.fetch(0, low, low + PIECE)?;
+        let entries = contender.fetch(0, low, low + PIECE, None)?;
         ensure!(entries.len() as u64 == PIECE, "a read lacks entries");
         *pieces += 1;
     }

@@ -1,15 +1,14 @@
 //! A long log that is kept: the bytes that it writes, its open, its cold reads, and its space after a compaction.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
 use super::run::{Run, Scenario};
 use crate::contenders::{self, Contender, Setup, Store};
-use crate::disk;
+use crate::disk::{self, settled};
 use crate::entries::Source;
-use crate::harness::{idle, median, timed};
+use crate::harness::{median, timed};
 use crate::machine::cpu_time;
 use crate::outcome::Outcome;
 
@@ -99,34 +98,21 @@ fn read_cold(contender: &dyn Contender, groups: u64, last: u64, seed: u64) -> Re
     let (mut random, count) = (fastrand::Rng::with_seed(seed), READ_ENTRIES.min(last));
     let mut read = || {
         let (group, low) = (random.u64(..groups), random.u64(1..=last + 1 - count));
-        let (entries, time) = timed(|| contender.fetch(group, low, low + count))?;
+        let (entries, time) = timed(|| contender.fetch(group, low, low + count, None))?;
         ensure!(entries.len() as u64 == count, "a read lacks entries");
         Ok(time.as_secs_f64() * 1e6)
     };
     Ok(median((0..READS).map(|_| read()).collect::<Result<_>>()?))
 }
 
-/// Waits until the process has read and written next to nothing for `quiet`, and returns its written bytes.
-fn settled(quiet: Duration) -> Result<u64> {
-    const NOISE_BYTES: u64 = 4 << 20;
-    loop {
-        let before = disk::bytes_written()? + disk::bytes_read()?;
-        idle(quiet);
-        let written = disk::bytes_written()?;
-        if written + disk::bytes_read()? - before < NOISE_BYTES {
-            return Ok(written);
-        }
-    }
-}
-
-/// Returns the length of all files but RocksDB's write-ahead logs.
+/// Returns the length of all files but RocksDB's WALs and the reserve.
 fn stored_bytes(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for file in std::fs::read_dir(dir)? {
         let path = file?.path();
         if path.is_dir() {
             bytes += stored_bytes(&path)?;
-        } else if path.extension().is_none_or(|end| end != "log") {
+        } else if path.extension().is_none_or(|end| end != "log") && !path.ends_with("reserve") {
             bytes += path.metadata().map_or(0, |file| file.len());
         }
     }

@@ -176,7 +176,7 @@ pub fn cold(run: &mut Run, scenario: &Scenario) -> Result<()> {
         let read = move || {
             let low = lows.next().context("no index to read")?;
             let start = Instant::now();
-            let entries = contender.fetch(0, low, low + COLD_ENTRIES)?;
+            let entries = contender.fetch(0, low, low + COLD_ENTRIES, None)?;
             let nanos = start.elapsed().as_nanos() as f64;
             let ends = (
                 entries.first().map(|e| e.index),

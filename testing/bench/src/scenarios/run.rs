@@ -47,16 +47,25 @@ pub enum Kind {
     /// A long log that is kept, with its number of groups and the size of its entries.
     Kept(u64, usize),
     Stall,
-    /// A load of `steady`, and the figure to report with its unit.
-    Steady(&'static str, &'static str, &'static str),
+    /// A load of `steady` with its arguments, and the systems that take part.
+    Steady(&'static str, &'static [System]),
+    /// The same for a load that takes so long that `--quick` runs it only once.
+    LongSteady(&'static str, &'static [System]),
 }
+
+const ENGINES: &[System] = &[System::RaftRocks, System::RaftEngine];
+const OPENERS: &[System] = &[
+    System::RaftRocks,
+    System::RaftRocksQuick,
+    System::RaftEngine,
+];
 
 const fn scenario(name: &'static str, kind: Kind) -> Scenario {
     Scenario { name, kind }
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 35] = [
+pub const SCENARIOS: [Scenario; 40] = [
     scenario("append_sync_1x256_g1", Kind::Append(Shape::new(1, 256, 1))),
     scenario(
         "append_sync_64x256_g1",
@@ -108,13 +117,31 @@ pub const SCENARIOS: [Scenario; 35] = [
     scenario("kept_256_g64", Kind::Kept(64, 256)),
     scenario("stall_max", Kind::Stall),
     scenario(
-        "steady_first_writes",
-        Kind::Steady("first-writes", "p50, ms", "ms"),
+        "steady_policies",
+        Kind::Steady("policies", &[System::RaftRocks]),
     ),
-    scenario("steady_p99", Kind::Steady("paced", "p99, ms", "ms")),
+    scenario("steady_first_writes", Kind::Steady("first-writes", ENGINES)),
+    scenario("steady_paced_g1", Kind::Steady("paced", ENGINES)),
     scenario(
-        "steady_disk_use",
-        Kind::Steady("sliding", "peak disk use / live", "x"),
+        "steady_paced_g64",
+        Kind::Steady("paced --groups=64", ENGINES),
+    ),
+    scenario(
+        "steady_short_log",
+        Kind::LongSteady(
+            "sliding --groups=1 --live-mib=4 --written-mib=300 --mib-per-second=50 \
+             --entry-bytes=256 --append-bytes=4096",
+            ENGINES,
+        ),
+    ),
+    scenario("steady_long_log", Kind::LongSteady("sliding", ENGINES)),
+    scenario("steady_short_killed", Kind::LongSteady("killed", ENGINES)),
+    scenario(
+        "steady_long_killed",
+        Kind::LongSteady(
+            "killed --groups=64 --entries=1 --live-mib=1024 --written-mib=1024 --levels=1",
+            OPENERS,
+        ),
     ),
 ];
 
@@ -127,24 +154,24 @@ impl Scenario {
             }
             Kind::Skewed => matches!(
                 system,
-                System::RaftRocks | System::RaftRocksBatch | System::RaftEngineWriter
+                System::RaftRocks
+                    | System::RaftRocksBatch
+                    | System::RaftEngineWriter
+                    | System::RaftEngineBatch
+                    | System::RocksdbTuned
             ),
             Kind::ReadHot | Kind::TermHot => {
                 matches!(system, System::RaftRocks | System::MemStorage)
             }
             Kind::ReadCrowded => *system == System::RaftRocks,
-            Kind::Open(..) => matches!(
-                system,
-                System::RaftRocks | System::RaftRocksQuick | System::RaftEngine
-            ),
+            Kind::Open(..) => OPENERS.contains(system),
             Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
-            Kind::Resident | Kind::CatchUp | Kind::Steady(..) => {
-                matches!(system, System::RaftRocks | System::RaftEngine)
-            }
+            Kind::Resident | Kind::CatchUp => ENGINES.contains(system),
+            Kind::Steady(_, systems) | Kind::LongSteady(_, systems) => systems.contains(system),
             Kind::Budget => matches!(system, System::RaftRocks | System::RaftRocksBudget),
             Kind::ReadCold | Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
                 system,
-                System::RaftRocks | System::RaftEngine | System::RocksdbBatch
+                System::RaftRocks | System::RaftEngine | System::RocksdbTuned
             ),
         };
         systems.iter().copied().filter(takes_part).collect()
@@ -157,7 +184,8 @@ impl Scenario {
             Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
             Kind::Open(..) | Kind::Compact => settings.long_rounds,
             Kind::Resident | Kind::Budget | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
-            Kind::Steady(..) => settings.steady_rounds,
+            Kind::LongSteady(..) if settings.scale == "quick" => 1,
+            Kind::Steady(..) | Kind::LongSteady(..) => settings.steady_rounds,
         }
     }
 }

@@ -8,11 +8,25 @@ use crate::harness::percentile;
 
 /// The named results of one run, in the order of the table.
 #[derive(Default, Serialize, Deserialize)]
-pub struct Figures(Vec<(String, f64)>);
+pub struct Figures(pub Vec<(String, f64)>);
 
 impl Figures {
     pub fn add(&mut self, name: &str, value: f64) {
         self.0.push((name.to_owned(), value));
+    }
+
+    pub fn add_mib(&mut self, name: &str, bytes: u64) {
+        self.add(&format!("{name}, MiB"), bytes as f64 / f64::from(1 << 20));
+    }
+
+    /// Combines the values of each figure in several runs. `combine` gets them in ascending order.
+    pub fn combined(runs: &[Figures], combine: impl Fn(&[f64]) -> f64) -> Figures {
+        let names = runs.first().into_iter().flat_map(|run| &run.0);
+        Figures(
+            names
+                .map(|(name, _)| (name.clone(), combine(&sorted(name, runs))))
+                .collect(),
+        )
     }
 
     /// Adds percentiles by nearest rank, and the maximum.
@@ -51,7 +65,7 @@ pub fn table(columns: &[(String, Vec<Figures>)]) -> String {
 }
 
 /// Returns the values of one figure in ascending order.
-pub fn sorted(name: &str, runs: &[Figures]) -> Vec<f64> {
+fn sorted(name: &str, runs: &[Figures]) -> Vec<f64> {
     let figures = runs
         .iter()
         .flat_map(|run| &run.0)

@@ -1,4 +1,4 @@
-//! Logs that are appended to at a fixed rate and compacted, until three times their size is written.
+//! Logs that are appended to at a fixed rate and compacted.
 //!
 //! Each busy group compacts a tenth of its log at a time, at its own moments. A sixteenth of the groups is idle: each
 //! of these appends once, at another time, and never compacts.
@@ -14,6 +14,7 @@ use clap::{Args, value_parser};
 use serde::{Deserialize, Serialize};
 
 use super::figures::Figures;
+use crate::child::peak_resident;
 use crate::contenders::{self, Contender, Setup, Store};
 use crate::disk;
 use crate::entries::{Noise, Source};
@@ -32,6 +33,9 @@ pub struct Paced {
     /// Size of the entries that all logs keep
     #[arg(long, value_name = "MIB", default_value_t = 200, value_parser = value_parser!(u64).range(1..=MIB))]
     live_mib: u64,
+    /// Size of all appended entries [default: three times --live-mib]
+    #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(1..=MIB))]
+    written_mib: Option<u64>,
     /// Rate of the appends, each with 32 entries of 4 KiB
     #[arg(long, value_name = "MIB", default_value_t = 25, value_parser = value_parser!(u64).range(1..=MIB))]
     mib_per_second: u64,
@@ -45,6 +49,7 @@ impl Paced {
         let load = Sliding {
             groups: self.groups,
             live_mib: self.live_mib,
+            written_mib: self.written_mib,
             mib_per_second: self.mib_per_second,
             entry_bytes: 4 << 10,
             append_bytes: 128 << 10,
@@ -105,6 +110,9 @@ pub struct Sliding {
     /// Size of the entries that all logs keep
     #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = value_parser!(u64).range(1..=MIB))]
     live_mib: u64,
+    /// Size of all appended entries [default: three times --live-mib]
+    #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(1..=MIB))]
+    written_mib: Option<u64>,
     /// Highest rate of the appends, which are not synced
     #[arg(long, value_name = "MIB", default_value_t = 100, value_parser = value_parser!(u64).range(1..=MIB))]
     mib_per_second: u64,
@@ -143,12 +151,7 @@ impl Sliding {
     }
 
     fn setup(&self, synced: bool) -> Setup {
-        Setup {
-            groups: self.groups,
-            synced,
-            live_bytes: self.live_mib * MIB,
-            ..Setup::default()
-        }
+        Setup::sliding(self.groups, synced, self.live_mib * MIB)
     }
 
     fn entries_per_append(&self) -> u64 {
@@ -160,7 +163,7 @@ impl Sliding {
     }
 
     fn appends(&self) -> u64 {
-        3 * self.live_mib * MIB / self.bytes_of(1)
+        self.written_mib.unwrap_or(3 * self.live_mib) * MIB / self.bytes_of(1)
     }
 
     fn time_of(&self, appends: u64) -> Duration {
@@ -190,7 +193,13 @@ impl Sliding {
             threads.into_iter().try_for_each(join).and(appended)
         })?;
         let (mut figures, bytes) = (Figures::default(), self.bytes_of(self.appends()) as f64);
-        figures.add("peak disk use / live", peak as f64 / live as f64);
+        let reserve = dir.join("reserve").metadata().map_or(0, |file| file.len());
+        figures.add_mib("peak disk use", peak);
+        figures.add(
+            "peak disk use without the reserve / live",
+            peak.saturating_sub(reserve) as f64 / live as f64,
+        );
+        figures.add_mib("peak memory", peak_resident()? << 10);
         figures.add(
             "written per byte",
             (disk::bytes_passed_to_write()? - written) as f64 / bytes,

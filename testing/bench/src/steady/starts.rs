@@ -1,25 +1,32 @@
-//! The first appends after an open.
+//! The first appends and reads after an open.
 
 use std::io::{Read as _, stdin};
+use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use clap::Args;
+use clap::{Args, value_parser};
 use serde::{Deserialize, Serialize};
 
 use super::figures::Figures;
-use crate::child::BYTES;
-use crate::contenders::{self, Setup, Store};
+use crate::child::{BYTES, peak_resident};
+use crate::clients::{MESSAGE_BYTES, catch_up};
+use crate::contenders::{self, Contender, Setup, Store};
 use crate::disk;
 use crate::entries::{Noise, Source};
 use crate::harness::{idle, timed};
 
 /// Bursts of this many appends, with these pauses, stay within the sync budget of a shared disk.
 const BURST: (u64, Duration) = (40, Duration::from_millis(50));
-/// Entries per append before a kill.
-const BATCH: usize = 1024;
+
+/// The distance between two fill levels. Five levels then cover a WAL of 16 or of 64 MiB about evenly.
+const LEVEL_STEP_MIB: u64 = 9;
+
+/// The entries that a follower lacks if each message has only one.
+const SINGLE_READS: u64 = 10_000;
 
 #[derive(Args, Serialize, Deserialize)]
 pub struct FirstWrites {
@@ -46,49 +53,117 @@ impl FirstWrites {
     }
 }
 
-#[derive(Args, Serialize, Deserialize)]
+#[derive(Args, Clone, Copy, Serialize, Deserialize)]
 pub struct Killed {
-    /// Size of the applied entries, of 256 bytes each, at the time of the kill
-    #[arg(long, value_name = "MIB", default_value_t = 40)]
-    written_mib: u32,
+    /// Number of groups, which append in turn
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    groups: u64,
+    /// Entries per append, of 256 bytes each
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    entries: u64,
+    /// Size of the entries that all logs keep
+    #[arg(long, value_name = "MIB", default_value_t = 4, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    live_mib: u64,
+    /// Size of the entries that are appended before the kill
+    #[arg(long, value_name = "MIB", default_value_t = 140, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    written_mib: u64,
+    /// Number of kills per run, each of a new store and 9 MiB later; the figures are their means
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u64).range(1..=100))]
+    levels: u64,
+    /// Sync each append before the kill, which takes much longer
+    #[arg(long)]
+    #[serde(default)]
+    synced: bool,
 }
 
 impl Killed {
-    fn last_index(&self) -> u64 {
-        (u64::from(self.written_mib) << 20) / BYTES as u64
+    /// Returns a load for each fill level of the WAL.
+    pub fn levels(self) -> impl Iterator<Item = Killed> {
+        (0..self.levels).map(move |level| Killed {
+            written_mib: self.written_mib + level * LEVEL_STEP_MIB,
+            levels: 1,
+            ..self
+        })
     }
 
-    /// Writes the log, and keeps the store open until the input ends.
+    /// Returns the appends per group for this size of all logs.
+    fn rounds(&self, mib: u64) -> u64 {
+        (mib << 20).div_ceil(self.groups * self.entries * BYTES as u64)
+    }
+
+    /// Returns the indexes that each log keeps after this many rounds.
+    fn kept_after(&self, rounds: u64) -> Range<u64> {
+        rounds.saturating_sub(self.rounds(self.live_mib)) * self.entries + 1
+            ..rounds * self.entries + 1
+    }
+
+    fn open(&self, store: Store, dir: &Path, synced: bool) -> Result<Arc<dyn Contender>> {
+        contenders::open(
+            store,
+            dir,
+            Setup::sliding(self.groups, synced, self.live_mib << 20),
+        )
+    }
+
+    /// Writes and applies the logs, and keeps the store open until the input ends.
     pub fn prepare(&self, store: Store, dir: &Path) -> Result<()> {
-        let contender = contenders::open(store, dir, Setup::default())?;
-        let (mut source, mut entries) = (Source::new(Noise::new(1), 0), Vec::new());
-        while source.last_index() < self.last_index() {
-            source.fill(&mut entries, BATCH, BYTES);
-            contender.append(0, &mut entries, None)?;
+        let (contender, noise, mut entries) = (
+            self.open(store, dir, self.synced)?,
+            Noise::new(1),
+            Vec::new(),
+        );
+        let mut sources =
+            Vec::from_iter((0..self.groups).map(|group| Source::new(noise.clone(), group)));
+        let rounds = self.rounds(self.written_mib);
+        for round in 1..=rounds {
+            for (group, source) in (0..).zip(&mut sources) {
+                source.fill(&mut entries, self.entries as usize, BYTES);
+                contender.append(group, &mut entries, None)?;
+            }
+            if round == rounds || round.is_multiple_of(self.rounds(self.live_mib).div_ceil(4)) {
+                let kept = self.kept_after(round);
+                for group in 0..self.groups {
+                    contender.set_applied(group, kept.end - 1)?;
+                    contender.compact(group, kept.start)?;
+                }
+                contender.purge()?;
+            }
         }
-        contender.set_applied(0, self.last_index())?;
+        // The open must not pay for the syncs that the appends have left out.
+        disk::sync_all(dir)?;
         println!();
         stdin().read_line(&mut String::new())?;
         Ok(())
     }
 
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
-        let mut entries = Vec::new();
+        let (kept, mut entries) = (self.kept_after(self.rounds(self.written_mib)), Vec::new());
         Source::new(Noise::new(1), 0)
-            .after(self.last_index())
+            .after(kept.end - 1)
             .fill(&mut entries, 1, BYTES);
         let (read, start) = (disk::bytes_read()?, Instant::now());
-        let contender = contenders::open(store, dir, Setup::default())?;
+        let contender = self.open(store, dir, true)?;
         contender.append(0, &mut entries, None)?;
         let mut figures = Figures::default();
         figures.add(
             "first durable append, ms",
             start.elapsed().as_secs_f64() * 1e3,
         );
-        figures.add(
-            "read, MiB",
-            (disk::bytes_read()? - read) as f64 / f64::from(1 << 20),
-        );
+        figures.add_mib("read", disk::bytes_read()? - read);
+        figures.add_mib("peak memory", peak_resident()? << 10);
+
+        let (group, count) = (self.groups / 2, kept.end - kept.start);
+        disk::evict_all(dir)?;
+        for source in ["disk", "page cache"] {
+            let ((), time) = timed(|| catch_up(&*contender, group, kept.clone(), MESSAGE_BYTES))?;
+            let name = format!("catch-up from the {source}, us per entry");
+            figures.add(&name, time.as_secs_f64() * 1e6 / count as f64);
+        }
+        // Another group, because the reads above may have filled a cache.
+        let (read, count) = (disk::bytes_read()?, count.min(SINGLE_READS));
+        catch_up(&*contender, group / 2, kept.start..kept.start + count, 0)?;
+        let per_byte = (disk::bytes_read()? - read) as f64 / (count * BYTES as u64) as f64;
+        figures.add("read per byte of single entries", per_byte);
         Ok(figures)
     }
 }

@@ -1,0 +1,301 @@
+//! The plot and the tables of the documents, which all come from the results of one run.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::contenders::System::{
+    self, RaftEngine, RaftEngineBatch, RaftEngineWriter, RaftRocks, RaftRocksBatch, RaftRocksPlain,
+    RaftRocksQuick, RocksdbTuned, RocksdbUntuned,
+};
+use crate::machine::Machine;
+use crate::plot::{Bars, draw_ratios};
+
+const RESULTS: &str = "docs/reference/benchmark.json";
+const PLOT: &str = "docs/images/benchmark.svg";
+const DOCUMENTS: [&str; 2] = ["README.md", "docs/reference/performance.md"];
+
+/// A generated part of a document begins with this and its name, and ends with [`END`].
+const START: &str = "<!-- benchmark: ";
+const END: &str = "<!-- end -->";
+
+/// The scenario with the rates of the fsync policies.
+const POLICIES: &str = "steady_policies";
+
+const OURS: &[System] = &[RaftRocks];
+
+/// The ways to use each peer. The best one counts.
+const PEERS: [(&str, &[System]); 3] = [
+    (
+        "raft-engine 0.4.2",
+        &[RaftEngine, RaftEngineWriter, RaftEngineBatch],
+    ),
+    ("tuned RocksDB", &[RocksdbTuned]),
+    ("untuned RocksDB", &[RocksdbUntuned]),
+];
+
+/// A cost, so less is better.
+struct Row {
+    label: &'static str,
+    unit: &'static str,
+    scenario: &'static str,
+    figure: &'static str,
+    ours: &'static [System],
+    is_plotted: bool,
+}
+
+const fn plotted(
+    label: &'static str,
+    unit: &'static str,
+    scenario: &'static str,
+    figure: &'static str,
+) -> Row {
+    Row {
+        label,
+        unit,
+        scenario,
+        figure,
+        ours: OURS,
+        is_plotted: true,
+    }
+}
+
+const fn listed(
+    label: &'static str,
+    unit: &'static str,
+    scenario: &'static str,
+    figure: &'static str,
+) -> Row {
+    Row {
+        is_plotted: false,
+        ..plotted(label, unit, scenario, figure)
+    }
+}
+
+/// The name, the workload and the rows of each table. No row has the time of a call to compact,
+/// because the stores do that work later.
+#[rustfmt::skip]
+const TABLES: [(&str, &str, &[Row]); 6] = [
+    ("appends", "Synced appends of 256 B, median latency", &[
+        plotted("1 group, 1 entry", "us", "append_sync_1x256_g1", "p50_us"),
+        Row { ours: &[RaftRocksPlain], ..listed("the same if raft-rocks recycles no WALs", "us", "append_sync_1x256_g1", "p50_us") },
+        listed("the same in a new store", "ms", "steady_first_writes", "p50, ms"),
+        listed("the same while a follower catches up", "us", "catch_up", "p50_us"),
+        listed("the same on a RAM disk", "us", "append_cpu_1x256", "p50_us"),
+        plotted("1 group, 64 entries", "us", "append_sync_64x256_g1", "p50_us"),
+        listed("the same on a RAM disk", "us", "append_cpu_64x256", "p50_us"),
+        Row { ours: &[RaftRocksBatch], ..listed("8 groups, 1 entry each", "us", "append_sync_1x256_g8", "p50_us") },
+        Row { ours: &[RaftRocksBatch], ..plotted("32 groups, 1 entry each", "us", "append_sync_1x256_g32", "p50_us") },
+        Row { ours: &[RaftRocksBatch], ..listed("the same with a new commit index", "us", "ready_sync_1x256_g32", "p50_us") },
+        Row { ours: &[RaftRocksBatch], ..plotted("128 groups, 1 entry each", "us", "append_sync_1x256_g128", "p50_us") },
+        listed("the same if raft-rocks gets a `submit` per group", "us", "append_sync_1x256_g128", "p50_us"),
+        Row { ours: &[RaftRocksBatch], ..listed("128 entries for 1,024 groups with skewed load", "us", "append_skewed_g1024", "p50_us") },
+    ]),
+    ("paced", "Synced appends of 128 KiB at 25 MiB/s", &[
+        listed("median latency, 1 group", "ms", "steady_paced_g1", "p50, ms"),
+        plotted("p99 latency, 1 group", "ms", "steady_paced_g1", "p99, ms"),
+        listed("p99.9 latency, 1 group", "ms", "steady_paced_g1", "p99.9, ms"),
+        plotted("p99 latency, 64 groups", "ms", "steady_paced_g64", "p99, ms"),
+        listed("peak memory, 64 groups", "MiB", "steady_paced_g64", "peak memory, MiB"),
+    ]),
+    ("short", "One sliding log of 4 MiB, entries of 256 B", &[
+        plotted("restart after a kill", "ms", "steady_short_killed", "first durable append, ms"),
+        plotted("peak memory", "MiB", "steady_short_log", "peak memory, MiB"),
+        plotted("peak disk use", "MiB", "steady_short_log", "peak disk use, MiB"),
+        plotted("bytes written per byte", "", "steady_short_log", "written per byte"),
+        listed("bytes read per byte, 1 entry per message", "", "steady_short_killed", "read per byte of single entries"),
+    ]),
+    ("long", "1 GiB in 64 sliding logs, entries of 1 KiB", &[
+        plotted("peak memory", "MiB", "steady_long_log", "peak memory, MiB"),
+        plotted("peak disk use", "MiB", "steady_long_log", "peak disk use, MiB"),
+        plotted("bytes written per byte", "", "steady_long_log", "written per byte"),
+        plotted("CPU time, with background work", "s", "steady_long_log", "CPU time, s"),
+    ]),
+    ("interleaved", "1 GiB in 64 interleaved logs, entries of 256 B", &[
+        plotted("restart after a kill", "ms", "steady_long_killed", "first durable append, ms"),
+        Row { ours: &[RaftRocksQuick], ..listed("the same if raft-rocks verifies the entries later", "ms", "steady_long_killed", "first durable append, ms") },
+        plotted("peak memory of the restart", "MiB", "steady_long_killed", "peak memory, MiB"),
+        plotted("catch-up of one group from the disk", "us per entry", "steady_long_killed", "catch-up from the disk, us per entry"),
+        plotted("the same from the page cache", "us per entry", "steady_long_killed", "catch-up from the page cache, us per entry"),
+        listed("bytes read per byte, 1 entry per message", "", "steady_long_killed", "read per byte of single entries"),
+    ]),
+    ("million", "One log of a million entries of 256 B", &[
+        plotted("open after a close", "ms", "open_1m_256", "value"),
+        Row { ours: &[RaftRocksQuick], ..listed("the same if raft-rocks verifies the entries later", "ms", "open_1m_256", "value") },
+        listed("open after a kill", "ms", "open_killed_1m_256", "value"),
+        plotted("read of 1,000 entries from the page cache", "us", "read_cold_1000x256", "p50_us"),
+    ]),
+];
+
+/// The part of compare.json that the repository keeps.
+#[derive(Serialize, Deserialize)]
+pub struct Results {
+    machine: Machine,
+    options: Options,
+    notes: Vec<String>,
+    results: Vec<Map<String, Value>>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Options {
+    scale: String,
+    seed: u64,
+}
+
+impl Results {
+    pub fn parse(json: &str) -> Result<Self> {
+        let mut parsed: Results = serde_json::from_str(json).context("parsing the results")?;
+        let rows = TABLES.iter().flat_map(|table| table.2);
+        let shown = Vec::from_iter(
+            rows.map(|row| row.scenario)
+                .chain([POLICIES])
+                .map(Value::from),
+        );
+        parsed.results.retain(|result| {
+            result
+                .get("scenario")
+                .is_some_and(|name| shown.contains(name))
+        });
+        for result in &mut parsed.results {
+            result.retain(|_, value| !value.is_null());
+        }
+        Ok(parsed)
+    }
+
+    /// Returns the lowest figure of these systems.
+    fn best(&self, scenario: &str, figure: &str, systems: &[System]) -> Option<f64> {
+        let figures = self.results.iter().filter_map(|result| {
+            let has = |field, name: &str| result.get(field).is_some_and(|found| found == name);
+            let is_wanted =
+                has("scenario", scenario) && systems.iter().any(|of| has("system", of.name()));
+            result.get(figure).filter(|_| is_wanted)?.as_f64()
+        });
+        figures.reduce(f64::min)
+    }
+
+    /// Formats a figure of raft-rocks, without which the documents would be incomplete.
+    fn required(&self, scenario: &str, figure: &str, ours: &[System]) -> Result<String> {
+        let found = self.best(scenario, figure, ours).map(rounded);
+        found
+            .with_context(|| format!("{scenario} has no {figure:?}; run all scenarios and systems"))
+    }
+
+    /// Returns the plot as SVG.
+    pub fn plot(&self) -> Result<String> {
+        let ([engine, rocksdb, _], mut bars) = (PEERS, Vec::new());
+        for (_, workload, rows) in TABLES {
+            bars.push(Bars::Heading(workload));
+            for row in rows.iter().filter(|row| row.is_plotted) {
+                let cost = |systems| self.best(row.scenario, row.figure, systems);
+                let ratios = [engine.1, rocksdb.1].map(|peer| Some(cost(row.ours)? / cost(peer)?));
+                bars.push(Bars::Ratios(row.label, ratios));
+            }
+        }
+        draw_ratios([engine.0, rocksdb.0], &bars)
+    }
+
+    fn table(&self, workload: &str, rows: &[Row]) -> Result<String> {
+        let cost = |row: &Row, systems| self.best(row.scenario, row.figure, systems);
+        let mut peers = PEERS.to_vec();
+        peers.retain(|(_, peer)| rows.iter().any(|row| cost(row, *peer).is_some()));
+        let names = Vec::from_iter(peers.iter().map(|(name, _)| *name)).join(" | ");
+        let mut text = format!(
+            "| {workload} | unit | raft-rocks | {names} |\n|---|---|---:|{}\n",
+            "---:|".repeat(peers.len())
+        );
+        for row in rows {
+            let ours = self.required(row.scenario, row.figure, row.ours)?;
+            let theirs = peers
+                .iter()
+                .map(|(_, peer)| cost(row, *peer).map(rounded).unwrap_or_default());
+            let theirs = Vec::from_iter(theirs).join(" | ");
+            writeln!(text, "| {} | {} | {ours} | {theirs} |", row.label, row.unit)?;
+        }
+        Ok(text)
+    }
+
+    fn policies(&self) -> Result<String> {
+        let mut text = "| appends per second, one thread | `Always` | `Interval`, 100 ms | `Never` |\n|---|---:|---:|---:|\n".to_owned();
+        for (label, batch) in [("1 entry", 1), ("64 entries", 64)] {
+            write!(text, "| {label} of 256 B |")?;
+            for policy in ["Always", "Interval", "Never"] {
+                let figure = format!("{policy}, {batch} x 256 B, appends per second");
+                write!(text, " {} |", self.required(POLICIES, &figure, OURS)?)?;
+            }
+            text.push('\n');
+        }
+        Ok(text)
+    }
+
+    /// Returns a document with its generated parts replaced.
+    fn fill(&self, document: &str) -> Result<String> {
+        let mut parts = document.split(START);
+        let mut text = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let ends = part.split_once(" -->").zip(part.split_once(END));
+            let ((name, _), (_, rest)) =
+                ends.with_context(|| format!("a generated part lacks {END}"))?;
+            let generated = match (name, TABLES.iter().find(|table| table.0 == name)) {
+                (_, Some((_, workload, rows))) => self.table(workload, rows)?,
+                ("policies", _) => self.policies()?,
+                ("machine", _) => format!(
+                    "Scale: {}. Machine: {}.\n",
+                    self.options.scale,
+                    self.machine.line()
+                ),
+                _ => bail!("no table has the name {name:?}"),
+            };
+            write!(text, "{START}{name} -->\n\n{generated}\n{END}{rest}")?;
+        }
+        Ok(text)
+    }
+
+    /// Returns the files of a repository that follow from the results, with their contents.
+    fn files(&self, root: &Path) -> Result<Vec<(PathBuf, String)>> {
+        let mut files = vec![(root.join(PLOT), self.plot()?)];
+        for path in DOCUMENTS.map(|name| root.join(name)) {
+            let filled = self.fill(&read(&path)?)?;
+            files.push((path, filled));
+        }
+        Ok(files)
+    }
+}
+
+/// Replaces the results, the plot and the tables of the repository in the current directory.
+/// Incomplete results change nothing.
+pub fn publish(results: &Path) -> Result<()> {
+    let json = serde_json::to_string_pretty(&Results::parse(&read(results)?)?)? + "\n";
+    let files = Results::parse(&json)?.files(Path::new(""))?;
+    for (path, contents) in files.into_iter().chain([(RESULTS.into(), json)]) {
+        fs::write(&path, contents).with_context(|| format!("writing {}", path.display()))?;
+    }
+    Ok(())
+}
+
+fn read(path: &Path) -> Result<String> {
+    fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))
+}
+
+/// Formats a figure with at most three significant digits.
+fn rounded(value: f64) -> String {
+    let value: f64 = format!("{value:.2e}").parse().unwrap_or(value);
+    match value as u64 {
+        whole @ 1000.. => format!("{},{:03}", rounded((whole / 1000) as f64), whole % 1000),
+        _ => value.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_have_three_significant_digits() {
+        let figures = [0.12345, 12.349, 999.6, 1_045_678.0].map(rounded);
+        assert_eq!(figures, ["0.123", "12.3", "1,000", "1,050,000"]);
+    }
+}
