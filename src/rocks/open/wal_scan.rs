@@ -28,6 +28,8 @@
 
 use std::ops::Range;
 
+use memchr::memmem::Finder;
+
 pub(crate) const BLOCK_LEN: usize = 32 << 10;
 const HEADER_LEN: usize = 7;
 const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + 4;
@@ -442,7 +444,8 @@ impl<'a> Log<'a> {
         if self.has_corrupt_header(end, format) {
             return Err("a record with a corrupt header");
         }
-        let mut offset = end;
+        let low_bits = (self.number as u32).to_le_bytes();
+        let (number, mut offset) = (Finder::new(&low_bits), end);
         while offset < self.bytes.len() {
             let mut rest = self.rest_of_block(offset);
             // A new log is extended with zeros.
@@ -451,11 +454,17 @@ impl<'a> Log<'a> {
                     if self.record_of(format, rest).is_some() {
                         return Err(INVALID_BEFORE_VALID);
                     }
-                    // Without a known format, the search of an old payload could take a checksum for each byte.
-                    let old = format.is_none().then(|| record_of_any_log(rest)).flatten();
-                    rest = rest
-                        .get(old.map_or(1, |old| old.len())..)
-                        .unwrap_or_default();
+                    let skipped = match format {
+                        Some(Format::Plain) => 1,
+                        // The header of the next record would end with the log's number.
+                        Some(Format::Recyclable) => rest
+                            .get(1 + HEADER_LEN..)
+                            .and_then(|later| number.find(later))
+                            .map_or(rest.len(), |at| 1 + at),
+                        // The search of an old payload could take a checksum for each byte.
+                        None => record_of_any_log(rest).map_or(1, |old| old.len()),
+                    };
+                    rest = rest.get(skipped..).unwrap_or_default();
                 }
             }
             offset = next_block(offset);

@@ -348,6 +348,24 @@ fn check_finds_plain_records_after_a_misdirected_write_of_a_recycled_log() {
 }
 
 #[test]
+fn check_finds_a_recyclable_record_at_every_distance_from_the_end() {
+    // The second number also matches its own bytes at other offsets.
+    for (number, gap) in [NUMBER, 0x0505_0505]
+        .into_iter()
+        .flat_map(|n| (1..40).map(move |gap| (n, gap)))
+    {
+        let mut log = Writer::new(Format::Recyclable, number);
+        log.record(1, &[0; 12]);
+        log.bytes.extend(vec![5; gap]);
+        log.record(1, &[]);
+        assert_eq!(
+            check(&log.bytes, number).unwrap_err().reason,
+            INVALID_BEFORE_VALID
+        );
+    }
+}
+
+#[test]
 fn check_finds_valid_record_after_lost_first_block() {
     let cases = [
         (Format::Plain, vec![0; BLOCK_LEN]),
