@@ -210,7 +210,7 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     }
     let (all, tables) = (keys::group_range(group), &db.tables);
     tables.scan_records(&all.start, Some(&all.end), 0, |key, _| Err(missing(key)))?;
-    tables.scan_stored_entries(group, 0..u64::MAX, 0, |index, _| {
+    tables.scan_stored_entries(group, 0..u64::MAX, |index, _| {
         Err(missing(&keys::entry(group, index)))
     })
 }
@@ -265,10 +265,9 @@ fn scan_log(
     };
     loop {
         let rest = log.terms.last() + 1..u64::MAX;
-        let count = last.last_index.saturating_sub(log.terms.last());
         match db
             .tables
-            .scan_stored_entries(group, rest, count, |index, value| log.visit(index, value))
+            .scan_stored_entries(group, rest, |index, value| log.visit(index, value))
         {
             Err(e) if is_unreadable(&e) && log.terms.last() < last.last_index => {
                 log.push(Err(e))?;

@@ -13,7 +13,7 @@ use raft_rocks::keys::{self, Meta};
 use raft_rocks::rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use raft_rocks::rocksdb::{DB, IteratorMode, Options};
 use raft_rocks::tools::{Change, Locked, View};
-use raft_rocks::{Error, RaftStore, StoreOptions};
+use raft_rocks::{Error, RaftStore};
 use raft_rocks_testkit::{Records, scratch, until_blocking};
 
 const FAMILIES: [&str; 4] = raft_rocks::COLUMN_FAMILIES;
@@ -255,7 +255,11 @@ fn reads_skip_the_segments_without_their_entries() {
     const TABLES: u64 = 30;
     const PER_TABLE: u64 = 200;
     let dir = scratch().unwrap();
-    let options = || unsynced().with_memtable_bytes(StoreOptions::default().memtable_bytes);
+    let options = || {
+        unsynced()
+            .with_memtable_bytes(64 << 20)
+            .with_block_cache_bytes(0)
+    };
     let store = RaftStore::open_or_create(&dir, options().with_entry_cache_bytes(0)).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
     // Deleted entries, and in each table a tail that the next one replaces.

@@ -38,6 +38,8 @@ mod plain_cluster;
 mod poison;
 mod quick_open;
 mod raw_keys;
+#[cfg(target_os = "linux")]
+mod read_costs;
 mod remedies;
 mod rocksdb_version;
 mod scenarios;

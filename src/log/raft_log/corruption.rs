@@ -7,6 +7,7 @@ use crate::error::{Error, Reason, Result};
 use crate::files::fs::forget_file;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
+use crate::rocks::db::tables::entries::Caching;
 
 /// The entries of a group that are checked at once, so that tiny ones need no large allocation.
 const ENTRIES_MAX: u64 = 4096;
@@ -97,7 +98,10 @@ impl LogCheck {
             return Ok(None);
         }
         let end = end.min(self.next.saturating_add(ENTRIES_MAX));
-        let entries = match self.log.read(self.next, end, Some(bytes_max)) {
+        let entries = match self
+            .log
+            .read(self.next, end, Some(bytes_max), Caching::Never)
+        {
             // A write has changed the bounds meanwhile.
             Err(Error(Reason::Compacted { .. } | Reason::Unavailable { .. })) => {
                 return Ok(Some(0));

@@ -10,6 +10,7 @@ use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
 use crate::log::entry_cache::EntryCache;
 use crate::metrics;
+use crate::rocks::db::tables::entries::Caching;
 
 /// The most entries for which a read allocates memory in advance.
 const FETCH_CAPACITY_MAX: u64 = 1024;
@@ -18,20 +19,26 @@ impl RaftLog {
     /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one.
     /// Sizes are those of raft-rs.
     pub(crate) fn fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
-        let fetched = self.read(low, high, max_size);
+        let fetched = self.read(low, high, max_size, Caching::ShortReads);
         let fetched = fetched.inspect_err(|e| self.note(e))?;
         metrics::read(fetched.is_from_memory);
         Ok(fetched.entries)
     }
 
-    pub(super) fn read(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Fetched> {
-        if let Ok(fetched) = self.try_fetch(low, high, max_size)? {
+    pub(super) fn read(
+        &self,
+        low: u64,
+        high: u64,
+        max_size: Option<u64>,
+        caching: Caching,
+    ) -> Result<Fetched> {
+        if let Ok(fetched) = self.try_fetch(low, high, max_size, caching)? {
             return Ok(fetched);
         }
         // Either a concurrent write changed the log, or the disk is corrupt: exclude writes.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
-        match self.try_fetch(low, high, max_size)? {
+        match self.try_fetch(low, high, max_size, caching)? {
             Ok(fetched) => Ok(fetched),
             Err(index) => {
                 // A write that has failed may have deleted them.
@@ -103,6 +110,7 @@ impl RaftLog {
         low: u64,
         high: u64,
         max_size: Option<u64>,
+        caching: Caching,
     ) -> Result<std::result::Result<Fetched, u64>> {
         let mut fetched = Fetched::new(low, high, max_size);
         // The cache may shrink between two rounds, but each round reads further.
@@ -124,7 +132,7 @@ impl RaftLog {
             };
             fetched.is_from_memory = false;
             let end = cold.end;
-            let read = self.read_cold(cold, &mut fetched);
+            let read = self.read_cold(cold, caching, &mut fetched);
             read.map_err(|e| e.located(self.group, fetched.next))?;
             if !fetched.full && fetched.next < end {
                 return Ok(Err(fetched.next));
@@ -148,10 +156,13 @@ impl RaftLog {
     }
 
     /// Reads the entries of `range` from RocksDB until the size limit is reached.
-    fn read_cold(&self, range: Range<u64>, fetched: &mut Fetched) -> Result<()> {
-        self.db
-            .tables
-            .scan_entries(self.group, range, |index, value| {
+    fn read_cold(&self, range: Range<u64>, caching: Caching, fetched: &mut Fetched) -> Result<()> {
+        self.db.tables.scan_entries(
+            self.group,
+            range,
+            fetched.bytes_max,
+            caching,
+            |index, value| {
                 let key = || keys::display(&keys::entry(self.group, index));
                 let entry = record::decode_entry(self.group, index, value)
                     .map_err(|corruption| corruption.at(CorruptionKind::Entry, key()))?;
@@ -160,7 +171,8 @@ impl RaftLog {
                 } else {
                     ControlFlow::Break(())
                 })
-            })
+            },
+        )
     }
 }
 
@@ -178,31 +190,37 @@ pub(super) struct Fetched {
 
 impl Fetched {
     fn new(low: u64, high: u64, max_size: Option<u64>) -> Self {
-        let capacity = high.saturating_sub(low).min(FETCH_CAPACITY_MAX);
+        let bytes_max = max_size.unwrap_or(u64::MAX);
+        // A message keeps this memory until it is sent.
+        let fitting = 1 + bytes_max / size_of::<Entry>() as u64;
+        let capacity = high
+            .saturating_sub(low)
+            .min(FETCH_CAPACITY_MAX)
+            .min(fitting);
         Fetched {
             entries: Vec::with_capacity(usize::try_from(capacity).unwrap_or(0)),
             next: low,
             high,
             bytes: 0,
-            bytes_max: max_size.unwrap_or(u64::MAX),
+            bytes_max,
             full: false,
             is_from_memory: true,
         }
     }
 
-    /// Adds an entry. Returns false, without adding it, if it exceeds the size limit.
+    /// Adds an entry unless it exceeds the size limit. Returns whether another one may fit.
     #[inline]
     fn push(&mut self, entry: Entry) -> bool {
         if self.bytes_max < u64::MAX {
             self.bytes = self.bytes.saturating_add(entry.size());
         }
-        if !self.entries.is_empty() && self.bytes > self.bytes_max {
-            self.full = true;
-            return false;
+        if self.entries.is_empty() || self.bytes <= self.bytes_max {
+            self.entries.push(entry);
+            self.next += 1;
         }
-        self.entries.push(entry);
-        self.next += 1;
-        true
+        // No entry has the size 0, because its index counts.
+        self.full = self.bytes >= self.bytes_max;
+        !self.full
     }
 
     /// Adds the cached entries from `next` on. Returns the range before the first cached entry that

@@ -7,7 +7,7 @@
 pub(crate) mod application;
 #[cfg(any(test, feature = "tools"))]
 mod by_key;
-pub(super) mod entries;
+pub(crate) mod entries;
 mod scan;
 mod states;
 

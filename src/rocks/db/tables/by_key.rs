@@ -89,7 +89,7 @@ impl Tables {
                 }
                 Part::Entries(group, indexes) => {
                     let visit = |index, value: &[u8]| visit(&keys::entry_buf(group, index), value);
-                    self.scan_stored_entries(group, indexes, 0, visit)?;
+                    self.scan_stored_entries(group, indexes, visit)?;
                     keys::entries_end(group)
                 }
             };

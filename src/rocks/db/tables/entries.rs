@@ -20,6 +20,13 @@ use crate::rocks::db::state_family::{Records, States};
 use crate::rocks::db::wal::Writer;
 use crate::rocks::options::BLOCK_LEN;
 
+/// The size from which a read bypasses the block cache. Its neighbours then read at most a quarter
+/// of it again.
+const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
+
+/// The size of an entry in a caller's database, which has no segment map.
+const GUESSED_ENTRY_BYTES: u64 = 256;
+
 impl Tables {
     /// Reads the states and the segment map, and chooses the next segment.
     ///
@@ -111,42 +118,51 @@ impl Tables {
             .map_err(|e| naming(e, group, indexes))
     }
 
-    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks.
+    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks, which
+    /// it does after about `bytes_max` bytes.
     pub(crate) fn scan_entries(
         &self,
         group: u64,
         indexes: Range<u64>,
+        bytes_max: u64,
+        caching: Caching,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let (mut expected, read) = (indexes.clone(), Read::all(&indexes));
+        let mut expected = indexes.clone();
         let visit_next = |index: u64, value: &[u8]| {
             if expected.next() != Some(index) {
                 return Ok(ControlFlow::Break(()));
             }
             visit(index, value)
         };
-        let read_of = |extent: &Extent| Read::all(&(extent.first..extent.end));
+        let read_of = |stored_bytes: u64| match caching {
+            Caching::ShortReads if stored_bytes.min(bytes_max) < LONG_READ_BYTES => Read::Cached,
+            Caching::ShortReads | Caching::Never => Read::Uncached,
+        };
         let scanned = match &self.segments {
             Some(segments) => self.scan_extents(segments, group, indexes, read_of, visit_next),
-            None => Rows::new(self, group, 0, indexes, read)?.visit(visit_next),
+            None => {
+                let count = indexes.end.saturating_sub(indexes.start);
+                let read = read_of(count.saturating_mul(GUESSED_ENTRY_BYTES));
+                Rows::new(self, group, 0, indexes, read)?.visit(visit_next)
+            }
         };
         scanned.map(drop)
     }
 
     /// Visits the entries within `indexes` until `visit` breaks, also those after a gap or after the
-    /// last index. `count` is their expected number.
+    /// last index.
     pub(crate) fn scan_stored_entries(
         &self,
         group: u64,
         indexes: Range<u64>,
-        count: u64,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let Some(segments) = &self.segments else {
-            let rows = Rows::new(self, group, 0, indexes, Read::Uncached(count))?;
+            let rows = Rows::new(self, group, 0, indexes, Read::Uncached)?;
             return rows.visit(visit).map(drop);
         };
-        let flow = self.scan_extents(segments, group, indexes.clone(), Read::of, &mut visit)?;
+        let flow = self.scan_extents(segments, group, indexes.clone(), Read::once, &mut visit)?;
         let last = segments.map.lock().extents(group).last().copied();
         let open = last.filter(|last| last.is_open && indexes.contains(&last.end));
         let Some(open) = open.filter(|_| flow.is_continue()) else {
@@ -178,7 +194,7 @@ impl Tables {
         segments: &Segments,
         group: u64,
         mut indexes: Range<u64>,
-        read_of: impl Fn(&Extent) -> Read,
+        read_of: impl Fn(u64) -> Read,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         while !indexes.is_empty() {
@@ -186,7 +202,7 @@ impl Tables {
             let Some(extent) = segments.map.lock().locate(group, indexes.clone()) else {
                 break;
             };
-            let (part, read) = (extent.first..extent.end, read_of(&extent));
+            let (part, read) = (extent.first..extent.end, read_of(extent.bytes));
             let rows = Rows::new(self, group, extent.segment, part, read)?;
             drop(not_moving);
             if rows.visit(&mut visit)?.is_break() {
@@ -198,26 +214,29 @@ impl Tables {
     }
 }
 
-/// The use of the block cache by a read.
+/// Which reads add their blocks to the block cache.
+#[derive(Clone, Copy)]
+pub(crate) enum Caching {
+    /// The next read of a follower's entries begins in the block in which the last one has ended.
+    ShortReads,
+    /// For the scrub, which would not read a cached block from the disk the next time.
+    Never,
+}
+
+/// Whether one read adds its blocks to the block cache.
 #[derive(Clone, Copy, PartialEq)]
 enum Read {
-    /// For short reads, whose blocks other groups share. The scrub would not read such a block from
-    /// the disk.
     Cached,
-    /// A read of about this many entries.
-    Uncached(u64),
+    Uncached,
 }
 
 impl Read {
-    fn all(indexes: &Range<u64>) -> Read {
-        Read::Uncached(indexes.end.saturating_sub(indexes.start))
-    }
-
-    fn of(extent: &Extent) -> Read {
-        if extent.bytes < BLOCK_LEN as u64 {
+    /// For a single pass over entries of this size. Only other groups can need its blocks again.
+    fn once(stored_bytes: u64) -> Read {
+        if stored_bytes < 2 * BLOCK_LEN as u64 {
             return Read::Cached;
         }
-        Read::Uncached(extent.len())
+        Read::Uncached
     }
 }
 
@@ -238,10 +257,8 @@ impl<'a> Rows<'a> {
         indexes: Range<u64>,
         read: Read,
     ) -> Result<Self> {
-        let mut options = scan_options(match read {
-            Read::Cached => 0,
-            Read::Uncached(count) => count,
-        });
+        // No fixed readahead, because the caller can stop at any entry. RocksDB's own grows with the read.
+        let mut options = scan_options(0);
         options.fill_cache(read == Read::Cached);
         let (family, end) = tables.place(segment, group, indexes.end);
         options.set_iterate_upper_bound(end);
@@ -311,7 +328,7 @@ pub(in crate::rocks::db) fn read_extent(
         group,
         extent.segment,
         extent.first..extent.end,
-        Read::of(extent),
+        Read::once(extent.bytes),
     )?
     .visit(keep)
     .map(drop)?;
