@@ -349,6 +349,7 @@ struct Opened<'a> {
     payload: &'a [u8],
 }
 
+#[inline(always)]
 fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Corruption> {
     let Some((&[format, kind, f0, f1, c0, c1, c2, c3], payload)) =
         bytes.split_first_chunk::<ENVELOPE_LEN>()
@@ -646,7 +647,9 @@ impl EntryView<'_> {
         entry.set_entry_type(self.entry_type);
         entry.term = self.term;
         entry.index = index;
-        entry.context = self.context.to_vec().into();
+        if !self.context.is_empty() {
+            entry.context = self.context.to_vec().into();
+        }
         entry.data = self.data.into_owned().into();
         set_sync_log(&mut entry, self.sync_log);
         entry
@@ -657,6 +660,7 @@ impl EntryView<'_> {
 ///
 /// # Errors
 /// [`Corruption`] if `bytes` are not a valid entry of this group and index.
+#[inline(always)]
 pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>, Corruption> {
     let opened = open_envelope(bytes, group, index)?;
     let Some(entry_type) = opened.kind.checked_sub(KIND_ENTRY).and_then(entry_type_of) else {
@@ -780,6 +784,7 @@ impl Part for Bytes {
 ///
 /// # Errors
 /// [`Corruption`] if `bytes` are not a valid entry of this group and index.
+#[inline(always)]
 pub fn decode_entry(group: u64, index: u64, bytes: &[u8]) -> Result<eraftpb::Entry, Corruption> {
     view_entry(group, index, bytes).map(|view| view.into_entry(index))
 }
