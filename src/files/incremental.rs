@@ -62,7 +62,7 @@ impl LogActivity {
         LogSync(self)
     }
 
-    fn wait_until_idle(&self, deadline: Instant) {
+    pub(crate) fn wait_until_idle(&self, deadline: Instant) {
         while let Some(pause) = self.pause(Instant::now(), deadline) {
             let mut syncs = self.syncs.lock();
             match syncs.running {

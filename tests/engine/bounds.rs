@@ -436,3 +436,33 @@ fn space_of_2_gib_returns_with_default_sizes() {
         eprintln!("{groups} groups, destroyed: {is_destroyed}: {left} MiB after {took:?}");
     }
 }
+
+/// The deleter has few descriptors, and the system would free the further files at once.
+#[test]
+fn large_compaction_frees_each_sst_file_part_by_part() {
+    let dir = scratch().unwrap();
+    let group = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+    for _ in 0..32 {
+        append_mib(&group, 2);
+        group.store().seal_segment().unwrap();
+    }
+    settle(group.store());
+    let large = tables(&database_dir(dir.path()))
+        .into_iter()
+        .filter(|(_, len)| *len > 2 << 20);
+    let files = Vec::from_iter(large.map(|(path, _)| std::fs::File::open(path).unwrap()));
+    assert_eq!(files.len(), 32);
+    // The locks hold the deleter back, as a slow disk would.
+    files.iter().for_each(|file| file.lock_shared().unwrap());
+    compact_keeping(&group, 0);
+    until_blocking("drops", || {
+        (group.store().stats().segments_dropped >= 9).then_some(())
+    });
+    files.iter().for_each(|file| file.unlock().unwrap());
+    until_blocking("each file shrinks", || {
+        files
+            .iter()
+            .all(|file| file.metadata().unwrap().len() < 1 << 20)
+            .then_some(())
+    });
+}

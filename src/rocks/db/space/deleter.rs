@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::files::incremental::LOG_ACTIVITY;
 use crate::thread::spawn;
 
+/// The bytes that are freed at once.
 const PART_LEN: u64 = 1 << 20;
-
-/// Files up to this size are freed at once.
-const SMALL_FILE_LEN: u64 = 4 << 20;
 
 /// The most files that wait, each with a descriptor.
 const FILES_MAX: usize = 16;
@@ -32,9 +31,7 @@ pub(crate) struct Deletion {
 impl Deletion {
     /// Opens a file that the store or RocksDB is about to delete.
     pub(crate) fn prepare(path: &Path) -> Option<Self> {
-        path.metadata()
-            .ok()
-            .filter(|file| file.len() > SMALL_FILE_LEN)?;
+        path.metadata().ok().filter(|file| file.len() > PART_LEN)?;
         let (file, path) = (
             File::options().write(true).open(path).ok()?,
             path.to_owned(),
@@ -87,7 +84,7 @@ impl Deleter {
             if !queue.has_thread {
                 let shared = Arc::clone(&self.0);
                 let run = move || {
-                    std::iter::from_fn(|| shared.lock().step()).for_each(std::thread::park_timeout);
+                    std::iter::from_fn(|| shared.lock().step()).for_each(give_way);
                 };
                 queue.has_thread = spawn("raft-rocks-delete", run).is_ok();
             }
@@ -97,10 +94,23 @@ impl Deleter {
         }
     }
 
+    /// Returns whether so many SST files wait that further drops should. Unlike snapshot files, they
+    /// have no readers that stay for long.
+    pub(super) fn has_backlog(&self) -> bool {
+        let is_sst = |file: &&Deletion| file.path.extension().is_some_and(|end| end == "sst");
+        self.0.lock().files.iter().filter(is_sst).count() >= FILES_MAX / 2
+    }
+
     /// Frees the rest of all files at once.
     pub(super) fn release(&self) {
         self.0.lock().files.clear();
     }
+}
+
+/// Pauses, and then waits at most as long again for busy WALs.
+fn give_way(pause: Duration) {
+    std::thread::park_timeout(pause);
+    LOG_ACTIVITY.wait_until_idle(Instant::now() + pause);
 }
 
 impl Drop for Deleter {

@@ -355,14 +355,23 @@ impl Worker {
                 self.stuck.remove(&target.key());
                 targets.retain(|target| target.candidate.method == Method::RewriteRecords);
                 targets.extend(self.entry_targets()?);
-                if db.space.is_scarce() {
-                    db.space.budget.deleter.release();
-                }
+                self.wait_for_deleter(load);
             } else {
                 self.stuck.entry(target.key()).or_default().record(result);
             }
         }
         Ok(has_effect)
+    }
+
+    /// Keeps the drops after a large compaction to the pace of the deleter, unless their space is needed.
+    fn wait_for_deleter(&self, load: Load) {
+        let (space, start) = (&self.db.space, Instant::now());
+        if load == Load::Refused || space.is_scarce() {
+            space.budget.deleter.release();
+        }
+        while space.budget.deleter.has_backlog() && !self.must_stop() && start.elapsed() < TICK {
+            space.compactions.pause();
+        }
     }
 
     fn is_ready(&self, target: &Target) -> bool {
