@@ -49,7 +49,7 @@ impl Log {
     fn cold(bytes: usize) -> Self {
         let mut options = options();
         options.entry_cache_bytes = Some(0);
-        options.memtable_bytes = 64 << 10;
+        options.memtable_bytes = Some(64 << 10);
         Log::new(options, LAST_INDEX, bytes)
     }
 }

@@ -192,7 +192,8 @@ pub struct StoreOptions {
     pub entry_cache_bytes: Option<usize>,
 
     /// Memory for blocks of the SST files of all column families together, in bytes. It serves
-    /// the application's reads and quick opens. A [`memory`](Self::memory) budget replaces it.
+    /// the application's reads, opens, and short reads for lagging followers, each of which would
+    /// otherwise read a block of 16 KiB. A [`memory`](Self::memory) budget replaces it.
     /// Default: `None`, which is half of [`memtable_bytes`](Self::memtable_bytes).
     /// 0 disables the cache.
     pub block_cache_bytes: Option<usize>,
@@ -212,9 +213,16 @@ pub struct StoreOptions {
     pub write_queue_bytes: usize,
 
     /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new WAL
-    /// starts. They may grow by another half. Entries that are compacted before a flush are never
-    /// written to an SST file, so a larger size writes less. Default: 64 MiB. Minimum: 64 KiB.
-    pub memtable_bytes: usize,
+    /// starts. They may grow by another half. Memory, the fixed part of the disk space and the time of
+    /// a restart after a crash grow with this size. Minimum: 64 KiB.
+    ///
+    /// Default: `None`, which is 16 MiB, or 64 MiB with [`column_families`](Self::column_families),
+    /// because each flush adds to the work of their compactions.
+    ///
+    /// Raise it for thousands of busy groups or logs of many GiB, which then need fewer SST files.
+    /// Entries that are compacted before a flush are never written to an SST file, so a larger size
+    /// also writes less for short logs.
+    pub memtable_bytes: Option<usize>,
 
     /// Memory for memtables and the block cache that this store shares with others of the process, for
     /// instance one per disk. Default: `None`, which shares nothing.
@@ -262,7 +270,8 @@ pub struct StoreOptions {
 
     /// Size of a reserve file, in bytes, which an open deletes if another program has filled the disk
     /// or a quota is reached, so that the node can still vote and compact. If a single write can be
-    /// larger than a memtable, add its size to the default. The store restores the file when twice its
+    /// larger than a memtable, use its size for that of the memtable in the default: a write of 64 MiB
+    /// needs 136 MiB. The store restores the file when twice its
     /// size is spare. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same size.
     ///
     /// Default: `None`, which is the space of an open: twice [`memtable_bytes`](Self::memtable_bytes),
@@ -289,7 +298,7 @@ impl Default for StoreOptions {
             block_cache_bytes: None,
             open_files_max: None,
             write_queue_bytes: 64 << 20,
-            memtable_bytes: 64 << 20,
+            memtable_bytes: None,
             memory: None,
             compress_bytes_min: None,
             snapshot_inline_bytes_max: 64 << 10,
@@ -325,8 +334,19 @@ pub const COLUMN_FAMILIES: [&str; 4] = [
     SEGMENT_COLUMN_FAMILY,
 ];
 
+/// Returns whether a family holds segments.
+pub(crate) fn has_segments(family: &str) -> bool {
+    [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY].contains(&family)
+}
+
 /// RocksDB raises a lower `max_open_files` to this number.
 pub(crate) const OPEN_FILES_MIN: usize = 20;
+
+/// RocksDB's default, to which the default sizes of its levels are matched.
+pub(crate) const ROCKSDB_MEMTABLE_BYTES: usize = 64 << 20;
+
+/// The default for a store that has only logs, whose SST files RocksDB never merges.
+const LOG_MEMTABLE_BYTES: usize = 16 << 20;
 
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
@@ -353,7 +373,6 @@ impl StoreOptions {
         with_verify, verify: VerifyOnOpen;
         with_scrub_bytes_per_second, scrub_bytes_per_second: Option<u64>;
         with_write_queue_bytes, write_queue_bytes: usize;
-        with_memtable_bytes, memtable_bytes: usize;
         with_compress_bytes_min, compress_bytes_min: Option<usize>;
         with_snapshot_payload, snapshot_payload: SnapshotPayload;
     }
@@ -365,6 +384,13 @@ impl StoreOptions {
         callback: impl Fn(&CorruptionReport) + Send + Sync + 'static,
     ) -> Self {
         self.on_corruption = Some(CorruptionCallback::new(callback));
+        self
+    }
+
+    /// Sets [`memtable_bytes`](Self::memtable_bytes).
+    #[must_use]
+    pub fn with_memtable_bytes(mut self, bytes: usize) -> Self {
+        self.memtable_bytes = Some(bytes);
         self
     }
 
@@ -437,8 +463,16 @@ impl StoreOptions {
         self
     }
 
+    pub(crate) fn memtable_capacity(&self) -> usize {
+        self.memtable_bytes
+            .unwrap_or(match self.column_families[..] {
+                [] => LOG_MEMTABLE_BYTES,
+                _ => ROCKSDB_MEMTABLE_BYTES,
+            })
+    }
+
     pub(crate) fn reserve_len(&self) -> u64 {
-        let memtable = self.memtable_bytes as u64;
+        let memtable = self.memtable_capacity() as u64;
         let default = memtable
             .saturating_mul(2)
             .saturating_add((memtable / 8).max(2 << 20));
@@ -450,14 +484,18 @@ impl StoreOptions {
     }
 
     pub(crate) fn entry_cache_capacity(&self) -> usize {
-        self.entry_cache_bytes.unwrap_or(self.memtable_bytes / 2)
+        self.entry_cache_bytes
+            .unwrap_or(self.memtable_capacity() / 2)
     }
 
     /// Returns the cache of the memory budget, or else a new one.
     pub(crate) fn block_cache(&self) -> Arc<BlockCache> {
         match &self.memory {
             Some(budget) => budget.block_cache(),
-            None => BlockCache::new(self.block_cache_bytes.unwrap_or(self.memtable_bytes / 2)),
+            None => BlockCache::new(
+                self.block_cache_bytes
+                    .unwrap_or(self.memtable_capacity() / 2),
+            ),
         }
     }
 
@@ -490,7 +528,7 @@ impl StoreOptions {
         let is_name = |name: &String| {
             !name.is_empty() && !COLUMN_FAMILIES.contains(&&**name) && !name.contains('\0')
         };
-        let (queue, memtable) = (self.write_queue_bytes, self.memtable_bytes);
+        let (queue, memtable) = (self.write_queue_bytes, self.memtable_capacity());
         let inline = self.snapshot_inline_bytes_max;
         #[rustfmt::skip]
         let checks = [
@@ -542,7 +580,10 @@ mod tests {
             refused_field(|o| o.fsync = FsyncPolicy::Interval(Duration::ZERO)),
             "fsync"
         );
-        assert_eq!(refused_field(|o| o.memtable_bytes = 1), "memtable_bytes");
+        assert_eq!(
+            refused_field(|o| o.memtable_bytes = Some(1)),
+            "memtable_bytes"
+        );
         assert_eq!(
             refused_field(|o| o.open_files_max = Some(19)),
             "open_files_max"

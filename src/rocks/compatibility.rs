@@ -19,6 +19,14 @@ pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 /// sequence numbers (`ComputeBottommostFilesMarkedForCompaction`).
 const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
+/// Ends a block before an entry that does not fit, unless 99 % of it is empty (`FlushBlockBySizePolicy`; 100 would
+/// disable the rule). Otherwise each read of a small entry can include a large one, in a block too large for the cache.
+const SEPARATE_LARGE_ENTRIES: (&str, &str) =
+    ("block_based_table_factory", "{block_size_deviation=99}");
+
+/// The options of segments that have no setter.
+const SEGMENT_OPTIONS: [(&str, &str); 2] = [KEEP_TABLES, SEPARATE_LARGE_ENTRIES];
+
 #[cfg(not(rocksdb_10))]
 mod calls {
     use std::path::Path;
@@ -43,12 +51,14 @@ mod calls {
         options: &mut Options,
         hint: Option<usize>,
     ) -> Option<Options> {
-        let (name, value) = super::KEEP_TABLES;
+        let text = super::SEGMENT_OPTIONS
+            .map(|(name, value)| format!("{name}={value};"))
+            .concat();
         let hint = hint.map(|len| {
             format!("memtable_insert_with_hint_prefix_extractor={{id=rocksdb.FixedPrefix.{len}}}")
         });
         options
-            .get_options_from_string(format!("{name}={value};{}", hint.unwrap_or_default()))
+            .get_options_from_string(text + &hint.unwrap_or_default())
             .ok()
     }
 
@@ -109,8 +119,8 @@ mod calls {
     pub(in crate::rocks) fn complete_segment_options(rocks: &DB, family: &str) {
         let set = rocks
             .cf_handle(family)
-            .map(|handle| rocks.set_options_cf(&handle, &[super::KEEP_TABLES]));
-        // The option takes effect even if RocksDB cannot write its OPTIONS file.
+            .map(|handle| rocks.set_options_cf(&handle, &super::SEGMENT_OPTIONS));
+        // The options take effect even if RocksDB cannot write its OPTIONS file.
         if let Some(Err(e)) = set {
             log::warn!("cannot store the options of column family {family:?}: {e}");
         }

@@ -8,7 +8,7 @@ use rocksdb::{
 
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
-    StoreOptions,
+    StoreOptions, has_segments,
 };
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::format::keys;
@@ -30,7 +30,7 @@ const FILTER_BITS: f64 = 10.0;
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
 /// Tables reach the disk in parts of this size. Otherwise a sync of the log waits behind that of a whole table.
-const TABLE_PART_LEN: u64 = 512 << 10;
+const TABLE_PART_LEN: u64 = 128 << 10;
 
 /// The log in use, and one for a memtable that waits for its flush.
 const RECYCLED_LOGS_MAX: usize = 2;
@@ -56,7 +56,6 @@ pub(super) fn writable_options(
     logs: &Path,
 ) -> Result<rocksdb::Options> {
     let mut rocks = configured(compatibility::writable_defaults(dir)?, options);
-    rocks.set_bytes_per_sync(TABLE_PART_LEN);
     rocks.set_wal_dir(logs);
     Ok(rocks)
 }
@@ -73,8 +72,8 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     // Each shard rounds its part of the open files up, and the default has 64 shards.
     rocks.set_table_cache_num_shard_bits(1);
     // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier.
-    rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(3) / 2);
-    rocks.set_arena_block_size(ARENA_BLOCK_LEN_MAX.min(options.memtable_bytes / 8));
+    rocks.set_write_buffer_size(options.memtable_capacity().saturating_mul(3) / 2);
+    rocks.set_arena_block_size(ARENA_BLOCK_LEN_MAX.min(options.memtable_capacity() / 8));
     rocks.set_max_total_wal_size(u64::MAX);
     // Compactions that lag delay writes, but never stop them: on a full disk that would not end.
     // `would_flush_wait` has to know the limit.
@@ -103,10 +102,10 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_manifest_preallocation_size(64 << 10);
     // Each flush adds to the MANIFEST, by default up to 1 GiB. RocksDB 11 raises this limit to six times
     // the size of the live state.
-    rocks.set_max_manifest_file_size((options.memtable_bytes / 16).max(16 << 10));
+    rocks.set_max_manifest_file_size((options.memtable_capacity() / 16).max(16 << 10));
     // Bounds RocksDB's info log and keeps periodic statistics out of it.
     rocks.set_keep_log_file_num(4);
-    rocks.set_max_log_file_size((options.memtable_bytes / 4).clamp(512 << 10, 4 << 20));
+    rocks.set_max_log_file_size((options.memtable_capacity() / 4).clamp(512 << 10, 4 << 20));
     rocks.set_stats_dump_period_sec(0);
     rocks.set_stats_persist_period_sec(0);
     rocks.set_skip_stats_update_on_db_open(true);
@@ -120,14 +119,13 @@ fn table_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache.rocks());
     match family {
-        RAFT_COLUMN_FAMILY => {
+        // The filters of the segments stay empty, and exist only for their `FlushPace`.
+        RAFT_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
             table.set_block_size(BLOCK_LEN);
             table.set_bloom_filter(FILTER_BITS, false);
             table.set_whole_key_filtering(false);
         }
-        STATE_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
-            table.set_block_size(BLOCK_LEN);
-        }
+        STATE_COLUMN_FAMILY => table.set_block_size(BLOCK_LEN),
         // Blocks of the default size: a lookup of the application reads a whole one.
         _ => table.set_bloom_filter(FILTER_BITS, false),
     }
@@ -144,23 +142,23 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
         .memory
         .as_ref()
         .map_or(u64::MAX, MemoryBudget::memtable_bytes);
-    let used_part = (budget as f64 / options.memtable_bytes as f64).min(1.0);
+    let used_part = (budget as f64 / options.memtable_capacity() as f64).min(1.0);
     rocks.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO * used_part);
     rocks
 }
 
 /// Returns the options of a family of segments. RocksDB moves each new table to the last level without a copy, and
-/// leaves it there. Keys are inserted next to earlier ones with the same prefix of `hint` bytes.
-fn segment_options(options: &StoreOptions, hint: Option<usize>) -> rocksdb::Options {
+/// leaves it there.
+fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_level_zero_file_num_compaction_trigger(1);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
     rocks.set_max_bytes_for_level_base(1 << 50);
     // The margin of free disk space follows the largest table, so merges must not let one grow.
-    rocks.set_target_file_size_base(options.memtable_bytes.max(1 << 20) as u64);
-    // An open replays up to two logs. A flush within a segment would make its tables overlap.
-    rocks.set_write_buffer_size(options.memtable_bytes.saturating_mul(5) / 2);
-    compatibility::for_segments(&mut rocks, hint).unwrap_or(rocks)
+    rocks.set_target_file_size_base(options.memtable_capacity().max(1 << 20) as u64);
+    // A flush within a segment would make its tables overlap.
+    rocks.set_write_buffer_size(options.memtable_capacity().saturating_mul(5) / 2);
+    rocks
 }
 
 /// Returns the options of the snapshots and the metadata. Filters spare the reads for groups that have none.
@@ -197,9 +195,17 @@ pub(super) fn open<'a>(
     compactions: AutoCompactions,
 ) -> Result<(DB, Resources)> {
     let mut rocks_options = rocks_options.clone();
+    rocks_options.set_writable_file_max_buffer_size(TABLE_PART_LEN);
+    // RocksDB writes its buffer before that is full, so the whole size would join two parts.
+    rocks_options.set_bytes_per_sync(TABLE_PART_LEN / 2);
     let resources = Resources::claim(options, &mut rocks_options);
     let mut families = family_options(options, &resources.block_cache, families);
-    for (_, family) in &mut families {
+    for (name, family) in &mut families {
+        if let Some(pace) = &resources.flush_pace
+            && has_segments(name)
+        {
+            family.set_prefix_extractor(pace.extractor());
+        }
         family.set_disable_auto_compactions(compactions == AutoCompactions::Off);
     }
     let rocks = DB::open_cf_with_opts(&rocks_options, path, families);
@@ -217,7 +223,11 @@ pub(super) fn recover<'a>(
     options: &StoreOptions,
     families: impl IntoIterator<Item = &'a String>,
 ) -> Result<DB> {
-    let families = family_options(options, &options.block_cache(), families);
+    let mut families = family_options(options, &options.block_cache(), families);
+    // The WALs may be those of larger memtables, and a flush within a segment would make its tables overlap.
+    for (_, family) in families.iter_mut().filter(|(name, _)| has_segments(name)) {
+        family.set_write_buffer_size(options.memtable_capacity().saturating_mul(3).max(1 << 30));
+    }
     DB::open_cf_with_opts(rocks_options, path, families)
         .map_err(database_error(RocksOp::Open, path))
 }
@@ -259,17 +269,20 @@ fn family_options<'a>(
         .filter(|name| *name != RAFT_COLUMN_FAMILY)
         .map(|name| match name {
             STATE_COLUMN_FAMILY => (name, state_options(options)),
-            GROUP_ZERO_COLUMN_FAMILY => (name, segment_options(options, None)),
-            SEGMENT_COLUMN_FAMILY => (
-                name,
-                segment_options(options, Some(keys::SEGMENT_PREFIX_LEN)),
-            ),
+            GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => (name, segment_options(options)),
             _ => (name, application_options(options)),
         });
     let log = (RAFT_COLUMN_FAMILY, record_options(options));
     let mut families: Vec<_> = std::iter::once(log).chain(others).collect();
     for (name, rocks) in &mut families {
         rocks.set_block_based_table_factory(&table_options(name, cache));
+        // Keys are inserted next to earlier ones with the same prefix.
+        let hint = (*name == SEGMENT_COLUMN_FAMILY).then_some(keys::SEGMENT_PREFIX_LEN);
+        if has_segments(name)
+            && let Some(completed) = compatibility::for_segments(rocks, hint)
+        {
+            *rocks = completed;
+        }
     }
     families
 }

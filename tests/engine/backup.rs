@@ -14,7 +14,7 @@ const PAIRS: u64 = 2;
 fn options(recycle_wal: bool) -> StoreOptions {
     let mut options = StoreOptions::default();
     // So small that logs are switched, flushed and recycled all the time.
-    options.memtable_bytes = 64 << 10;
+    options.memtable_bytes = Some(64 << 10);
     options.recycle_wal = recycle_wal;
     options.column_families = vec!["machine".to_owned()];
     options.snapshot_inline_bytes_max = 0;

@@ -466,3 +466,18 @@ fn large_compaction_frees_each_sst_file_part_by_part() {
             .then_some(())
     });
 }
+
+/// Tools open each store with the default size. RocksDB would have to merge the parts of a segment.
+#[test]
+fn recovery_with_smaller_memtables_keeps_a_segment_in_one_sst_file() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::create(&dir, unsynced()).unwrap();
+    (1..=3).for_each(|id| append_mib(&store.group(id).unwrap(), 1));
+    drop(store);
+    let _store = RaftStore::open(&dir, unsynced().with_memtable_bytes(256 << 10)).unwrap();
+    assert!(
+        tables(&database_dir(dir.path()))
+            .iter()
+            .any(|(_, len)| *len > 3 << 20)
+    );
+}

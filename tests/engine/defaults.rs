@@ -8,10 +8,10 @@ use std::sync::Arc;
 use raft::Storage as _;
 use raft::eraftpb::EntryType;
 use raft_rocks::rocksdb::{DB, Options};
-use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload};
+use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload, StoreOptions};
 use raft_rocks_testkit::{scratch, small_files};
 
-use crate::common::{conf_state, entries, hard_state, snapshot};
+use crate::common::{append_mib, conf_state, copy_live, entries, entry, hard_state, snapshot};
 use crate::logging::warnings;
 
 #[track_caller]
@@ -184,4 +184,41 @@ fn unchanged_members_after_a_configuration_change_cause_a_warning() {
     });
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines[0].contains("change at 3") && lines[1].contains("change at 4"));
+}
+
+#[test]
+fn only_a_store_with_application_families_has_large_memtables() {
+    for (families, reserve_mib, segments) in [(vec![], 34, 1), (vec!["rows"], 136, 0)] {
+        let (dir, options) = (
+            scratch().unwrap(),
+            StoreOptions::default().with_column_families(families),
+        );
+        let group = RaftMachineStorage::create(&dir, options).unwrap();
+        append_mib(&group, 18);
+        assert_eq!(group.store().stats().segments_sealed, segments);
+        assert_eq!(
+            dir.path().join("reserve").metadata().unwrap().len(),
+            reserve_mib << 20
+        );
+    }
+}
+
+#[test]
+fn write_of_four_memtables_succeeds_and_survives_a_kill() {
+    for (id, count) in [(0, 1), (1, 4096)] {
+        let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+        let store = RaftStore::create(&dir, StoreOptions::default()).unwrap();
+        let large = (1..=count).map(|index| entry(index, 1, vec![7; (64 << 20) / count as usize]));
+        let large = Vec::from_iter(large);
+        store.group(id).unwrap().append(&large).unwrap();
+        copy_live(&store, dir.path(), killed.path());
+        for store in [
+            store,
+            RaftStore::open(&killed, StoreOptions::default()).unwrap(),
+        ] {
+            let group = store.group(id).unwrap();
+            group.append(&entries(count + 1..count + 2, 1)).unwrap();
+            assert!(group.read_entries(1..count + 1, None).unwrap() == large);
+        }
+    }
 }

@@ -23,7 +23,7 @@ use crate::process::{test_name, test_process};
 /// Is set in a process that a test has started.
 const CHILD: &str = "RAFT_ROCKS_DIRECTORY_CHILD";
 
-/// The blocks of a file with the number of their repetitions. The reserve of 136 MiB takes one block.
+/// The blocks of a file with the number of their repetitions. The reserve takes one block.
 type Runs = Vec<(Vec<u8>, usize)>;
 
 /// Reads a file. Returns no blocks for anything else.

@@ -16,7 +16,7 @@ fn options(recycle_wal: bool, families: &[&str]) -> StoreOptions {
     let mut options = StoreOptions::default();
     options.recycle_wal = recycle_wal;
     options.fsync = FsyncPolicy::Never;
-    options.memtable_bytes = 64 << 10;
+    options.memtable_bytes = Some(64 << 10);
     options.reserve_bytes = Some(0);
     options.column_families = families.iter().map(|&name| name.to_owned()).collect();
     options

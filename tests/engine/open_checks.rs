@@ -333,7 +333,7 @@ fn invalid_options_create_no_directory() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("store");
     let mut options = StoreOptions::default();
-    options.memtable_bytes = 0;
+    options.memtable_bytes = Some(0);
     assert!(RaftStore::open_or_create(&path, options).is_err());
     assert!(!path.exists());
 }

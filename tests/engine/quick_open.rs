@@ -294,7 +294,9 @@ fn pass_ends_while_appends_are_faster_than_the_scrub() {
 #[test]
 fn scrub_skips_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let options = StoreOptions::default().with_scrub_bytes_per_second(Some(256 << 10));
+    let options = StoreOptions::default()
+        .with_memtable_bytes(64 << 20)
+        .with_scrub_bytes_per_second(Some(256 << 10));
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
     storage.append(&log.collect::<Vec<_>>()).unwrap();

@@ -112,3 +112,23 @@ fn full_message_ends_the_read_before_the_next_entry() {
         check_catch_up(&group, max_size, 1.3);
     }
 }
+
+/// A large entry shared its block with the small ones before it, and was read again for each of them.
+#[test]
+fn small_entries_are_read_without_the_large_one_after_them() {
+    let dir = scratch().unwrap();
+    let store = RaftStore::create(&dir, options()).unwrap();
+    for id in [0, 1] {
+        let group = store.group(id).unwrap();
+        for _ in 0..4 {
+            append(&group, 8000, 100);
+            append(&group, 1 << 20, 1 << 20);
+        }
+        store.seal_segment().unwrap();
+        settle(&store);
+        for max_size in MAX_SIZES {
+            // Only the read of an entry shows that it does not fit.
+            check_catch_up(&group, max_size, 2.1);
+        }
+    }
+}

@@ -16,7 +16,7 @@ const MEMTABLE_BYTES: usize = 256 << 10;
 fn options() -> StoreOptions {
     let mut options = unsynced();
     options.column_families = vec![FAMILY.to_owned()];
-    options.memtable_bytes = MEMTABLE_BYTES;
+    options.memtable_bytes = Some(MEMTABLE_BYTES);
     options
 }
 

@@ -66,7 +66,7 @@ fn reclaim_all(dir: &Path) {
 #[test]
 fn sliding_logs_return_their_space_without_a_copy() {
     let dir = scratch().unwrap();
-    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
+    let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(2500 << 10)).unwrap();
     for round in 0..16 {
         for group in [0, 1].map(|id| store.group(id).unwrap()) {
             append_mib(&group, 1);
@@ -76,7 +76,7 @@ fn sliding_logs_return_their_space_without_a_copy() {
         drop(store.database().pinned());
     }
     until_blocking("the drops", || {
-        (churn::counts(&store) == [16, 0, 24]).then_some(())
+        (churn::counts(&store) == [15, 0, 24]).then_some(())
     });
     store.close().unwrap();
     assert_eq!(

@@ -24,7 +24,7 @@ const BOTH: [bool; 2] = [false, true];
 
 fn options(recycle_wal: bool) -> StoreOptions {
     let mut options = unsynced();
-    options.memtable_bytes = 256 << 10;
+    options.memtable_bytes = Some(256 << 10);
     options.recycle_wal = recycle_wal;
     options
 }

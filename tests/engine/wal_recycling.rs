@@ -22,7 +22,7 @@ fn options() -> StoreOptions {
     let mut options = StoreOptions::default();
     options.recycle_wal = true;
     options.fsync = FsyncPolicy::Never;
-    options.memtable_bytes = 64 << 10;
+    options.memtable_bytes = Some(64 << 10);
     options
 }
 
@@ -316,7 +316,12 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         }
     }
     assert!(switches > 30, "{switches} switches");
-    std::fs::read_to_string(database_dir(dir.path()).join("LOG")).unwrap()
+    // RocksDB may have just begun a new file for its events.
+    let files = database_dir(dir.path()).read_dir().unwrap().flatten();
+    let events = files.filter(|file| file.file_name().to_string_lossy().starts_with("LOG"));
+    events
+        .flat_map(|file| std::fs::read_to_string(file.path()))
+        .collect()
 }
 
 /// One family still needs the older log, which ends in stale bytes. The other was flushed, and the
@@ -368,7 +373,7 @@ fn recycling_can_change_between_opens() {
 fn open_refuses_a_sequence_number_missing_from_the_logs() {
     const FAMILY: &str = "application";
     let mut options = options();
-    options.memtable_bytes = 8 << 20;
+    options.memtable_bytes = Some(8 << 20);
     options.column_families = vec![FAMILY.to_owned()];
     let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();

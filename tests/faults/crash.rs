@@ -22,7 +22,7 @@ const ROUNDS_PER_STORE: u64 = 20;
 fn open(dir: &Path) -> RaftMachineStorage {
     let mut options = StoreOptions::default();
     // So small that kills also hit flushes and log switches.
-    options.memtable_bytes = 64 << 10;
+    options.memtable_bytes = Some(64 << 10);
     RaftMachineStorage::open_or_create(dir, options).unwrap()
 }
 

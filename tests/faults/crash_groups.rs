@@ -25,7 +25,7 @@ const ROUNDS_PER_STORE: u64 = 20;
 fn open(dir: &Path) -> RaftStore {
     let mut options = StoreOptions::default();
     // So small that kills also hit flushes and log switches.
-    options.memtable_bytes = 64 << 10;
+    options.memtable_bytes = Some(64 << 10);
     RaftStore::open_or_create(dir, options).unwrap()
 }
 

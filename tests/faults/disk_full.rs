@@ -539,9 +539,11 @@ fn deleted_entries_need_no_space_for_their_flush() {
     for group in [0, 1] {
         on_long_log(0, |disk, store| {
             let store = reopen_full(disk, store);
+            // Enough for the entries, but not for the reserve.
+            disk.make_room(disk.fill() - (70 << 20));
             let storage = store.group(group).unwrap();
-            append_mib(&storage, 40);
-            disk.make_room(disk.fill() - (10 << 20));
+            append_mib(&storage, 12);
+            disk.make_room(disk.fill() - (8 << 20));
             append_until_refused(&store, APPENDS[0]);
             compact_keeping(&storage, 64);
             until_blocking("an append", || APPENDS[0](&store, &next_mib(&store)).ok());
@@ -552,7 +554,7 @@ fn deleted_entries_need_no_space_for_their_flush() {
 /// A recycled write-ahead log kept its space, so the refusal lasted until the next open.
 #[test]
 fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
-    let disk = || Disk::new(FileSystem::Ext4, 256 << 20);
+    let disk = || Disk::new(FileSystem::Ext4, 72 << 20);
     run_rounds("small disk", disk, |disk, _| {
         let store = open_default(disk);
         assert_eq!(reserved(disk), 0);
@@ -560,7 +562,7 @@ fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
         for _ in 0..2 {
             append_until_refused(&store, APPENDS[0]);
             compact_keeping(&storage, 0);
-            for _ in 0..100 {
+            for _ in 0..25 {
                 until_blocking("an append", || storage.append(&next_mib(&store)).ok());
             }
         }
@@ -578,7 +580,7 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
         disk.fill();
         let store = open();
         // Less than a memtable suffices, because the store flushes early to delete its WAL.
-        disk.make_room(disk.fill() - (30 << 20));
+        disk.make_room(disk.fill() - (14 << 20));
         append_mib(&store.group(0).unwrap(), 50);
         store.seal_segment().unwrap();
         settle(&store);
@@ -617,13 +619,13 @@ fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
 /// Follows the advice of docs/guide/sizing.md. The open has to turn the whole WAL into tables.
 #[test]
 fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
-    const WRITE_MIB: u64 = 100;
-    let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
+    const WRITE_MIB: u64 = 64;
+    let disk = || Disk::new(FileSystem::Ext4, (2 * (15 + WRITE_MIB) + 648) << 20);
     run_rounds("large write", disk, |disk, _| {
-        let options = StoreOptions::default().with_reserve_bytes((136 + WRITE_MIB) << 20);
+        let options = StoreOptions::default().with_reserve_bytes(136 << 20);
         let open = || RaftMachineStorage::open_or_create(disk.store(), options.clone()).unwrap();
         let storage = open();
-        append_mib(&storage, 50);
+        append_mib(&storage, 15);
         let next = storage.log_range().end;
         let entries = (next..next + WRITE_MIB).map(|index| entry(index, 1, vec![7; 1 << 20]));
         storage.append(&entries.collect::<Vec<_>>()).unwrap();
@@ -633,6 +635,24 @@ fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
         assert_eq!(storage.log_range(), 1..next + WRITE_MIB);
         compact_keeping(&storage, 0);
         until_blocking("space returns", || has_space_returned(disk).then_some(()));
+    });
+}
+
+/// Both WALs exceeded the memtable by a write, and their SST files did not fit into the reserve.
+#[test]
+fn default_reserve_covers_two_wals_of_writes_up_to_a_memtable() {
+    let disk = || Disk::new(FileSystem::Ext4, 512 << 20);
+    run_rounds("large writes", disk, |disk, _| {
+        let storage = open_default(disk).group(0).unwrap();
+        for (index, kib) in (1..).zip([12_000, 12_000, 1, 15_000, 15_000, 400, 16_384]) {
+            storage
+                .append(&[entry(index, 1, vec![7; kib << 10])])
+                .unwrap();
+        }
+        storage.store().seal_segment().unwrap();
+        for (_, len) in crate::common::tables(&database_dir(&disk.store())) {
+            assert!(2 * len + (1 << 20) <= reserved(disk), "{len}");
+        }
     });
 }
 
@@ -789,7 +809,7 @@ fn rewrite_never_uses_the_reserve() {
     run_rounds("quota", || Disk::with_quota(128 << 20), check);
 }
 
-/// Lets 16 logs of `live_mib` in all slide by four times their size, on a disk of `disk_mib`.
+/// Lets 16 logs of `live_mib` in all slide on a disk of `disk_mib`, by twice the size of the disk.
 fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
     run_rounds(
         "sliding",
@@ -798,7 +818,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
             let kept = (live_mib << 20) / 16 / (64 << 10);
             for _restart in 0..2 {
                 let store = RaftStore::open_or_create(disk.store(), options.clone()).unwrap();
-                for id in (0..16).cycle().take(2 * 16 * kept as usize) {
+                for id in (0..16).cycle().take(16 * disk_mib as usize) {
                     let group = store.group(id).unwrap();
                     let index = group.log_range().end;
                     group.append(&[entry(index, 1, vec![7; 64 << 10])]).unwrap();
@@ -806,7 +826,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
                         compact_keeping(&group, kept - kept / 10);
                     }
                 }
-                assert!(reserved(disk) >= 2 * options.memtable_bytes as u64);
+                assert!(reserved(disk) >= options.reserve_bytes.unwrap_or(34 << 20));
             }
         },
     );
@@ -823,7 +843,13 @@ fn sliding_logs_fit_the_documented_disk() {
 #[ignore = "writes 9 GiB"]
 fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
     let options = StoreOptions::default();
-    slide(&options, 1100, 2 * 1100 + 648);
+    slide(&options, 1100, 2 * 1100 + 162);
+}
+
+/// The fixed part of the rule matters most for these.
+#[test]
+fn short_sliding_logs_fit_the_documented_disk_with_default_sizes() {
+    slide(&StoreOptions::default(), 10, 2 * 10 + 162);
 }
 
 #[test]

@@ -274,7 +274,8 @@ fn concurrent_opens_leave_each_other_space() {
                 start.wait();
                 [0, 1, 2].map(|number| {
                     let dir = disk.mount_point().join(format!("{thread}-{number}"));
-                    let log = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
+                    let options = StoreOptions::default().with_memtable_bytes(64 << 20);
+                    let log = RaftMachineStorage::create(dir, options).unwrap();
                     assert!(append_kib(&log, 1));
                     log
                 })

@@ -36,6 +36,8 @@ const CUTS_PER_DISK: u64 = 20;
 /// Pending writes per group, which may exceed the reported ones.
 const UNDER_WAY_MAX: u64 = 8;
 
+/// The group whose large entries fill memtables of the default size.
+const BULK: u64 = 600;
 /// The groups that every batch of several groups appends to.
 const TWINS: [u64; 2] = [1_000, 1_001];
 /// The first of the groups that these batches create and destroy.
@@ -70,6 +72,7 @@ struct Setup {
     acknowledged: PathBuf,
     seed: u64,
     groups: u64,
+    /// 0 stands for the default options.
     memtable_bytes: usize,
     syncs: Syncs,
     recycle_wal: bool,
@@ -141,10 +144,12 @@ impl Setup {
 
     fn open(&self) -> Result<RaftStore> {
         let mut options = StoreOptions::default();
-        options.memtable_bytes = self.memtable_bytes;
         options.recycle_wal = self.recycle_wal;
-        // An existing file needs little writeback.
-        options.reserve_bytes = Some(1 << 20);
+        if self.memtable_bytes > 0 {
+            options.memtable_bytes = Some(self.memtable_bytes);
+            // An existing file needs little writeback.
+            options.reserve_bytes = Some(1 << 20);
+        }
         if self.rewrites {
             // A store without its reserve rewrites tables directly after a deletion.
             options.reserve_bytes = Some(DISK_BYTES);
@@ -152,7 +157,7 @@ impl Setup {
         if self.strict {
             options.sync_marker = SyncMarkerPolicy::Strict;
         }
-        if self.seed.is_multiple_of(2) {
+        if self.memtable_bytes > 0 && self.seed.is_multiple_of(2) {
             options.compress_bytes_min = Some(16);
         }
         if self.application {
@@ -209,6 +214,12 @@ fn child(setup: &Setup) {
         delete_a_long_log(&store, setup.groups).unwrap();
     }
     std::thread::scope(|threads| {
+        if setup.memtable_bytes == 0 {
+            // The cut then comes near the end of the first or second WAL, or of a recycled one.
+            let mib = 13 + 16 * (setup.cut_after % 3) + setup.cut_after % 4;
+            (0..mib).for_each(|_| slide_bulk(&store).unwrap());
+            threads.spawn(|| while slide_bulk(&store).is_ok() {});
+        }
         if setup.rewrites {
             threads.spawn(|| while delete_a_long_log(&store, setup.groups).is_ok() {});
         }
@@ -229,6 +240,19 @@ fn child(setup: &Setup) {
             threads.spawn(move || write_group(setup, store, group, done, &reports));
         }
     });
+}
+
+/// Appends 1 MiB to a log that keeps 12 MiB.
+fn slide_bulk(store: &RaftStore) -> Result<()> {
+    let storage = store.group(BULK)?;
+    storage.set_snapshot_producer(Some(Arc::new(drop)));
+    let index = storage.log_range().end;
+    storage.append(&[common::entry(index, 1, vec![index as u8; 1 << 20])])?;
+    storage
+        .batch()
+        .set_applied(index)
+        .compact(index.saturating_sub(11).max(1))
+        .write_unsynced()
 }
 
 /// Leaves tables of deleted entries, whose rewrite then runs next to the writes of the other groups.
@@ -552,6 +576,7 @@ impl Run {
         } else {
             &[64 << 10, 256 << 10, 4 << 20]
         };
+        let varies_options = self.memtable_bytes != Some(0);
         let mut setup = Setup {
             store: disks.store.store(),
             wal_dir: disks
@@ -567,9 +592,9 @@ impl Run {
                 .unwrap_or(sizes[self.random.usize(..sizes.len())]),
             syncs: self.syncs,
             recycle_wal: self.recycle_wal,
-            strict: self.random.u8(..4) == 0,
-            application: self.random.bool(),
-            rewrites: !self.syncs.may_lose() && self.random.u8(..4) == 0,
+            strict: varies_options && self.random.u8(..4) == 0,
+            application: varies_options && self.random.bool(),
+            rewrites: varies_options && !self.syncs.may_lose() && self.random.u8(..4) == 0,
             // A destruction is synced under every policy.
             batches: !self.syncs.may_lose() && self.random.bool(),
             cut_after: 0,
@@ -676,6 +701,8 @@ impl Run {
         {
             *sum += count;
         }
+        // The open of a group verifies all its entries.
+        store.group(BULK)?;
         self.seen.wrong += u64::from(!churn::is_intact(store)?);
         match whole_batches(store)? {
             Some(found) => {

@@ -234,7 +234,7 @@ fn repair_reads_recycled_logs() {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
     let mut options = StoreOptions::default();
-    options.memtable_bytes = 64 << 10;
+    options.memtable_bytes = Some(64 << 10);
     options.recycle_wal = true;
     let opened = RaftStore::open_or_create(&store, options).unwrap();
     let storage = opened.group(0).unwrap();

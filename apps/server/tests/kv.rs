@@ -475,7 +475,7 @@ impl Bench {
         let mut options = StoreOptions::default();
         options.fsync = FsyncPolicy::Never;
         options.reserve_bytes = Some(0);
-        options.memtable_bytes = 64 << 10;
+        options.memtable_bytes = Some(64 << 10);
         options.column_families = vec![FAMILY.to_owned()];
         let storage = RaftMachineStorage::open_or_create(dir, store_options(options)).unwrap();
         let machine = Machine::open(RocksRows::new(storage.clone()).unwrap()).unwrap();

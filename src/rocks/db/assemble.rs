@@ -79,7 +79,7 @@ impl Recovered {
         let ownership = Ownership::Owned {
             resources: self.resources,
             names,
-            memtable_bytes: options.memtable_bytes as u64,
+            memtable_bytes: options.memtable_capacity() as u64,
         };
         let families = Families::new(Arc::new(self.rocks), RAFT_COLUMN_FAMILY, ownership);
         let health = Health::new(

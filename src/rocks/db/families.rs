@@ -9,11 +9,10 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions, ReadTier};
 
 use super::claim::FamilyClaim;
-use crate::config::{
-    COLUMN_FAMILIES, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
-};
+use crate::config::{COLUMN_FAMILIES, ROCKSDB_MEMTABLE_BYTES, has_segments};
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::forget_file;
+use crate::rocks::flush_pace::FlushPace;
 use crate::rocks::options::database_error;
 use crate::rocks::resources::Resources;
 
@@ -88,14 +87,32 @@ impl Families {
         family == self.log || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())
     }
 
-    /// Returns [`StoreOptions::memtable_bytes`], or its default for a caller's database.
+    /// Returns the configured size of the memtables, or RocksDB's default for a caller's database.
     pub(crate) fn memtable_bytes_max(&self) -> u64 {
         match self.ownership {
             Ownership::Owned { memtable_bytes, .. } => memtable_bytes,
-            Ownership::Borrowed { .. } | Ownership::ReadOnly => {
-                StoreOptions::default().memtable_bytes as u64
-            }
+            Ownership::Borrowed { .. } | Ownership::ReadOnly => ROCKSDB_MEMTABLE_BYTES as u64,
         }
+    }
+
+    pub(in crate::rocks) fn flush_pace(&self) -> Option<&FlushPace> {
+        match &self.ownership {
+            Ownership::Owned { resources, .. } => resources.flush_pace.as_ref(),
+            Ownership::Borrowed { .. } | Ownership::ReadOnly => None,
+        }
+    }
+
+    /// Ends the pauses of a running flush, because the store needs its end.
+    pub(super) fn hurry_flush(&self) {
+        self.flush_pace().into_iter().for_each(FlushPace::hurry);
+    }
+
+    /// Returns the number of keys in the newest segment.
+    pub(super) fn unsealed_keys(&self) -> u64 {
+        let families = self.names().iter().filter(|family| has_segments(family));
+        families
+            .filter_map(|family| self.property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE))
+            .sum()
     }
 
     /// Returns the RocksDB database.
@@ -197,7 +214,7 @@ impl Families {
         if !has_segments(family) {
             return None;
         }
-        let mut options = ReadOptions::default();
+        let mut options = scan_options(0);
         options.set_read_tier(ReadTier::Memtable);
         let mut rows = self
             .rocks
@@ -298,11 +315,6 @@ impl Families {
     }
 }
 
-/// Returns whether a family holds segments.
-pub(super) fn has_segments(family: &str) -> bool {
-    [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY].contains(&family)
-}
-
 /// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a cached one
 /// from the disk.
 pub(super) fn scan_options(count: u64) -> ReadOptions {
@@ -318,7 +330,7 @@ pub(super) fn scan_options(count: u64) -> ReadOptions {
 #[cfg(test)]
 mod tests {
     use super::super::Db;
-    use super::*;
+    use crate::config::{SEGMENT_COLUMN_FAMILY, StoreOptions};
 
     #[test]
     fn flush_is_measured_without_deleted_entries_unless_a_reader_keeps_them() {

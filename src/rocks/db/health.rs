@@ -9,10 +9,11 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, RwLockWriteGuard};
 
-use super::families::{Families, has_segments};
+use super::families::Families;
 use super::suspensions::{Suspension, Suspensions};
 use crate::config::{
     CorruptionCallback, CorruptionReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
+    has_segments,
 };
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 

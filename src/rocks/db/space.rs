@@ -27,9 +27,11 @@ use self::compactions::Compactions;
 use self::disk::{Disk, Promise};
 use self::reserve::Reserve;
 use self::rule::{BulkWrite, Purpose};
-use super::families::{Families, has_segments};
+use super::families::Families;
 use super::wal::Wal;
-use crate::config::{GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
+use crate::config::{
+    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, has_segments,
+};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 

@@ -4,6 +4,7 @@ use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
@@ -23,6 +24,7 @@ use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
+use crate::rocks::flush_pace::Schedule;
 use crate::rocks::live_logs;
 use crate::rocks::live_logs::min_log_number;
 use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
@@ -132,8 +134,17 @@ impl Writer<'_> {
     ) -> Result<()> {
         let (wal, batches) = (self.wal, batches.iter().map(Borrow::<EncodedBatch>::borrow));
         wal.check_poison()?;
-        if let Some(own) = wal.own.as_ref().filter(|own| own.switch.is_due()) {
-            wal.switch_wal(own, false)?;
+        if let Some(own) = &wal.own {
+            let bytes = batches
+                .clone()
+                .map(|batch| batch.bytes().len() as u64)
+                .sum();
+            if own.switch.is_due(bytes) {
+                wal.switch_wal(own, false)?;
+            }
+            if own.switch.is_near(bytes) {
+                wal.families.hurry_flush();
+            }
         }
         if wal.compactions.is_running() {
             wal.sync_before_awaited_flush()?;
@@ -360,6 +371,7 @@ impl Wal {
                 .property(&self.families.log, properties::BACKGROUND_ERRORS)
                 == Some(0)
         {
+            self.families.hurry_flush();
             self.compactions.pause();
         }
     }
@@ -371,6 +383,7 @@ impl Wal {
     /// therefore stays due, so that each write syncs the earlier ones. With a memory budget, the write waits instead.
     fn switch_wal(&self, own: &OwnWal, is_forced: bool) -> Result<()> {
         let switch = &own.switch;
+        self.families.hurry_flush();
         self.sync()?;
         self.wait_while(|| switch.has_budget() && self.would_any_flush_wait());
         let (bytes, is_partial) = (
@@ -382,6 +395,8 @@ impl Wal {
             return Ok(());
         }
         switch.count.fetch_add(1, Ordering::Relaxed);
+        let fill_time = std::mem::replace(&mut *switch.last_at.lock(), Instant::now()).elapsed();
+        let schedule = Schedule::new(self.families.unsealed_keys(), unflushed, fill_time);
         let mut is_complete = true;
         for family in self.families.names() {
             // Only the first flush starts a log, as the new one is empty.
@@ -389,6 +404,10 @@ impl Wal {
                 && self
                     .compactions
                     .with_other_flush(|| self.start_flush(family))?;
+        }
+        // Not earlier, because the calls above may wait for the previous flush.
+        if let Some(pace) = self.families.flush_pace() {
+            pace.start(schedule);
         }
         self.families.last_write_bytes.store(0, Ordering::Release);
         let left = if is_complete { 0 } else { bytes };
@@ -400,7 +419,7 @@ impl Wal {
     }
 
     /// Returns false if RocksDB cannot begin the flush now.
-    fn start_flush(&self, family: &str) -> Result<bool> {
+    pub(in crate::rocks) fn start_flush(&self, family: &str) -> Result<bool> {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(true);
         };

@@ -31,7 +31,7 @@ impl WalLength {
     pub(super) fn new(options: &StoreOptions, dir: &Path) -> Self {
         let is_useful = options.recycle_wal && system::is_on_disk(dir);
         let step_max = if is_useful {
-            (options.memtable_bytes as u64 / 16).min(4 << 20)
+            (options.memtable_capacity() as u64 / 16).min(4 << 20)
         } else {
             0
         };

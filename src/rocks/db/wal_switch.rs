@@ -1,7 +1,9 @@
 //! The count of written bytes that decides on a new write-ahead log.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
+use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 use crate::config::StoreOptions;
@@ -16,6 +18,8 @@ pub(super) struct WalSwitch {
     pub(super) bytes_at_partial_flush: AtomicU64,
     /// The number of segments that were sealed since the open.
     pub(super) count: AtomicU64,
+    /// The time of the last switch, or of the open. Only the writer locks it.
+    pub(super) last_at: Mutex<Instant>,
     memory: Option<MemoryShare>,
 }
 
@@ -31,10 +35,11 @@ impl WalSwitch {
     pub(super) fn new(options: &StoreOptions) -> Self {
         WalSwitch {
             memory: options.memory.as_ref().map(MemoryBudget::add),
-            bytes_max: options.memtable_bytes as u64,
+            bytes_max: options.memtable_capacity() as u64,
             bytes: AtomicU64::new(0),
             bytes_at_partial_flush: AtomicU64::new(0),
             count: AtomicU64::new(0),
+            last_at: Instant::now().into(),
         }
     }
 
@@ -49,8 +54,17 @@ impl WalSwitch {
         self.memory.is_some()
     }
 
-    pub(super) fn is_due(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) >= self.limit()
+    /// Returns whether the last flush has to end soon after a write of `next_bytes`. Under a constant
+    /// load, its schedule has ended at half of the limit.
+    pub(super) fn is_near(&self, next_bytes: u64) -> bool {
+        self.bytes.load(Ordering::Relaxed) + next_bytes >= self.limit() / 8 * 5
+    }
+
+    /// Returns whether a write of `next_bytes` belongs into a new log. The reserve covers two logs, so
+    /// only an almost empty one takes a write that exceeds the limit.
+    pub(super) fn is_due(&self, next_bytes: u64) -> bool {
+        let (bytes, limit) = (self.bytes.load(Ordering::Relaxed), self.limit());
+        bytes + next_bytes >= limit && bytes >= limit / 32
     }
 
     /// Counts a batch. Returns the share of a budget if it is time to record the size of the memtables there.

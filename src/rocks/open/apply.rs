@@ -125,7 +125,7 @@ impl Planned {
         }
         let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
         let (segment, merged) = (
-            options.memtable_bytes as u64,
+            options.memtable_capacity() as u64,
             tables_len.min(COMPACTION_BYTES_MAX),
         );
         let is_scarce = reserves

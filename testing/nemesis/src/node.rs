@@ -261,7 +261,7 @@ impl Node {
 pub fn configure(settings: &mut Settings, has_small_files: bool) {
     settings.replacements_max = usize::MAX;
     if has_small_files {
-        settings.store.memtable_bytes = 64 << 10;
+        settings.store.memtable_bytes = Some(64 << 10);
         settings.store.reserve_bytes = Some(0);
     }
 }

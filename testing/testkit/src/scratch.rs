@@ -61,6 +61,6 @@ impl Drop for Closes {
 pub fn small_files() -> StoreOptions {
     let mut options = StoreOptions::default();
     options.reserve_bytes = Some(0);
-    options.memtable_bytes = 4 << 20;
+    options.memtable_bytes = Some(4 << 20);
     options
 }

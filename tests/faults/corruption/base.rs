@@ -28,7 +28,7 @@ struct Options {
 impl Options {
     fn open(self, root: &Path) -> Result<RaftStore> {
         let mut options = StoreOptions::default();
-        options.memtable_bytes = self.memtable_bytes;
+        options.memtable_bytes = Some(self.memtable_bytes);
         options.recycle_wal = self.recycle_wal;
         options.wal_dir = self.wal_dir.then(|| root.join("logs"));
         options.fsync = self.fsync;

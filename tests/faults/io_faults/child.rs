@@ -63,7 +63,7 @@ impl Setup {
     pub fn options(&self, root: &Path) -> StoreOptions {
         let mut options = StoreOptions::default();
         // So small that logs are switched and memtables flushed all the time.
-        options.memtable_bytes = 64 << 10;
+        options.memtable_bytes = Some(64 << 10);
         options.reserve_bytes = Some(256 << 10);
         options.recycle_wal = self.recycle_wal;
         options.column_families = vec!["kv".to_owned()];

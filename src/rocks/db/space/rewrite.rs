@@ -13,11 +13,10 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WriteBatch, p
 
 use super::COMPACTION_BYTES_MAX;
 use super::rule::Purpose;
-use crate::config::GROUP_ZERO_COLUMN_FAMILY;
+use crate::config::{GROUP_ZERO_COLUMN_FAMILY, has_segments};
 use crate::error::Result;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
-use crate::rocks::db::families::has_segments;
 
 /// A table below this size is small: a sixteenth of RocksDB's target size.
 const SMALL_TABLE_BYTES: usize = 4 << 20;

@@ -49,7 +49,7 @@ options! { |dir|
     fsync: [Never, Always, Interval(Duration::from_millis(1))],
     sync_marker: [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict],
     write_queue_bytes: [64 << 20, 64 << 10],
-    memtable_bytes: [64 << 10, 64 << 10, 1 << 20],
+    memtable_bytes: [Some(64 << 10), Some(64 << 10), Some(1 << 20), None],
     memory: [None, Some(MemoryBudget::new(64 << 10, 16 << 10))],
     compress_bytes_min: [None, Some(0), Some(500)],
     snapshot_dir: [None, Some(dir.join("snapshots"))],
