@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup nemesis-program demo serverdemo test check book openapi fuzz sim nemesis sharded corruption damage crash soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo serverdemo test check book openapi fuzz sim nemesis sharded corruption damage crash powercuts soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -22,6 +22,8 @@ PROST_TESTS := --lib --test conformance --test engine --test driver --test scrip
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys peer_frames resp storage_ops transactions
 CRASH_ROUNDS ?= 160
+POWER_CUTS ?= 1000
+FILE_SYSTEMS ?= ext4 xfs btrfs
 SPACE_SEEDS ?= 200
 CLUSTER_SEEDS ?= 2000
 IMPORT_SEEDS ?= 300
@@ -126,6 +128,12 @@ crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and corru
 	@$(if $(CRASH),,$(STAGE) "small disks" env RAFT_ROCKS_SPACE_SEEDS=$(SPACE_SEEDS) $(CAMPAIGN) --test faults -- disk_space:: --nocapture)
 	@$(if $(CRASH),,$(STAGE) "crashes within a write" env RAFT_ROCKS_CRASH_STATES=$$((2 * $(CRASH_ROUNDS))) $(CAMPAIGN) \
 		--test engine -- scenarios:: sync_marker:: wal_recycling::)
+
+powercuts: nemesis-program ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a control on each (needs root)
+	@scripts/setup test
+	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
+		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(NEMESIS_PROGRAM) crash --part "power cuts" --part control \
+			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

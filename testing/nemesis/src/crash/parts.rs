@@ -24,13 +24,13 @@ const TINY_MEMTABLE: &str = "65536";
 
 /// Returns all parts at the scale of this number of power cuts.
 pub fn all(rounds: u64) -> Vec<Part> {
-    let cut = |name, test, rounds: u64, tiny: bool| {
+    let cut = |name, test, rounds: u64, memtable: Option<&str>| {
         let mut environment = vec![
             ("RAFT_ROCKS_CUT_ROUNDS", rounds.to_string()),
             ("RAFT_ROCKS_CUT_KEEP", "1".to_owned()),
         ];
-        if tiny {
-            environment.push(("RAFT_ROCKS_CUT_MEMTABLE", TINY_MEMTABLE.to_owned()));
+        if let Some(bytes) = memtable {
+            environment.push(("RAFT_ROCKS_CUT_MEMTABLE", bytes.to_owned()));
         }
         Part {
             name,
@@ -38,7 +38,7 @@ pub fn all(rounds: u64) -> Vec<Part> {
             environment,
         }
     };
-    let share = rounds.div_ceil(4);
+    let share = rounds.div_ceil(5);
     let points = if rounds < ALL_POINTS_FROM {
         rounds.to_string()
     } else {
@@ -49,31 +49,37 @@ pub fn all(rounds: u64) -> Vec<Part> {
             "power cuts",
             "power_cut::synced_writes_survive",
             share,
-            false,
+            None,
         ),
         cut(
             "power cuts, recycled WALs",
             "power_cut::synced_writes_survive_in_recycled_logs",
             share,
-            true,
+            Some(TINY_MEMTABLE),
         ),
         cut(
             "power cuts, submitted",
             "power_cut::submitted_writes_survive",
             share,
-            false,
+            None,
         ),
         cut(
             "power cuts, submitted, recycled WALs",
             "power_cut::submitted_writes_survive_in_recycled_logs",
             share,
-            true,
+            Some(TINY_MEMTABLE),
+        ),
+        cut(
+            "power cuts, default options",
+            "power_cut::submitted_writes_survive_in_recycled_logs",
+            share,
+            Some("0"),
         ),
         cut(
             "control without syncs",
             "power_cut::unsynced_writes_are_lost",
             (rounds / 10).max(CONTROL_ROUNDS_MIN),
-            false,
+            None,
         ),
         Part {
             name: "corrupt files and torn writes",
