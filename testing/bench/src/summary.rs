@@ -294,6 +294,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn documents_show_the_committed_results() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let results = Results::parse(&read(&root.join(RESULTS)).unwrap()).unwrap();
+        for (path, expected) in results.files(&root).unwrap() {
+            let remedy = format!("run raft-rocks-bench publish {RESULTS}");
+            assert!(
+                read(&path).unwrap() == expected,
+                "{path:?} is outdated; {remedy}"
+            );
+        }
+    }
+
+    #[test]
     fn figures_have_three_significant_digits() {
         let figures = [0.12345, 12.349, 999.6, 1_045_678.0].map(rounded);
         assert_eq!(figures, ["0.123", "12.3", "1,000", "1,050,000"]);
