@@ -212,7 +212,12 @@ fn backup_that_does_not_fit_is_refused() {
             assert!(!fits(store.backup(&backup)) && !backup.exists());
         }
         compact_keeping(&store.group(1).unwrap(), 0);
-        store.backup(disk.mount_point().join("backup")).unwrap();
+        until_blocking("the backup", || {
+            let is_made = fits(store.backup(disk.mount_point().join("backup")));
+            // The older versions flush, and so refuse a backup for as long as space is scarce.
+            assert!(is_made || cfg!(rocksdb_10));
+            is_made.then_some(())
+        });
     });
 }
 
