@@ -23,7 +23,9 @@ jobs:
           - make corruption
           - make nemesis
           - make sharded
+          - make powercuts
           - make soak
+          - make soak SOAK=--only-logs
           - make fuzz FUZZ_SECONDS=600
           - scripts/check-targets
           - scripts/newest-dependencies

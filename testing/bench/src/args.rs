@@ -172,6 +172,10 @@ pub struct SoakArgs {
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=256))]
     pub groups: u64,
 
+    /// Use no column family of the application, so that the store has its smaller default sizes
+    #[arg(long)]
+    pub only_logs: bool,
+
     /// Seed of the operations
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,

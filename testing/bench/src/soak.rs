@@ -102,6 +102,7 @@ struct Workload {
     logs: Vec<(u64, Source)>,
     last_id: u64,
     batches: u64,
+    only_logs: bool,
 }
 
 impl Workload {
@@ -114,6 +115,7 @@ impl Workload {
             noise,
             last_id: args.groups,
             batches: 0,
+            only_logs: args.only_logs,
         }
     }
 
@@ -125,7 +127,7 @@ impl Workload {
         source.fill(&mut entries, BATCH_ENTRIES, ENTRY_BYTES);
         let mut batch = group.batch().append(&entries).set_hard_state(&hard_state);
         self.batches += 1;
-        if self.batches.is_multiple_of(16 * BATCHES_PER_MIB) {
+        if !self.only_logs && self.batches.is_multiple_of(16 * BATCHES_PER_MIB) {
             // Tables of rising keys never overlap, so RocksDB has no reason to merge them.
             batch = batch.put(FAMILY, self.batches.to_be_bytes(), []);
         }
@@ -170,7 +172,7 @@ pub fn run(args: &SoakArgs) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
     fs::create_dir_all(&args.out)?;
     let dir = tempfile::tempdir_in(&args.dir)?;
-    let options = StoreOptions::default().with_column_families([FAMILY]);
+    let options = StoreOptions::default().with_column_families((!args.only_logs).then_some(FAMILY));
     let mut store = RaftStore::open_or_create(&dir, options.clone())?;
     let (mut workload, mut rounds) = (Workload::new(args), Vec::new());
     println!("seed {}", args.seed);
