@@ -19,7 +19,8 @@ const BYTES_PER_SECOND_MIN: f64 = (32 << 20) as f64;
 /// A flush sleeps once it is this far ahead of its schedule.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// An extractor is a function without state, so each store needs another one.
+/// Defines the slots. The crate `rocksdb` takes a plain function as an extractor, not a closure, so
+/// each slot has its own function, which finds the schedule of its store by the number of the slot.
 macro_rules! slots {
     ($($number:literal)*) => {
         static SLOTS: [Slot; [$($number),*].len()] = [$(Slot::new(|_key| {
@@ -30,6 +31,7 @@ macro_rules! slots {
 }
 slots!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31);
 
+/// The state that one store shares with RocksDB's threads.
 struct Slot {
     in_domain: fn(&[u8]) -> bool,
     is_taken: AtomicBool,

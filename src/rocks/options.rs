@@ -196,7 +196,8 @@ pub(super) fn open<'a>(
 ) -> Result<(DB, Resources)> {
     let mut rocks_options = rocks_options.clone();
     rocks_options.set_writable_file_max_buffer_size(TABLE_PART_LEN);
-    // RocksDB writes its buffer before that is full, so the whole size would join two parts.
+    // RocksDB writes its buffer shortly before that is full. With the whole size as the threshold,
+    // only every second write would start the transfer to the disk.
     rocks_options.set_bytes_per_sync(TABLE_PART_LEN / 2);
     let resources = Resources::claim(options, &mut rocks_options);
     let mut families = family_options(options, &resources.block_cache, families);

@@ -405,7 +405,7 @@ impl Wal {
                     .compactions
                     .with_other_flush(|| self.start_flush(family))?;
         }
-        // Not earlier, because the calls above may wait for the previous flush.
+        // The calls above may wait for the previous flush, which this schedule must not slow down.
         if let Some(pace) = self.families.flush_pace() {
             pace.start(schedule);
         }

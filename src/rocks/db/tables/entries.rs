@@ -20,11 +20,11 @@ use crate::rocks::db::state_family::{Records, States};
 use crate::rocks::db::wal::Writer;
 use crate::rocks::options::BLOCK_LEN;
 
-/// The size from which a read bypasses the block cache. Its neighbours then read at most a quarter
-/// of it again.
+/// The size from which a read bypasses the block cache. The reads before and after it then fetch
+/// its first and its last block again, which adds at most a quarter.
 const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
 
-/// The size of an entry in a caller's database, which has no segment map.
+/// The assumed size of an entry in a caller's database, where no segment map records sizes.
 const GUESSED_ENTRY_BYTES: u64 = 256;
 
 impl Tables {
@@ -231,7 +231,8 @@ enum Read {
 }
 
 impl Read {
-    /// For a single pass over entries of this size. Only other groups can need its blocks again.
+    /// Returns the read for an open or a move, which pass once over entries of this size. It caches
+    /// only short extents, whose blocks also hold the entries of other groups.
     fn once(stored_bytes: u64) -> Read {
         if stored_bytes < 2 * BLOCK_LEN as u64 {
             return Read::Cached;
