@@ -1,4 +1,3 @@
 //! One `RawNode` and the order of its Readies.
 
 pub(crate) mod peer;
-pub(crate) mod reads;

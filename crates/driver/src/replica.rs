@@ -107,9 +107,10 @@ impl<S: LogStore, R> Replica<S, R> {
         let state = (applier.applied(), applier.membership().clone());
         let start = (identity.node_id.0, config.incarnation);
         let mut peer = Peer::new(start, options.peer.clone(), store, state)?;
-        peer.on_checkpoint(checkpoint);
+        peer.compaction.on_checkpoint(checkpoint);
         let mut replica = Replica {
-            is_learner: identity.removed_as_learner || peer.conf_state().get_voters().is_empty(),
+            is_learner: identity.removed_as_learner
+                || peer.members.conf_state().get_voters().is_empty(),
             peer,
             is_quiet: identity.removed,
             book: AddressBook::new(config.group, config.address, options.level, identity),
@@ -141,7 +142,7 @@ impl<S: LogStore, R> Replica<S, R> {
             actions: Vec::new(),
             responses: Vec::new(),
         };
-        replica.follow_role(&replica.peer.conf_state().clone());
+        replica.follow_role(&replica.peer.members.conf_state().clone());
         replica.follow_membership()?;
         Ok(replica)
     }
@@ -159,14 +160,20 @@ impl<S: LogStore, R> Replica<S, R> {
             Input::Request(request, caller) => self.admit(request, Caller::Local(caller)),
             Input::Read(consistency, caller) => self.read(consistency, caller, now),
             Input::Persisted(number, result) => self.peer.on_persisted(number, result),
-            Input::Fetched(context) => self.peer.on_fetched(context),
+            Input::Fetched(context) => self.peer.core.on_fetched(context),
             Input::Refused(refusal) => self.on_refused(refusal),
             Input::Unreachable(address, number) => self.on_unreachable(&address, number),
-            Input::SnapshotMade(outcome) => self.peer.on_snapshot(outcome),
-            Input::SnapshotSent(to, status) => self.peer.report_snapshot(to, status),
-            Input::MakeSnapshot => self.peer.request_snapshot(),
+            Input::SnapshotMade(outcome) => {
+                self.peer.compaction.on_snapshot(&self.peer.core, outcome)
+            }
+            Input::SnapshotSent(to, status) => {
+                self.peer
+                    .compaction
+                    .report_snapshot(&mut self.peer.core, to, status)
+            }
+            Input::MakeSnapshot => self.peer.compaction.request_snapshot(),
             Input::Campaign => self.peer.campaign(),
-            Input::CommitZones(zones) => self.peer.set_commit_zones(zones),
+            Input::CommitZones(zones) => self.peer.core.set_commit_zones(zones),
             Input::Shutdown => self.begin_shutdown(Error::ShutDown),
         }
     }
@@ -184,14 +191,17 @@ impl<S: LogStore, R> Replica<S, R> {
         self.release_held();
         self.release_changes();
         if self.unshared.take_if(|(_, at)| *at <= now).is_some() {
-            self.peer.share_commit();
+            self.peer.replication.share_commit(&mut self.peer.core);
         }
         let output = self.drain_peer()?;
-        self.unpersisted.resize(self.peer.unpersisted_bytes());
+        self.unpersisted.resize(self.peer.persistence.bytes());
         // Before other nodes can report the change.
         self.follow_leader();
         self.carry_out(output, now)?;
-        let (commit, shared) = (self.peer.commit(), self.peer.shared_commit());
+        let (commit, shared) = (
+            self.peer.core.commit(),
+            self.peer.replication.shared_commit(&self.peer.core),
+        );
         if self.unshared.is_none_or(|(commit, _)| commit <= shared) {
             self.unshared = (commit > shared).then(|| (commit, now + COMMIT_DELAY));
         }
@@ -221,8 +231,11 @@ impl<S: LogStore, R> Replica<S, R> {
         self.actions.extend(envelopes.map(Action::Send));
         for message in output.snapshots {
             let Some(to) = self.book.node(message.to) else {
-                self.peer
-                    .report_snapshot(message.to, SnapshotStatus::Failure);
+                self.peer.compaction.report_snapshot(
+                    &mut self.peer.core,
+                    message.to,
+                    SnapshotStatus::Failure,
+                );
                 continue;
             };
             let envelope = self.book.envelope(to, Body::Raft(Vec::new()));
@@ -239,7 +252,7 @@ impl<S: LogStore, R> Replica<S, R> {
             changes
                 .flatten()
                 .for_each(|(conf_state, _)| self.follow_role(conf_state));
-            self.follow_role(&self.peer.conf_state().clone());
+            self.follow_role(&self.peer.members.conf_state().clone());
             self.follow_membership()?;
         }
         for (round, index) in output.confirmed {
@@ -255,7 +268,7 @@ impl<S: LogStore, R> Replica<S, R> {
                 None => self.collected = Some((part, now + APPLY_DELAY)),
             }
         }
-        let is_awaited = self.peer.is_leader()
+        let is_awaited = self.peer.core.is_leader()
             || !self.responses.is_empty()
             || self.requests.has(Wait::ENTRIES)
             || self.requests.has(Wait::MACHINE);
@@ -279,7 +292,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Returns whether [`drain`](Self::drain) has work without another input.
     pub fn has_more(&self) -> bool {
         self.is_due
-            || (!self.peer.is_leader() && self.requests.has(Wait::DISK))
+            || (!self.peer.core.is_leader() && self.requests.has(Wait::DISK))
             || self.peer.has_more()
             || (self.is_holding() && self.memory.unpersisted.has_room())
     }
@@ -300,9 +313,9 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn tick(&mut self, now: Duration) {
-        self.peer.host = self.load.update(Load {
-            stalled_ticks: self.peer.stalled_ticks(),
-            leaders: u64::from(self.peer.is_leader()),
+        self.peer.core.host = self.load.update(Load {
+            stalled_ticks: self.peer.persistence.stalled_ticks(&self.peer.core),
+            leaders: u64::from(self.peer.core.is_leader()),
         });
         if self.is_quiet {
             self.peer.tick_quietly(now);
@@ -312,14 +325,16 @@ impl<S: LogStore, R> Replica<S, R> {
         self.ask_listed();
         self.follow_addresses();
         self.stop_removed_learner();
-        self.expire(self.peer.ticks);
-        if self.options.level > self.peer.membership().level {
-            self.peer.raise_level(self.book.common_level());
+        self.expire(self.peer.core.ticks());
+        if self.options.level > self.peer.members.membership().level {
+            self.peer
+                .members
+                .raise_level(&mut self.peer.core, self.book.common_level());
         }
     }
 
     fn follow_leader(&mut self) {
-        let (term, leader) = (self.peer.term(), self.peer.leader());
+        let (term, leader) = (self.peer.core.term(), self.peer.core.leader());
         if self.leadership
             != (Leadership {
                 term,
@@ -338,7 +353,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Adopts the committed membership. A downgraded node may find the level in force only when it reads
     /// its log again.
     fn follow_membership(&mut self) -> Result<()> {
-        let membership = self.peer.membership();
+        let membership = self.peer.members.membership();
         let (level, supported) = (membership.level, self.options.level);
         if level > supported {
             return Err(Error::UnsupportedLevel { level, supported });
@@ -347,15 +362,15 @@ impl<S: LogStore, R> Replica<S, R> {
         self.received.retain(|id| self.book.member(id).is_some());
         self.unreachable.retain(|id| self.book.node(*id).is_some());
         self.actions.push(Action::Membership(membership.clone()));
-        if membership.is_retired(self.peer.id()) {
-            self.mark_removed(membership.successor(self.peer.id()).cloned());
+        if membership.is_retired(self.peer.core.id()) {
+            self.mark_removed(membership.successor(self.peer.core.id()).cloned());
         }
         Ok(())
     }
 
     fn follow_role(&mut self, conf_state: &ConfState) {
-        if contains(conf_state, self.peer.id()) {
-            self.is_learner = conf_state.get_learners().contains(&self.peer.id());
+        if contains(conf_state, self.peer.core.id()) {
+            self.is_learner = conf_state.get_learners().contains(&self.peer.core.id());
         }
     }
 
@@ -363,7 +378,8 @@ impl<S: LogStore, R> Replica<S, R> {
     /// commit of its removal may need its vote.
     fn stop_removed_learner(&mut self) {
         let identity = &mut self.book.identity;
-        if identity.removed && self.is_learner && self.peer.applied >= self.peer.commit() {
+        if identity.removed && self.is_learner && self.peer.core.applied >= self.peer.core.commit()
+        {
             if !std::mem::replace(&mut identity.removed_as_learner, true) {
                 self.save_identity();
             }
@@ -397,7 +413,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Hands over and completes the requests in progress. Corruption takes precedence as the cause.
     fn begin_shutdown(&mut self, cause: Error) {
         if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
-            self.stopping = Some((cause, self.peer.ticks + 2 * self.election_ticks()));
+            self.stopping = Some((cause, self.peer.core.ticks() + 2 * self.election_ticks()));
             if let Some(to) = self.peer.successor() {
                 self.peer.transfer_leader(to);
             }
@@ -408,7 +424,7 @@ impl<S: LogStore, R> Replica<S, R> {
     fn is_shut_down(&self) -> bool {
         self.stopping.as_ref().is_some_and(|(_, until)| {
             let leads_others = self.peer.successor().is_some();
-            self.peer.ticks >= *until || (!leads_others && self.requests.len() == 0)
+            self.peer.core.ticks() >= *until || (!leads_others && self.requests.len() == 0)
         })
     }
 

@@ -279,7 +279,7 @@ impl<S: SimStore> Node<S> {
     /// Ends the node, and leaves its store open with all unsynced writes.
     pub(crate) fn halt(&mut self) {
         if let Some(running) = self.running.take() {
-            self.store = Some(running.replica.peer().store().clone());
+            self.store = Some(running.replica.peer().core.store().clone());
             self.paused_until = 0;
             self.alteration = None;
         }
@@ -308,7 +308,7 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn log(&self) -> Option<&S> {
         let running = self.running.as_ref();
         running
-            .map(|running| running.replica.peer().store())
+            .map(|running| running.replica.peer().core.store())
             .or(self.store.as_ref())
     }
 }

@@ -466,7 +466,7 @@ impl<S: SimStore> World<S> {
     fn leader(&self) -> Option<u64> {
         let running = self.group.nodes.values().filter_map(|node| {
             let peer = node.running.as_ref()?.replica.peer();
-            peer.is_leader().then(|| (peer.term(), node.id))
+            peer.core.is_leader().then(|| (peer.core.term(), node.id))
         });
         running.max().map(|(_, id)| id)
     }

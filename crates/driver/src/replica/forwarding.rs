@@ -40,7 +40,7 @@ impl<S: LogStore, R> Replica<S, R> {
             RequestError::NotLeader {
                 leader: Some(leader),
             } if forwards => {
-                let term = matches!(request, Request::Propose(_)).then(|| self.peer.term());
+                let term = matches!(request, Request::Propose(_)).then(|| self.peer.core.term());
                 self.forward(&leader, term, request, waiting);
             }
             error => self.finish(waiting, Err(error)),
@@ -93,7 +93,7 @@ impl<S: LogStore, R> Replica<S, R> {
                 }),
                 Some(request),
             ) => {
-                if leader.id == self.peer.id() {
+                if leader.id == self.peer.core.id() {
                     return self.start_in_order(*request, waiting);
                 }
                 // This node has not heard of the new leader's term yet.
@@ -105,8 +105,13 @@ impl<S: LogStore, R> Replica<S, R> {
 
     pub(super) fn on_refused(&mut self, refusal: Refusal) {
         let counter = match refusal {
-            Refusal::Messages(to) => return self.peer.report_unreachable(to),
-            Refusal::Entries { to, term, index } => return self.peer.report_full(to, term, index),
+            Refusal::Messages(to) => return self.peer.core.report_unreachable(to),
+            Refusal::Entries { to, term, index } => {
+                return self
+                    .peer
+                    .replication
+                    .report_full(&mut self.peer.core, to, term, index);
+            }
             Refusal::Request(counter) => counter,
         };
         let wait = Wait::Response(counter);
@@ -122,10 +127,10 @@ impl<S: LogStore, R> Replica<S, R> {
         let is_lost = |node: &&NodeInfo| {
             node.address == address && number.is_none_or(|number| number == node_number(node.id))
         };
-        let leader = self.peer.leader().and_then(|id| self.book.node(id));
+        let leader = self.peer.core.leader().and_then(|id| self.book.node(id));
         let lost = self.book.others().chain(leader).filter(is_lost);
         for id in lost.map(|node| node.id).collect::<Vec<_>>() {
-            self.peer.report_unreachable(id.0);
+            self.peer.core.report_unreachable(id.0);
             self.lose_contact(id.0);
         }
     }

@@ -19,8 +19,9 @@ impl<S: LogStore, R> Replica<S, R> {
     /// Repeats the questions. A working cluster asks ever more rarely, because a listed host may
     /// be gone for good.
     pub(super) fn ask_listed(&mut self) {
-        let ticks = self.peer.ticks;
-        let is_working = self.peer.leader().is_some() && self.peer.membership().nodes.len() > 1;
+        let ticks = self.peer.core.ticks();
+        let is_working =
+            self.peer.core.leader().is_some() && self.peer.members.membership().nodes.len() > 1;
         if ticks.is_power_of_two() || (!is_working && ticks.is_multiple_of(self.election_ticks())) {
             for question in self.inquiry.questions() {
                 if question.address != self.book.address {
@@ -33,7 +34,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Answers a host of any cluster, or of none.
     pub(super) fn answer(&mut self, packet: &Packet, question: Question) {
-        let (identity, latest) = (&self.book.identity, self.peer.membership());
+        let (identity, latest) = (&self.book.identity, self.peer.members.membership());
         let mut first = identity.members.iter();
         let is_initial = identity.is_initial_member
             && packet.cluster_id.is_empty()
@@ -99,7 +100,7 @@ impl<S: LogStore, R> Replica<S, R> {
         // One host with a wrong store must not stop all members that have joined through it. A
         // former member can also have another cluster on purpose, after its removal.
         let is_alone = self.book.others().next().is_none();
-        let is_stranger = |id: &NodeId| !self.peer.membership().has_left(*id);
+        let is_stranger = |id: &NodeId| !self.peer.members.membership().has_left(*id);
         let is_credible = largest.len() > 1 || (is_alone && largest.keys().all(is_stranger));
         let is_majority = largest.len() * 2 > self.inquiry.addresses.len();
         (is_credible && is_majority).then(|| largest.into_values().collect())

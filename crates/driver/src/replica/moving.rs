@@ -33,20 +33,29 @@ fn is_same(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
 impl<S: LogStore, R> Replica<S, R> {
     /// Forgets former addresses, and publishes this node's. Runs at each tick.
     pub(super) fn follow_addresses(&mut self) {
-        if !self.peer.membership().is_retired(self.peer.id()) {
+        if !self
+            .peer
+            .members
+            .membership()
+            .is_retired(self.peer.core.id())
+        {
             self.publish_address();
         } else if !self.book.is_published {
             self.announce_address();
         }
         let period = ADDRESS_ELECTIONS * self.election_ticks();
-        if self.peer.ticks.is_multiple_of(period) {
+        if self.peer.core.ticks().is_multiple_of(period) {
             self.book.age();
         }
     }
 
     /// Takes the next step if the group has another description of this node.
     fn publish_address(&mut self) {
-        let (id, address, context) = (self.peer.id(), &self.book.address, &self.options.context);
+        let (id, address, context) = (
+            self.peer.core.id(),
+            &self.book.address,
+            &self.options.context,
+        );
         // A new member has only the description from its join, until its first snapshot.
         if self
             .book
@@ -58,7 +67,7 @@ impl<S: LogStore, R> Replica<S, R> {
             }
             return;
         }
-        let (ticks, group) = (self.peer.ticks - 1, self.book.group);
+        let (ticks, group) = (self.peer.core.ticks() - 1, self.book.group);
         if ticks == 0 {
             log::info!(
                 "node {id} tells group {group} its new description, with the address {address}"
@@ -71,10 +80,10 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         let mut own = node_at(NodeId(id), address.clone());
         own.context.clone_from(context);
-        if self.peer.is_leader() {
+        if self.peer.core.is_leader() {
             // A refused change is repeated.
             let _ = self.store_address(own);
-        } else if let Some(leader) = self.peer.leader().and_then(|id| self.book.node(id)) {
+        } else if let Some(leader) = self.peer.core.leader().and_then(|id| self.book.node(id)) {
             // The membership shows the result, so nothing waits for the response.
             if ticks.is_multiple_of(self.options.peer.heartbeat_ticks as u64) {
                 self.forwarded.counter += 1;
@@ -90,9 +99,9 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Returns whether this node has no vote, and has not heard of a leader for an election timeout.
     fn may_be_removed_learner(&self) -> bool {
-        let (id, known) = (self.peer.id(), self.peer.conf_state());
-        self.peer.leader().is_none()
-            && self.peer.ticks > self.election_ticks()
+        let (id, known) = (self.peer.core.id(), self.peer.members.conf_state());
+        self.peer.core.leader().is_none()
+            && self.peer.core.ticks() > self.election_ticks()
             && !self.book.identity.removed
             && !known.get_voters().contains(&id)
             && !known.get_voters_outgoing().contains(&id)
@@ -100,7 +109,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Sends this node's address to all known nodes and seeds, once per election timeout.
     fn announce_address(&mut self) {
-        if (self.peer.ticks - 1).is_multiple_of(self.election_ticks()) {
+        if (self.peer.core.ticks() - 1).is_multiple_of(self.election_ticks()) {
             // Members may have exchanged their addresses, so the packets name no receiver.
             let nodes = self.book.others().chain(self.book.learned());
             let known = nodes.map(|node| &node.address);
@@ -113,7 +122,12 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Responds to a member that has moved with the latest known addresses of the others.
     pub(super) fn send_members(&mut self, to: RaftId) {
-        if let Some(to) = self.book.node(to).filter(|_| to != self.peer.id()).cloned() {
+        if let Some(to) = self
+            .book
+            .node(to)
+            .filter(|_| to != self.peer.core.id())
+            .cloned()
+        {
             let others = self.book.others().filter(|node| node.id != to.id);
             self.send(&to, Body::Members(others.cloned().collect()));
         }
@@ -124,19 +138,28 @@ impl<S: LogStore, R> Replica<S, R> {
         &mut self,
         node: NodeInfo,
     ) -> Result<Option<EntryId>, RequestError> {
-        let stored = self.peer.membership().node(node.id);
+        let stored = self.peer.members.membership().node(node.id);
         let mut stored = stored.ok_or(MembershipError::UnknownNode(node.id))?.clone();
         if is_same(&stored, &node.address, &node.context) {
             return Ok(None);
         }
         (stored.address, stored.context) = (node.address, node.context);
-        let seen = self.peer.conf_state();
+        let seen = self.peer.members.conf_state();
         let change = if seen.get_voters().contains(&node.id.0) {
             MemberChange::Voter(stored)
         } else {
             MemberChange::Learner(stored)
         };
         let seen = Some(roles(seen));
-        self.peer.propose_change(vec![change], seen, None).map(Some)
+        self.peer
+            .members
+            .propose_change(
+                &mut self.peer.core,
+                &self.peer.followers,
+                vec![change],
+                seen,
+                None,
+            )
+            .map(Some)
     }
 }

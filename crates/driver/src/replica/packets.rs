@@ -35,7 +35,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         let from = packet.from;
         if matches!(packet.body, Body::Raft(_) | Body::Moved | Body::Members(_))
-            && from != self.peer.id()
+            && from != self.peer.core.id()
         {
             self.book.learn(&packet);
         }
@@ -92,7 +92,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         if error == Rejection::Removed && !matches!(packet.body, Body::Removed(_)) {
             // A removed node does not learn of it from the log. A lost notice is repeated with the next packet.
-            let successor = self.peer.membership().successor(from).cloned();
+            let successor = self.peer.members.membership().successor(from).cloned();
             self.send(
                 &node_at(from, packet.from_address),
                 Body::Removed(successor),
@@ -143,7 +143,7 @@ impl<S: LogStore, R> Replica<S, R> {
             return;
         }
         let error = match &request {
-            _ if is_joining && level < self.peer.membership().level => {
+            _ if is_joining && level < self.peer.members.membership().level => {
                 MembershipError::EarlierVersion.into()
             }
             Request::Publish(node) if node.id != from.id => {
@@ -151,8 +151,8 @@ impl<S: LogStore, R> Replica<S, R> {
             }
             // A stranger could add itself in spite of the join filter. A new leader may not know a new member yet.
             _ if !is_joining
-                && self.peer.is_leader()
-                && self.peer.membership().node(from.id).is_none() =>
+                && self.peer.core.is_leader()
+                && self.peer.members.membership().node(from.id).is_none() =>
             {
                 RequestError::Dropped
             }

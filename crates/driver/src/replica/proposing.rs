@@ -35,7 +35,7 @@ impl<S: LogStore, R> Replica<S, R> {
         let ticks = self.options.peer.request_ticks;
         Waiting {
             caller,
-            until: ticks.saturating_add(self.peer.ticks + 1),
+            until: ticks.saturating_add(self.peer.core.ticks() + 1),
             request: None,
             joined: None,
             forwarding: Forwarding::default(),
@@ -70,7 +70,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Starts a request, unless it is a proposal that has to wait for the disk.
     pub(super) fn start_in_order(&mut self, request: Request, mut waiting: Waiting<R>) {
-        let is_proposal = matches!(request, Request::Propose(_)) && self.peer.is_leader();
+        let is_proposal = matches!(request, Request::Propose(_)) && self.peer.core.is_leader();
         if is_proposal && (!self.memory.unpersisted.has_room() || self.requests.has(Wait::DISK)) {
             waiting.request = Some(Box::new(request));
             return self.requests.insert(Wait::Disk, waiting);
@@ -80,7 +80,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Starts the proposals that have waited for the disk. Another leader has another disk.
     pub(super) fn release_proposals(&mut self) {
-        while (self.memory.unpersisted.has_room() || !self.peer.is_leader())
+        while (self.memory.unpersisted.has_room() || !self.peer.core.is_leader())
             && let Some((_, mut waiting)) = self.requests.pop(Wait::DISK)
             && let Some(request) = waiting.request.take()
         {
@@ -96,16 +96,21 @@ impl<S: LogStore, R> Replica<S, R> {
                 (
                     Wait::Voters(roll_call, until),
                     Some(Request::ChangeMembership(changes, seen)),
-                ) if self.peer.is_leader() => (
-                    self.peer
-                        .propose_change(changes.clone(), seen.clone(), Some(roll_call)),
+                ) if self.peer.core.is_leader() => (
+                    self.peer.members.propose_change(
+                        &mut self.peer.core,
+                        &self.peer.followers,
+                        changes.clone(),
+                        seen.clone(),
+                        Some(roll_call),
+                    ),
                     until,
                 ),
                 _ => (Err(RequestError::Dropped), 0),
             };
             match proposed {
                 Err(RequestError::InvalidChange(MembershipError::NoLiveMajority { .. }))
-                    if self.peer.ticks < until =>
+                    if self.peer.core.ticks() < until =>
                 {
                     self.requests.insert(wait, waiting)
                 }
@@ -118,14 +123,20 @@ impl<S: LogStore, R> Replica<S, R> {
     fn await_voters(&mut self, change: Request, mut waiting: Waiting<R>) {
         // The refusal has to reach the caller before the request expires.
         let ticks_max = self.options.peer.request_ticks.div_ceil(2);
-        let until = self.peer.ticks + ticks_max.min(ROLL_CALL_ELECTIONS * self.election_ticks());
+        let until =
+            self.peer.core.ticks() + ticks_max.min(ROLL_CALL_ELECTIONS * self.election_ticks());
         waiting.request = Some(Box::new(change));
-        self.requests
-            .insert(Wait::Voters(self.peer.begin_roll_call(), until), waiting);
+        self.requests.insert(
+            Wait::Voters(
+                self.peer.followers.begin_roll_call(&mut self.peer.core),
+                until,
+            ),
+            waiting,
+        );
     }
 
     fn start(&mut self, request: Request, mut waiting: Waiting<R>) {
-        if !self.peer.is_leader() {
+        if !self.peer.core.is_leader() {
             return self.forward_to_leader(request, waiting);
         }
         let proposed = match request {
@@ -152,14 +163,16 @@ impl<S: LogStore, R> Replica<S, R> {
             Err(error) => self.finish(waiting, Err(error)),
         }
         // The client may read from the node that forwarded its request.
-        self.peer.share_commits_at_once(self.requests.has_remote());
+        self.peer
+            .core
+            .share_commits_at_once(self.requests.has_remote());
     }
 
     fn propose(&mut self, mut proposal: Proposal, by: &Caller<R>) -> Result<EntryId, RequestError> {
         let mut context = CommandContext::default();
         context.session = proposal.session;
         if let (Some(term), Caller::Remote(_, key)) = (proposal.term, by) {
-            if term != self.peer.term() {
+            if term != self.peer.core.term() {
                 return Err(self.not_leader());
             }
             context.key = Some(*key);
@@ -173,7 +186,7 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         self.unpersisted
             .resize(self.unpersisted.bytes() + bytes + ENTRY_OVERHEAD_BYTES as usize);
-        self.peer.propose(proposal.command, context)
+        self.peer.core.propose(proposal.command, context)
     }
 
     /// Adds a node as a learner, unless an earlier request of it or of a member has.
@@ -182,7 +195,7 @@ impl<S: LogStore, R> Replica<S, R> {
         mut node: NodeInfo,
         joined: &mut Option<NodeId>,
     ) -> Result<Option<EntryId>, RequestError> {
-        let membership = self.peer.membership();
+        let membership = self.peer.members.membership();
         let is_same = |known: &&NodeInfo| {
             known.store_id == node.store_id
                 && [NodeId(0), known.id, known.id.number().first_id()].contains(&node.id)
@@ -191,7 +204,10 @@ impl<S: LogStore, R> Replica<S, R> {
             *joined = Some(known.id);
             return Ok(None);
         }
-        node = self.peer.replacement(node)?;
+        node = self
+            .peer
+            .members
+            .replacement(&self.peer.core, &self.peer.followers, node)?;
         if node.id == 0 {
             node.id = membership.next_id();
         }
@@ -210,23 +226,32 @@ impl<S: LogStore, R> Replica<S, R> {
         node.replaces = node.replaces.or(former);
         *joined = Some(node.id);
         let change = vec![MemberChange::Learner(node)];
-        self.peer.propose_change(change, None, None).map(Some)
+        self.peer
+            .members
+            .propose_change(
+                &mut self.peer.core,
+                &self.peer.followers,
+                change,
+                None,
+                None,
+            )
+            .map(Some)
     }
 
     fn transfer_leader(&mut self, to: RaftId, mut waiting: Waiting<R>) {
-        if !self.peer.conf_state().get_voters().contains(&to) {
+        if !self.peer.members.conf_state().get_voters().contains(&to) {
             return self.finish(
                 waiting,
                 Err(MembershipError::UnknownNode(NodeId(to)).into()),
             );
         }
         self.peer.transfer_leader(to);
-        waiting.until = self.peer.ticks + 2 * self.election_ticks() + 1;
+        waiting.until = self.peer.core.ticks() + 2 * self.election_ticks() + 1;
         self.requests.insert(Wait::Leader(to), waiting);
     }
 
     pub(super) fn finish_transfers(&mut self) {
-        while let Some(leader) = self.peer.leader().map(Wait::Leader)
+        while let Some(leader) = self.peer.core.leader().map(Wait::Leader)
             && let Some((_, waiting)) = self.requests.pop(leader..=leader)
         {
             self.finish_applied(waiting);
@@ -242,13 +267,15 @@ impl<S: LogStore, R> Replica<S, R> {
             return self.finish(waiting, Err(RequestError::Dropped));
         }
         let wait = match consistency {
-            Consistency::Leader if !self.peer.is_leader() => {
+            Consistency::Leader if !self.peer.core.is_leader() => {
                 return self.finish(waiting, Err(self.not_leader()));
             }
             Consistency::Stale | Consistency::Leader => return self.finish_applied(waiting),
-            Consistency::Lease if self.peer.has_lease(now) => Wait::Machine(self.peer.commit()),
+            Consistency::Lease if self.peer.reads.has_lease(&self.peer.core, now) => {
+                Wait::Machine(self.peer.core.commit())
+            }
             Consistency::Lease | Consistency::Linearizable => {
-                Wait::Round(self.peer.request_read(now))
+                Wait::Round(self.peer.reads.request(&mut self.peer.core, now))
             }
         };
         self.requests.insert(wait, waiting);
@@ -263,7 +290,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn serve_reads(&mut self) {
-        let reached = Wait::Machine(0)..=Wait::Machine(self.peer.applied);
+        let reached = Wait::Machine(0)..=Wait::Machine(self.peer.core.applied);
         while let Some((_, waiting)) = self.requests.pop(reached.clone()) {
             self.finish_applied(waiting);
         }
@@ -273,7 +300,7 @@ impl<S: LogStore, R> Replica<S, R> {
     /// the applier's thread can call it and respond without a thread switch. Call it only after a
     /// [`drain`](Self::drain), not between one and its inputs.
     pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
-        self.peer.applied = self.peer.applied.max(progress.applied);
+        self.peer.core.applied = self.peer.core.applied.max(progress.applied);
         match progress.entries {
             Some(entries) => entries.into_iter().for_each(|entry| self.settle(entry)),
             None => {
@@ -287,12 +314,14 @@ impl<S: LogStore, R> Replica<S, R> {
             self.finish(waiting, Err(RequestError::OutcomeUnknown));
         }
         self.serve_reads();
-        self.peer.share_commits_at_once(self.requests.has_remote());
+        self.peer
+            .core
+            .share_commits_at_once(self.requests.has_remote());
         if let Some(digest) = progress.digest {
             self.report_digest(digest);
         }
         if let Some(checkpoint) = progress.checkpoint {
-            self.peer.on_checkpoint(checkpoint);
+            self.peer.compaction.on_checkpoint(checkpoint);
         }
         // A shutdown ends with the last request.
         self.is_due |= progress.checkpoint.is_some() || self.stopping.is_some();
@@ -346,7 +375,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     pub(super) fn not_leader(&self) -> RequestError {
-        let leader = self.peer.leader().and_then(|id| self.book.node(id));
+        let leader = self.peer.core.leader().and_then(|id| self.book.node(id));
         RequestError::NotLeader {
             leader: leader.cloned().map(Box::new),
         }
@@ -354,13 +383,13 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Ends a request that needs no entry.
     fn finish_applied(&mut self, waiting: Waiting<R>) {
-        let (index, output) = (self.peer.applied, None);
+        let (index, output) = (self.peer.core.applied, None);
         self.finish(waiting, Ok(Response::Applied(Applied { index, output })));
     }
 
     pub(super) fn finish(&mut self, waiting: Waiting<R>, mut result: RequestResult) {
         if let (Some(id), Ok(response)) = (waiting.joined, &mut result) {
-            let membership = self.peer.membership().clone();
+            let membership = self.peer.members.membership().clone();
             *response = Response::Joined { id, membership };
         }
         match waiting.caller {

@@ -212,7 +212,8 @@ impl Cluster {
                 }
                 Action::Membership(membership) => {
                     let process = self.process(n);
-                    let new = describe::members(process.replica.peer().conf_state(), &membership);
+                    let new =
+                        describe::members(process.replica.peer().members.conf_state(), &membership);
                     if std::mem::replace(&mut process.members, new.clone()) != new {
                         self.print(n, format!("has {new}"));
                     }

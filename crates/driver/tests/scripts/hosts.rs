@@ -30,7 +30,7 @@ fn leaders(groups: &[Cluster]) -> [usize; 3] {
             .iter()
             .filter_map(|group| group.nodes[&n].process.as_ref());
         running
-            .filter(|node| node.replica.peer().is_leader())
+            .filter(|node| node.replica.peer().core.is_leader())
             .count()
     })
 }

@@ -29,7 +29,7 @@ impl<S: SimStore> World<S> {
                 running.requests.remove(&request);
             }
         }
-        let retired = running.replica.peer().membership().retired.clone();
+        let retired = running.replica.peer().members.membership().retired.clone();
         let output = running.replica.stop();
         self.group.checks.retire(retired);
         self.note(|| format!("node {id} stops: {error}"));
@@ -62,7 +62,7 @@ impl<S: SimStore> World<S> {
         let Some(running) = node.running.as_mut() else {
             return Ok(());
         };
-        let unsynced = running.replica.peer().store().unsynced();
+        let unsynced = running.replica.peer().core.store().unsynced();
         let kept = self.rng.usize(0..=unsynced);
         node.crash(kept).map_err(io(id))?;
         if kept < unsynced {

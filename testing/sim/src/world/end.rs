@@ -55,7 +55,7 @@ impl<S: SimStore> World<S> {
         };
         let (status, membership) = (
             running.replica.peer().status(),
-            running.replica.peer().membership(),
+            running.replica.peer().members.membership(),
         );
         if membership.level < LEVEL {
             return false;

@@ -162,7 +162,7 @@ impl<S: SimStore> World<S> {
             && let Some(running) = &node.running
         {
             node.disk_failed = true;
-            running.replica.peer().store().fail();
+            running.replica.peer().core.store().fail();
         }
         if self.is_paused(id) {
             Ok(())
@@ -293,8 +293,8 @@ impl<S: SimStore> World<S> {
         else {
             return Ok(false);
         };
-        let conf_state = running.replica.peer().conf_state().clone();
-        let membership = running.replica.peer().membership().clone();
+        let conf_state = running.replica.peer().members.conf_state().clone();
+        let membership = running.replica.peer().members.membership().clone();
         let numbers = self.group.nodes.keys().copied().map(host_of);
         let new = numbers.max().unwrap_or(0) + 1;
         let members = conf_state.get_voters().len() + conf_state.get_learners().len();

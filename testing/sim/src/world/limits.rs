@@ -86,7 +86,7 @@ impl<S: SimStore> World<S> {
             running.snapshot_retry_at = Some(now + ticks * TICK * CLOCK_PERCENT_MIN / 100);
             self.count("snapshot failed");
             self.end_snapshot(id, SnapshotOutcome::Failed)
-        } else if let Err(e) = job.run(running.replica.peer().store()) {
+        } else if let Err(e) = job.run(running.replica.peer().core.store()) {
             self.stopped(id, e)
         } else {
             self.count("snapshot stored");
@@ -99,7 +99,7 @@ impl<S: SimStore> World<S> {
         let Some(running) = self.running(id, self.start_of(id)) else {
             return Ok(());
         };
-        running.replica.peer().store().compact(to)?;
+        running.replica.peer().core.store().compact(to)?;
         if running.replica.peer().status().snapshot_index + 1 < to {
             self.count("compacted without a snapshot");
         }
@@ -147,13 +147,19 @@ impl<S: SimStore> World<S> {
         }
         let options = &self.group.node_options.log;
         // Only leaders keep entries for others.
-        let kept_max = if running.led_term == 0 && !running.replica.peer().is_leader() {
+        let kept_max = if running.led_term == 0 && !running.replica.peer().core.is_leader() {
             let by_bytes = options.keep_bytes_max * 17 / 16 / ENTRY_BYTES_MIN + 2;
             options.keep_entries.min(by_bytes)
         } else {
             options.keep_entries_max
         };
-        let first = running.replica.peer().store().first_index().unwrap_or(0);
+        let first = running
+            .replica
+            .peer()
+            .core
+            .store()
+            .first_index()
+            .unwrap_or(0);
         let applied = running.applier.applied();
         if applied < first + kept_max + options.snapshot_entries {
             return Ok(());

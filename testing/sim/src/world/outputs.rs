@@ -75,7 +75,7 @@ impl<S: SimStore> World<S> {
             Err(e) => return self.stopped(id, e),
         };
         let (is_holding, peer) = (replica.is_holding(), replica.peer());
-        let retired = peer.membership().retired.clone();
+        let retired = peer.members.membership().retired.clone();
         let crashes = running.turns_left == Some(0);
         running.turns_left = running.turns_left.map(|turns| turns.saturating_sub(1));
         self.group.checks.retire(retired);
@@ -125,9 +125,9 @@ impl<S: SimStore> World<S> {
         };
         let syncs = !node.disk_hangs
             && !running.is_syncing
-            && running.replica.peer().store().unsynced() > 0;
+            && running.replica.peer().core.store().unsynced() > 0;
         let applies = !running.is_applying && !running.to_apply.is_empty();
-        let fetches = !running.is_fetching && running.replica.peer().store().deferred() > 0;
+        let fetches = !running.is_fetching && running.replica.peer().core.store().deferred() > 0;
         let has_inputs = !running.mailbox.is_empty() || !running.persisted.lock().is_empty();
         let due = if running.replica.has_more() || has_inputs {
             Some(self.now + self.rng.u64(10..MILLISECOND / 2))
@@ -226,7 +226,7 @@ impl<S: SimStore> World<S> {
 
     fn check_committed(&mut self, id: u64, committed: &Committed) -> Step {
         let running = self.running(id, self.start_of(id));
-        let term = running.map_or(0, |running| running.replica.peer().term());
+        let term = running.map_or(0, |running| running.replica.peer().core.term());
         let before = self
             .group
             .checks
@@ -277,7 +277,9 @@ impl<S: SimStore> World<S> {
             return Err(("only a removed node leaves", found));
         }
         let running = self.running(id, self.start_of(id));
-        if running.is_some_and(|running| !running.replica.peer().membership().is_retired(id)) {
+        if running
+            .is_some_and(|running| !running.replica.peer().members.membership().is_retired(id))
+        {
             self.count("removal notice");
         }
         self.note(|| format!("node {id} has left"));

@@ -210,7 +210,7 @@ impl<S: SimStore> World<S> {
             return Ok(false);
         };
         let staged = stage(
-            running.replica.peer().store(),
+            running.replica.peer().core.store(),
             &stream.message,
             &stream.data,
         );

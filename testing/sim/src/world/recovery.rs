@@ -202,7 +202,8 @@ impl<S: SimStore> World<S> {
                 group: GroupId(group.id),
                 id: Some(id),
                 has_ended: false,
-                conf_state: running.map(|running| running.replica.peer().conf_state().clone()),
+                conf_state: running
+                    .map(|running| running.replica.peer().members.conf_state().clone()),
                 reports: recovery.reports.get(&group.id).cloned().unwrap_or_default(),
             })
         };

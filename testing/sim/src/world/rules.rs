@@ -46,7 +46,7 @@ impl<S: SimStore> World<S> {
             .nodes
             .get(&id)
             .and_then(|node| node.running.as_ref());
-        let after = running.map(|running| running.replica.peer().conf_state());
+        let after = running.map(|running| running.replica.peer().members.conf_state());
         if is_quorum(before, has) || after.is_some_and(|after| is_quorum(after, has)) {
             return Ok(());
         }
@@ -115,12 +115,12 @@ impl<S: SimStore> World<S> {
         let Some(running) = node.running.as_mut() else {
             return Ok(());
         };
-        let store = running.replica.peer().store().clone();
+        let store = running.replica.peer().core.store().clone();
         let raft = |e: raft::Error| ("a log can be read", format!("{id}: {e}"));
         let first = store.first_index().map_err(raft)?;
         let last = store.last_index().map_err(raft)?;
         let earlier_commit =
-            std::mem::replace(&mut running.commit, running.replica.peer().commit());
+            std::mem::replace(&mut running.commit, running.replica.peer().core.commit());
         // The first entry after a snapshot must follow it.
         let joins = running.first_index != first && last >= first;
         running.first_index = first;
@@ -183,8 +183,14 @@ impl<S: SimStore> World<S> {
             let Some(running) = node.running.as_mut() else {
                 continue;
             };
-            if running.replica.peer().term() < latest && running.replica.peer().has_lease(now) {
-                let (id, term) = (node.id, running.replica.peer().term());
+            if running.replica.peer().core.term() < latest
+                && running
+                    .replica
+                    .peer()
+                    .reads
+                    .has_lease(&running.replica.peer().core, now)
+            {
+                let (id, term) = (node.id, running.replica.peer().core.term());
                 return Err((
                     "a lease keeps other leaders away",
                     format!("{id} holds one in term {term}, and {latest} has a leader"),
@@ -257,7 +263,7 @@ impl<S: SimStore> World<S> {
             .rev()
             .filter(|(_, term)| !is_own(**term));
         let last = earlier.next().filter(|_| has_begun);
-        let store = running.replica.peer().store();
+        let store = running.replica.peer().core.store();
         let is_durable = |(index, term): (&u64, &u64)| {
             let durable = store.durable_term(*index);
             durable.is_some_and(|found| found.is_none_or(|found| found == *term))
@@ -280,14 +286,14 @@ impl<S: SimStore> World<S> {
         else {
             return Ok(());
         };
-        if !running.replica.peer().is_leader() {
+        if !running.replica.peer().core.is_leader() {
             return Ok(());
         }
         let status = running.replica.peer().status();
         if running.led_term == status.term {
             return self.check_leases();
         }
-        let store = running.replica.peer().store().clone();
+        let store = running.replica.peer().core.store().clone();
         if store.durable_hard_state().term < status.term {
             // No message leaves in a term that is not durable. A sole voter may forget that it led.
             return Ok(());

@@ -38,14 +38,14 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         // A sync covers the writes before its start: between one and all.
-        let unsynced = running.replica.peer().store().unsynced();
+        let unsynced = running.replica.peer().core.store().unsynced();
         let covered = self.rng.usize(1..=unsynced.max(1));
         let is_late = self.rng.bool();
         let Some(running) = self.running(id, start) else {
             return Ok(());
         };
         for _ in 0..covered {
-            running.replica.peer().store().sync_one();
+            running.replica.peer().core.store().sync_one();
         }
         let succeeded = running.persisted.lock().iter().all(|(_, of)| of.is_ok());
         let waits = is_late && succeeded;
@@ -65,7 +65,7 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         running.is_fetching = false;
-        running.replica.peer().store().fetch_one();
+        running.replica.peer().core.store().fetch_one();
         for context in std::mem::take(&mut *running.fetched.lock()) {
             running.mailbox.push(Input::Fetched(context));
         }

@@ -7,12 +7,16 @@
 //!    not kept for a follower during such a pause. A stream has also failed if its receiver needs
 //!    another snapshot before it has caught up.
 
+mod corruption;
+
+use std::collections::HashMap;
+
 use raft::eraftpb::Message;
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::Peer;
+use super::core::Core;
+use super::followers::Followers;
 use super::output::SnapshotOutcome;
-use super::state::Backoff;
 use crate::model::{Checkpoint, LogStore, RaftId, membership};
 
 /// Pauses grow from 2 to 64 election timeouts.
@@ -21,6 +25,15 @@ const DOUBLINGS_MAX: u32 = 6;
 const FREE_STREAMS: u32 = 2;
 /// Election timeouts without a need for another attempt, after which failures are forgotten.
 const FORGET_ELECTIONS: u64 = 10;
+
+/// Failures in a row, and the first tick of the next attempt.
+#[derive(Default)]
+struct Backoff {
+    failures: u32,
+    until: u64,
+    /// Whether the last stream has ended without an error.
+    is_delivered: bool,
+}
 
 impl Backoff {
     /// Counts a delivered stream as failed, because its receiver needs another snapshot.
@@ -39,160 +52,193 @@ impl Backoff {
     }
 }
 
-impl<S: LogStore> Peer<S> {
+/// The snapshots and compactions of one node.
+#[derive(Default)]
+pub(crate) struct Compaction {
+    checkpoint: Checkpoint,
+    /// Whether a checkpoint or a snapshot is newer than the last compaction.
+    is_due: bool,
+    /// Whether the application has asked for a snapshot.
+    is_requested: bool,
+    /// Whether a follower was found in this turn that needs a newer snapshot.
+    is_needed: bool,
+    /// Whether a leader with a corrupt store has asked for a snapshot in place of the stored one.
+    has_renewed: bool,
+    is_making: bool,
+    making: Backoff,
+    /// The failures of streams, by receiver.
+    streams: HashMap<RaftId, Backoff>,
+    /// The last snapshot sent to followers that have not caught up since.
+    sent: HashMap<RaftId, u64>,
+}
+
+impl Compaction {
     /// Reports a checkpoint of the applier: the last one at the start, and then each new one.
     pub(crate) fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
-        self.compaction.checkpoint = checkpoint;
-        self.compaction.is_due = true;
+        self.checkpoint = checkpoint;
+        self.is_due = true;
     }
 
     /// Asks for a snapshot, also during the pause after a failed one.
     pub(crate) fn request_snapshot(&mut self) {
-        self.compaction.is_requested = true;
+        self.is_requested = true;
     }
 
     /// Reports the end of the work for [`Output::snapshot_wanted`](super::Output::snapshot_wanted).
-    pub(crate) fn on_snapshot(&mut self, outcome: SnapshotOutcome) {
-        let (state, options) = (&mut self.compaction, &self.options);
-        state.is_making = false;
+    pub(crate) fn on_snapshot(&mut self, core: &Core<impl LogStore>, outcome: SnapshotOutcome) {
+        self.is_making = false;
         match outcome {
-            SnapshotOutcome::Stored => (state.making, state.is_due) = (Backoff::default(), true),
+            SnapshotOutcome::Stored => (self.making, self.is_due) = (Backoff::default(), true),
             SnapshotOutcome::Skipped => {
-                (state.making.until, state.has_renewed) =
-                    (state.making.until.max(self.ticks + 1), false);
+                (self.making.until, self.has_renewed) =
+                    (self.making.until.max(core.ticks() + 1), false);
             }
-            SnapshotOutcome::Failed => state.making.fail(self.ticks, options.election_ticks, 0),
+            SnapshotOutcome::Failed => {
+                self.making
+                    .fail(core.ticks(), core.options.election_ticks, 0)
+            }
         }
     }
 
     /// Reports the end of a snapshot stream.
-    pub(crate) fn report_snapshot(&mut self, id: RaftId, status: SnapshotStatus) {
-        let backoff = self.compaction.streams.entry(id).or_default();
+    pub(crate) fn report_snapshot(
+        &mut self,
+        core: &mut Core<impl LogStore>,
+        id: RaftId,
+        status: SnapshotStatus,
+    ) {
+        let backoff = self.streams.entry(id).or_default();
         backoff.is_delivered = status == SnapshotStatus::Finish;
         if !backoff.is_delivered {
-            backoff.fail(self.ticks, self.options.election_ticks, FREE_STREAMS);
-            self.compaction.sent.remove(&id);
+            backoff.fail(core.ticks(), core.options.election_ticks, FREE_STREAMS);
+            self.sent.remove(&id);
         }
-        self.raw.report_snapshot(id, status);
+        core.raw.report_snapshot(id, status);
     }
 
     /// Returns the most failures in a row to make a snapshot, or to send one to a live member.
-    pub(super) fn snapshot_failures(&self) -> u32 {
-        let streams = self.compaction.streams.iter();
-        let live = streams.filter(|(id, _)| self.is_recent_active(**id));
+    pub(super) fn snapshot_failures(
+        &self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
+    ) -> u32 {
+        let streams = self.streams.iter();
+        let live = streams.filter(|(id, _)| followers.is_recent_active(core, **id));
         let failures = live.map(|(_, backoff)| backoff.failures.saturating_sub(FREE_STREAMS));
-        failures.fold(self.compaction.making.failures, u32::max)
+        failures.fold(self.making.failures, u32::max)
     }
 
     /// Returns whether this leader is making or sending a snapshot for a live member, without failures.
-    pub(super) fn is_serving_snapshot(&self) -> bool {
-        let first = self.raw.raft.raft_log.first_index();
-        let mut progress = self.raw.raft.prs().iter();
-        progress.any(|(id, follower)| follower.matched + 1 < first && self.is_recent_active(*id))
-            && self.snapshot_failures() == 0
+    pub(super) fn is_serving_snapshot(
+        &self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
+    ) -> bool {
+        let first = core.first_index();
+        let mut progress = core.raw.raft.prs().iter();
+        progress.any(|(id, follower)| {
+            follower.matched + 1 < first && followers.is_recent_active(core, *id)
+        }) && self.snapshot_failures(core, followers) == 0
     }
 
-    fn may_stream_to(&self, id: RaftId) -> bool {
-        let backoff = self.compaction.streams.get(&id);
-        backoff.is_none_or(|backoff| backoff.until <= self.ticks)
+    fn may_stream_to(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
+        let backoff = self.streams.get(&id);
+        backoff.is_none_or(|backoff| backoff.until <= core.ticks())
     }
 
     /// Outputs the message of a snapshot, if its receiver can use it now.
-    pub(super) fn send_snapshot(&mut self, message: Message) {
+    pub(super) fn send_snapshot(&mut self, core: &mut Core<impl LogStore>, message: Message) {
         let (to, metadata) = (message.to, message.get_snapshot().get_metadata());
-        if let Some(backoff) = self.compaction.streams.get_mut(&to) {
-            backoff.repeat(self.ticks, self.options.election_ticks);
+        if let Some(backoff) = self.streams.get_mut(&to) {
+            backoff.repeat(core.ticks(), core.options.election_ticks);
         }
-        if self.may_stream_to(to) {
+        if self.may_stream_to(core, to) {
             // The receiver ignores a snapshot that is older than its membership.
             if membership::contains(metadata.get_conf_state(), to) {
-                self.compaction.sent.insert(to, metadata.index);
-                return self.out.snapshots.push(message);
+                self.sent.insert(to, metadata.index);
+                return core.out.snapshots.push(message);
             }
-            self.compaction.is_needed = true;
+            self.is_needed = true;
         }
-        self.raw.report_snapshot(to, SnapshotStatus::Failure);
-    }
-
-    /// Returns the index of the stored snapshot, or 0.
-    pub(super) fn snapshot_index(&self) -> u64 {
-        let stored = self.store().snapshot_metadata();
-        stored.map_or(0, |stored| stored.index)
+        core.raw.report_snapshot(to, SnapshotStatus::Failure);
     }
 
     /// Looks for live followers that need a newer snapshot, and forgets failures that have ended.
-    pub(super) fn check_snapshots(&mut self) {
-        let (first, is_leader) = (self.raw.raft.raft_log.first_index(), self.is_leader());
-        let progress = self.raw.raft.prs();
-        for (id, backoff) in &mut self.compaction.streams {
+    pub(super) fn check_snapshots(&mut self, core: &Core<impl LogStore>) {
+        let (first, is_leader) = (core.first_index(), core.is_leader());
+        let progress = core.raw.raft.prs();
+        for (id, backoff) in &mut self.streams {
             if progress
                 .get(*id)
                 .is_some_and(|follower| follower.next_idx < first)
             {
-                backoff.repeat(self.ticks, self.options.election_ticks);
+                backoff.repeat(core.ticks(), core.options.election_ticks);
             }
         }
         let is_waiting = |(id, follower): (&u64, &Progress)| {
             follower.recent_active
                 && follower.next_idx < first
-                && self.may_stream_to(*id)
-                && self.snapshot_for(*id, first).is_none()
+                && self.may_stream_to(core, *id)
+                && self.snapshot_for(core, *id, first).is_none()
         };
         let is_needed = is_leader && progress.iter().any(is_waiting);
-        let state = &mut self.compaction;
-        state.is_needed |= is_needed;
+        self.is_needed |= is_needed;
         let lags = |follower: &Progress| is_leader && follower.matched + 1 < first;
-        state
-            .streams
+        self.streams
             .retain(|id, _| progress.get(*id).is_some_and(lags));
-        let forget_at = state.making.until + FORGET_ELECTIONS * self.options.election_ticks as u64;
-        if !state.is_making && self.ticks > forget_at {
-            state.making.failures = 0;
+        let forget_at = self.making.until + FORGET_ELECTIONS * core.election_ticks();
+        if !self.is_making && core.ticks() > forget_at {
+            self.making.failures = 0;
         }
     }
 
     /// Outputs the compaction and the snapshot that are due.
-    pub(super) fn plan_compaction(&mut self) {
-        let is_needed = std::mem::take(&mut self.compaction.is_needed);
-        if self.compaction.is_making {
+    pub(super) fn plan(&mut self, core: &mut Core<impl LogStore>, followers: &Followers) {
+        let is_needed = std::mem::take(&mut self.is_needed);
+        if self.is_making {
             return;
         }
-        if std::mem::take(&mut self.compaction.is_due) {
-            let mut stored = self.snapshot_index();
-            let checkpoint = &mut self.compaction.checkpoint;
+        if std::mem::take(&mut self.is_due) {
+            let mut stored = core.snapshot_index();
+            let checkpoint = &mut self.checkpoint;
             checkpoint.needs_snapshot &= stored < checkpoint.index;
             if !checkpoint.needs_snapshot {
                 stored = stored.max(checkpoint.index);
             }
-            let to = self.compact_to(stored);
-            let to = (to > self.raw.raft.raft_log.first_index()).then_some(to);
-            self.out.compact = self.out.compact.max(to);
+            let to = self.compact_to(core, followers, stored);
+            let to = (to > core.first_index()).then_some(to);
+            core.out.compact = core.out.compact.max(to);
         }
-        let state = &mut self.compaction;
         let is_due =
-            (is_needed || state.checkpoint.needs_snapshot) && state.making.until <= self.ticks;
-        state.is_making = std::mem::take(&mut state.is_requested) || is_due;
-        self.out.snapshot_wanted = state.is_making;
+            (is_needed || self.checkpoint.needs_snapshot) && self.making.until <= core.ticks();
+        self.is_making = std::mem::take(&mut self.is_requested) || is_due;
+        core.out.snapshot_wanted = self.is_making;
     }
 
     /// Returns the first index to keep if the machine's state at `stored` is durable. The limit in
     /// bytes does not hold for the receiver of a snapshot until it has caught up: otherwise it would
     /// need another snapshot each time.
-    fn compact_to(&mut self, stored: u64) -> u64 {
-        let checkpoint = self.compaction.checkpoint;
+    fn compact_to(
+        &mut self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
+        stored: u64,
+    ) -> u64 {
+        let checkpoint = self.checkpoint;
         let (mut first_kept, limits) = (checkpoint.first_kept, checkpoint.limits);
-        let log = &self.raw.raft.raft_log;
+        let log = &core.raw.raft.raft_log;
         let (first, last) = (log.first_index(), log.last_index());
         let mut to = (stored + 1).saturating_sub(limits.keep_entries);
-        let sent = std::mem::take(&mut self.compaction.sent);
-        for (&id, follower) in self.raw.raft.prs().iter() {
-            let is_live = self.is_recent_active(id) || follower.state != ProgressState::Probe;
-            if !self.is_leader() || id == self.id() || !is_live {
+        let sent = std::mem::take(&mut self.sent);
+        for (&id, follower) in core.raw.raft.prs().iter() {
+            let is_live =
+                followers.is_recent_active(core, id) || follower.state != ProgressState::Probe;
+            if !core.is_leader() || id == core.id() || !is_live {
                 continue;
             }
             let needs_snapshot = follower.next_idx < first && follower.pending_snapshot == 0;
             let snapshot = if needs_snapshot {
-                self.snapshot_for(id, first)
+                self.snapshot_for(core, id, first)
             } else {
                 sent.get(&id).copied()
             };
@@ -204,7 +250,7 @@ impl<S: LogStore> Peer<S> {
             let lags = follower.matched.saturating_add(limits.keep_entries) < last;
             if let Some(index) = snapshot.filter(|_| lags || follower.matched + 1 < first) {
                 first_kept = first_kept.min(needed);
-                self.compaction.sent.insert(id, index);
+                self.sent.insert(id, index);
             }
         }
         to.max(first_kept)
@@ -213,9 +259,9 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns the index of the stored snapshot if it can be sent to this follower now.
-    fn snapshot_for(&self, id: RaftId, first: u64) -> Option<u64> {
-        let stored = self.store().snapshot_metadata()?;
+    fn snapshot_for(&self, core: &Core<impl LogStore>, id: RaftId, first: u64) -> Option<u64> {
+        let stored = core.store().snapshot_metadata()?;
         let fits = stored.index + 1 >= first && membership::contains(stored.get_conf_state(), id);
-        (fits && self.may_stream_to(id)).then_some(stored.index)
+        (fits && self.may_stream_to(core, id)).then_some(stored.index)
     }
 }

@@ -9,14 +9,18 @@
 //!    up has no lag under any load.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::Peer;
+use super::core::Core;
 use crate::model::{LogStore, RaftId};
 
 /// The report of a node whose host has a hanging disk.
 const STALLED: u64 = u64::MAX;
+/// Election timeouts without a message after which a node counts as lost, if another one claims to
+/// replace it.
+const SILENT_ELECTIONS: u64 = 2;
 
 fn is_response(message: &Message) -> bool {
     matches!(
@@ -25,30 +29,101 @@ fn is_response(message: &Message) -> bool {
     )
 }
 
-impl<S: LogStore> Peer<S> {
-    /// Adds the state of this node to its responses.
-    pub(super) fn add_reports(&self, messages: &mut [Message]) {
-        for message in messages {
-            if is_response(message) && !message.reject {
-                let is_restoring = self.applied + 1 < self.raw.raft.raft_log.first_index();
-                let applied = if is_restoring { 0 } else { self.applied };
-                message.reject_hint = if self.is_host_stalled() {
-                    STALLED
-                } else {
-                    applied + 1
-                };
-                message.log_term = self.host.leaders;
-            }
+/// Adds the state of this node to its responses.
+pub(super) fn add_reports(core: &Core<impl LogStore>, is_stalled: bool, messages: &mut [Message]) {
+    for message in messages {
+        if is_response(message) && !message.reject {
+            let is_restoring = core.applied + 1 < core.first_index();
+            let applied = if is_restoring { 0 } else { core.applied };
+            message.reject_hint = if is_stalled { STALLED } else { applied + 1 };
+            message.log_term = core.host.leaders;
+        }
+    }
+}
+
+/// The last response of a follower.
+#[derive(Clone, Copy, Default)]
+struct Follower {
+    /// The tick of its arrival.
+    responded_at: u64,
+    /// The last roll call that the follower has answered.
+    roll_call: u64,
+    /// The entries that its machine lacks; `None` if the machine has no state yet, or the disk hangs.
+    lag: Option<u64>,
+    /// The number of leaders on its host.
+    host_leaders: u64,
+}
+
+/// The messages that a leader has received from the other nodes, which show whether they are live.
+pub(crate) struct Followers {
+    /// The tick of the last message of any kind, by sender.
+    heard: HashMap<RaftId, u64>,
+    /// The nodes that have responded.
+    followers: HashMap<RaftId, Follower>,
+    /// The number of the last roll call.
+    roll_call: u64,
+    /// This node's applied index at the last two heartbeat intervals, the earlier one first.
+    applied_at_heartbeats: [u64; 2],
+    /// The last tick at which this node was not the leader.
+    followed_at: u64,
+}
+
+impl Followers {
+    pub(super) fn new(applied: u64) -> Self {
+        Followers {
+            heard: HashMap::new(),
+            followers: HashMap::new(),
+            roll_call: 0,
+            applied_at_heartbeats: [applied; 2],
+            followed_at: 0,
         }
     }
 
-    /// Records a message for this leader, if it is a response.
-    pub(super) fn record_response(&mut self, message: &Message) {
+    /// Forgets the followers unless this node leads. Runs at each tick.
+    pub(super) fn tick(&mut self, core: &Core<impl LogStore>) {
+        if !core.is_leader() {
+            self.followed_at = core.ticks();
+            self.heard.clear();
+            self.followers.clear();
+        }
+    }
+
+    /// Records this node's applied index. Runs once in a heartbeat interval.
+    pub(super) fn record_applied(&mut self, applied: u64) {
+        let [_, last] = self.applied_at_heartbeats;
+        self.applied_at_heartbeats = [last, applied];
+    }
+
+    /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
+    /// tell: it is false for a moment in every election timeout.
+    pub(super) fn is_recent_active(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
+        let responded = self
+            .followers
+            .get(&id)
+            .map_or(0, |follower| follower.responded_at);
+        // A new leader has no responses yet.
+        let last = responded.max(self.followed_at);
+        id == core.id() || core.ticks() <= last + core.election_ticks()
+    }
+
+    /// Returns whether a node may be running. raft-rs's `recent_active` does not tell: it is false for a
+    /// moment in every election timeout.
+    pub(super) fn may_be_running(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
+        // A new leader has heard of few others before.
+        let heard = self.heard.get(&id).copied().unwrap_or(0);
+        let silent_since = heard.max(self.followed_at);
+        let silent_ticks = SILENT_ELECTIONS * core.election_ticks();
+        id == core.id() || core.ticks() < silent_since + silent_ticks
+    }
+
+    /// Records a message for this leader.
+    pub(super) fn record(&mut self, core: &Core<impl LogStore>, message: &Message) {
+        self.heard.insert(message.from, core.ticks());
         if !is_response(message) {
             return;
         }
         let follower = self.followers.entry(message.from).or_default();
-        follower.responded_at = self.ticks;
+        follower.responded_at = core.ticks();
         if message.reject {
             return;
         }
@@ -64,16 +139,21 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Sends heartbeats for a roll call, and returns its number. Every later response answers it.
-    pub(crate) fn begin_roll_call(&mut self) -> u64 {
-        self.raw.ping();
+    pub(crate) fn begin_roll_call(&mut self, core: &mut Core<impl LogStore>) -> u64 {
+        core.raw.ping();
         self.roll_call += 1;
         self.roll_call
     }
 
     /// Returns whether a node has responded since a roll call began, without a hanging disk.
-    pub(super) fn has_answered(&self, id: RaftId, roll_call: u64) -> bool {
+    pub(super) fn has_answered(
+        &self,
+        core: &Core<impl LogStore>,
+        id: RaftId,
+        roll_call: u64,
+    ) -> bool {
         let follower = self.followers.get(&id);
-        id == self.id() || follower.is_some_and(|follower| follower.roll_call >= roll_call)
+        id == core.id() || follower.is_some_and(|follower| follower.roll_call >= roll_call)
     }
 
     /// Returns whether a follower's machine has a state, and lacks at most so many entries.
@@ -83,33 +163,37 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Returns the live voter that can serve requests soonest in the place of this leader.
-    pub(crate) fn successor(&self) -> Option<RaftId> {
-        let voters = self.conf_state.get_voters().iter().copied();
-        let live =
-            voters.filter(|id| self.is_leader() && *id != self.id() && self.is_recent_active(*id));
+    pub(super) fn successor(
+        &self,
+        core: &Core<impl LogStore>,
+        voters: &[RaftId],
+    ) -> Option<RaftId> {
+        let voters = voters.iter().copied();
+        let live = voters
+            .filter(|id| core.is_leader() && *id != core.id() && self.is_recent_active(core, *id));
         live.min_by_key(|id| {
             let follower = self.followers.get(id).copied().unwrap_or_default();
             let is_late =
-                self.ticks > follower.responded_at + 2 * self.options.heartbeat_ticks as u64;
-            let matched = self
+                core.ticks() > follower.responded_at + 2 * core.options.heartbeat_ticks as u64;
+            let matched = core
                 .raw
                 .raft
                 .prs()
                 .get(*id)
-                .map(|progress| progress.matched.min(self.commit()));
+                .map(|progress| progress.matched.min(core.commit()));
             let delay = (is_late, follower.lag.unwrap_or(u64::MAX), Reverse(matched));
-            (delay, self.tie_breaker(*id, follower.host_leaders), *id)
+            (delay, tie_breaker(core, *id, follower.host_leaders), *id)
         })
     }
+}
 
-    /// Ranks equal successors, the lowest first. All leaders of this host may choose at once and by the same reports,
-    /// so the random part grows with their number. Chance alone would leave three quarters of the leaders on one of
-    /// three hosts during a rolling restart.
-    fn tie_breaker(&self, id: RaftId, host_leaders: u64) -> (u64, u64) {
-        // Without the fork, similar seeds would have related numbers.
-        let mut rng =
-            fastrand::Rng::with_seed(self.incarnation ^ id.rotate_left(32) ^ self.term()).fork();
-        let random = rng.u64(0..=2 * self.host.leaders);
-        (host_leaders.saturating_add(random), rng.u64(..))
-    }
+/// Ranks equal successors, the lowest first. All leaders of this host may choose at once and by the same reports,
+/// so the random part grows with their number. Chance alone would leave three quarters of the leaders on one of
+/// three hosts during a rolling restart.
+fn tie_breaker(core: &Core<impl LogStore>, id: RaftId, host_leaders: u64) -> (u64, u64) {
+    // Without the fork, similar seeds would have related numbers.
+    let mut rng =
+        fastrand::Rng::with_seed(core.incarnation() ^ id.rotate_left(32) ^ core.term()).fork();
+    let random = rng.u64(0..=2 * core.host.leaders);
+    (host_leaders.saturating_add(random), rng.u64(..))
 }

@@ -130,7 +130,7 @@ impl PeerOptions {
             max_inflight_msgs: self.inflight_max,
             max_uncommitted_size: self.uncommitted_bytes_max,
             max_committed_size_per_ready: self.committed_bytes_max,
-            // The next entries carry it, or `Peer::share_commit` does.
+            // The next entries carry it, or `Replication::share_commit` does.
             skip_bcast_commit: true,
             pre_vote: true,
             check_quorum: true,

@@ -67,7 +67,7 @@ pub enum SnapshotOutcome {
 pub(crate) struct Output {
     /// Messages to send, in order per receiver.
     pub messages: Vec<Message>,
-    /// Snapshots to stream, each with a [`Peer::report_snapshot`](super::Peer::report_snapshot) at its end.
+    /// Snapshots to stream, each with a call of `Compaction::report_snapshot` at its end.
     pub snapshots: Vec<Message>,
     /// Whether to restore the machine from the stored snapshot.
     pub restore: bool,
@@ -79,7 +79,7 @@ pub(crate) struct Output {
     pub confirmed: Vec<(u64, u64)>,
     /// The index before which to remove the entries of the log.
     pub compact: Option<u64>,
-    /// Whether to make a snapshot, with a [`Peer::on_snapshot`](super::Peer::on_snapshot) at its end.
+    /// Whether to make a snapshot, with a call of `Compaction::on_snapshot` at its end.
     pub snapshot_wanted: bool,
 }
 

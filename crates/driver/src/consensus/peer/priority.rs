@@ -13,14 +13,42 @@
 //! 5. A node with a corrupt store has the lowest priority, so two of them never hand over to each other. Its first
 //!    attempt waits for one election timeout only, and for no snapshot or change of the members.
 
+use std::collections::BTreeMap;
+
 use raft::eraftpb::{Message, MessageType};
 
-use super::Peer;
-use super::state::Priorities;
-use crate::model::LogStore;
+use super::core::Core;
+use super::members::Members;
+use crate::model::{LogStore, RaftId};
 
 const HEALTHY_ELECTIONS: u64 = 5;
 const DOUBLINGS_MAX: u32 = 6;
+
+/// The state of this node at the end of a round.
+#[derive(Clone, Copy)]
+pub(super) struct Condition {
+    pub is_corrupt: bool,
+    /// Whether its disk hangs, or did so recently.
+    pub has_stalled: bool,
+    pub is_serving_snapshot: bool,
+}
+
+/// The observations of a node, in rounds of one election timeout.
+#[derive(Default)]
+pub(super) struct Priorities {
+    /// The commit at the start of this round.
+    commit: u64,
+    /// Whether this node kept up in the last round.
+    is_healthy: bool,
+    /// The priorities that followers have reported in this round.
+    reported: BTreeMap<RaftId, i64>,
+    /// The rounds for which each of the preferred followers has been healthy.
+    healthy_rounds: BTreeMap<RaftId, u64>,
+    attempts: u32,
+    /// The target of the last attempt, and the rounds for which it has led since.
+    target: Option<RaftId>,
+    led_rounds: u64,
+}
 
 impl Priorities {
     /// Removes the priority from a received message.
@@ -39,65 +67,62 @@ impl Priorities {
             _ => 0,
         };
     }
-}
 
-impl<S: LogStore> Peer<S> {
-    /// Ends a round, and hands leadership over if a preferred node is ready for it. Returns whether it has
-    /// made an attempt.
-    pub(super) fn prefer_priority(&mut self, is_corrupt: bool) -> bool {
+    /// Ends a round, and returns the preferred node if this leader should hand over to it now.
+    pub(super) fn end_round(
+        &mut self,
+        core: &Core<impl LogStore>,
+        members: &Members,
+        condition: Condition,
+    ) -> Option<RaftId> {
+        let is_corrupt = condition.is_corrupt;
         let (own, elections) = if is_corrupt {
             (i64::MIN, 1)
         } else {
-            (self.options.priority, HEALTHY_ELECTIONS)
+            (core.options.priority, HEALTHY_ELECTIONS)
         };
-        let (commit, leader) = (self.commit(), self.leader());
-        let id = self.id();
+        let (commit, leader) = (core.commit(), core.leader());
+        let id = core.id();
         let can_change = if is_corrupt {
             // A change of the members may wait for data that this node cannot send.
-            self.is_leader() && self.raw.raft.lead_transferee.is_none()
+            core.is_leader() && core.raw.raft.lead_transferee.is_none()
         } else {
-            self.can_change() && !self.is_serving_snapshot()
+            members.can_change(core) && !condition.is_serving_snapshot
         };
-        let has_stalled = self.has_left_stalled_disk() || self.is_host_stalled();
-        let state = &mut self.priorities;
-        let earlier_commit = std::mem::replace(&mut state.commit, commit);
-        state.is_healthy = self.applied >= earlier_commit && !has_stalled && !is_corrupt;
-        state.led_rounds += u64::from(leader.is_some() && leader == state.target);
-        if state.led_rounds >= HEALTHY_ELECTIONS {
-            state.attempts = 0;
+        let earlier_commit = std::mem::replace(&mut self.commit, commit);
+        self.is_healthy = core.applied >= earlier_commit && !condition.has_stalled && !is_corrupt;
+        self.led_rounds += u64::from(leader.is_some() && leader == self.target);
+        if self.led_rounds >= HEALTHY_ELECTIONS {
+            self.attempts = 0;
         }
 
-        let outgoing = self.conf_state.get_voters_outgoing();
-        let mut preferred = std::mem::take(&mut state.reported);
+        let outgoing = members.conf_state().get_voters_outgoing();
+        let mut preferred = std::mem::take(&mut self.reported);
         preferred.retain(|id, priority| {
-            let progress = self.raw.raft.prs().get(*id);
+            let progress = core.raw.raft.prs().get(*id);
             *priority > own
-                && (self.conf_state.get_voters().contains(id)
+                && (members.conf_state().get_voters().contains(id)
                     || (is_corrupt && outgoing.contains(id)))
                 && progress.is_some_and(|progress| progress.matched >= earlier_commit)
         });
-        state
-            .healthy_rounds
+        self.healthy_rounds
             .retain(|id, _| preferred.contains_key(id));
-        let needed = elections << state.attempts.min(DOUBLINGS_MAX);
+        let needed = elections << self.attempts.min(DOUBLINGS_MAX);
         preferred.retain(|id, _| {
-            let rounds = state.healthy_rounds.entry(*id).or_default();
+            let rounds = self.healthy_rounds.entry(*id).or_default();
             *rounds += 1;
             *rounds >= needed
         });
         let best = preferred.into_iter().max_by_key(|(_, priority)| *priority);
-        let Some((to, _)) = best.filter(|_| can_change) else {
-            return false;
-        };
-        state.healthy_rounds.clear();
-        state.attempts = state.attempts.saturating_add(1);
-        (state.target, state.led_rounds) = (Some(to), 0);
+        let (to, _) = best.filter(|_| can_change)?;
+        self.healthy_rounds.clear();
+        self.attempts = self.attempts.saturating_add(1);
+        (self.target, self.led_rounds) = (Some(to), 0);
         if is_corrupt {
             log::warn!("node {id} hands over to node {to}, because its store is corrupt");
         } else {
             log::info!("node {id} hands over to node {to}, which has a higher priority");
         }
-        self.transfer_leader(to);
-        true
+        Some(to)
     }
 }

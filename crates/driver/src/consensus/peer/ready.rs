@@ -30,23 +30,25 @@ use std::collections::BTreeMap;
 use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, SnapshotMetadata};
 
+use super::Peer;
+use super::followers::add_reports;
+use super::members::Members;
 use super::output::{Acknowledge, Committed, Output};
-use super::{Peer, Unpersisted};
 use crate::model::{LogStore, Result, bytes_of_entries, decode_change, snapshot_data};
 
 impl<S: LogStore> Peer<S> {
     /// Handles the Readies since the last call, and returns their work.
     pub(crate) fn drain(&mut self, acknowledge: Acknowledge<'_>) -> Result<Output> {
-        let drained = match self.failure.take() {
+        let drained = match self.core.failure.take() {
             Some(error) => Err(error),
             None => self.handle_readies(acknowledge),
         };
         drained.inspect_err(|_| {
             let cause = "an earlier step of this node failed".into();
-            self.failure = Some(raft_rocks::Error(Reason::Poisoned { cause }).into());
+            self.core.failure = Some(raft_rocks::Error(Reason::Poisoned { cause }).into());
         })?;
-        self.plan_compaction();
-        Ok(std::mem::take(&mut self.out))
+        self.compaction.plan(&mut self.core, &self.followers);
+        Ok(std::mem::take(&mut self.core.out))
     }
 
     fn handle_readies(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
@@ -55,9 +57,10 @@ impl<S: LogStore> Peer<S> {
             if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
                 self.campaign();
             }
-            let bytes = self.out.committed_bytes;
-            self.has_more = self.raw.has_ready();
-            let is_full = bytes as u64 > self.options.committed_bytes_max && self.is_replaying();
+            let bytes = self.core.out.committed_bytes;
+            self.has_more = self.core.raw.has_ready();
+            let is_full =
+                bytes as u64 > self.core.options.committed_bytes_max && self.is_replaying();
             if !self.has_more || is_full {
                 return Ok(());
             }
@@ -73,37 +76,43 @@ impl<S: LogStore> Peer<S> {
 
     /// Returns whether committed entries are left from the start or from the last output.
     pub(super) fn is_replaying(&self) -> bool {
-        let log = &self.raw.raft.raft_log;
+        let log = &self.core.raw.raft.raft_log;
         self.has_more && log.has_next_entries_since(log.applied)
     }
 
     fn handle_ready(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
         #[cfg(feature = "unreleased-raft")]
-        if self.is_leader() {
+        if self.core.is_leader() {
             // raft-rs aafb07c resets the limit in `become_follower`, also at its start. It adds the limit to an
             // index, so the sum must fit.
-            let limit = self.options.apply_unpersisted_max.min(u32::MAX.into());
-            self.raw.raft.set_max_apply_unpersisted_log_limit(limit);
+            let limit = self.core.options.apply_unpersisted_max.min(u32::MAX.into());
+            self.core
+                .raw
+                .raft
+                .set_max_apply_unpersisted_log_limit(limit);
         }
-        let mut ready = self.raw.ready();
+        let mut ready = self.core.raw.ready();
         let mut messages = ready.take_messages();
         let mut held = ready.take_persisted_messages();
-        self.add_reports(&mut held);
-        if self.raw.raft.term > self.durable_term {
+        let is_stalled = self.persistence.is_host_stalled(&self.core);
+        add_reports(&self.core, is_stalled, &mut held);
+        if self.core.raw.raft.term > self.persistence.durable_term() {
             held.append(&mut messages);
         }
         let read_states = ready.take_read_states();
         let committed = ready.take_committed_entries();
         let is_new_change = |entry: &Entry| {
-            entry.get_entry_type() != EntryType::EntryNormal && entry.index > self.submitted_commit
+            entry.get_entry_type() != EntryType::EntryNormal
+                && entry.index > self.persistence.submitted_commit()
         };
         let must_sync = ready.must_sync() || committed.iter().any(is_new_change);
         self.submit(&ready, must_sync, held, acknowledge)?;
-        self.raw.advance_append_async(ready);
+        self.core.raw.advance_append_async(ready);
         // raft must not change before this point.
         self.send(messages);
         for state in read_states {
-            self.confirm_reads(state.index, &state.request_ctx);
+            self.reads
+                .on_read_state(&mut self.core, state.index, &state.request_ctx);
         }
         self.output_committed(committed)
     }
@@ -116,7 +125,7 @@ impl<S: LogStore> Peer<S> {
         acknowledge: Acknowledge<'_>,
     ) -> Result<()> {
         let number = ready.number();
-        let snapshot = ready.snapshot().get_metadata().clone();
+        let snapshot = ready.snapshot().get_metadata();
         let staged = self.staged.take_if(|(index, _)| *index == snapshot.index);
         let staged = staged.map(|(_, staged)| staged);
         // These leave from the thread that syncs; the others need their order.
@@ -130,55 +139,31 @@ impl<S: LogStore> Peer<S> {
         // A commit alone is written with the next entries, or with an applied index.
         if must_sync {
             let on_durable = acknowledge(number, acknowledgements);
-            let commit = self.commit();
-            self.submitted_commit = commit;
-            self.store()
+            let commit = self.core.commit();
+
+            self.core
+                .store()
                 .submit_ready(ready, commit, staged, on_durable)?;
         }
-        if !must_sync
-            && let Some(waiting) = self.unpersisted.back_mut()
-            && waiting.is_durable
-        {
-            // Behind a slow disk a queue of heartbeat responses would grow without bound.
-            waiting.number = number;
-            messages
-                .into_iter()
-                .for_each(|message| waiting.add(message));
-            return Ok(());
-        }
-        self.unpersisted.push_back(Unpersisted {
-            number,
-            tick: self.ticks,
-            last: ready.entries().last().map_or(0, |entry| entry.index),
-            bytes: bytes_of_entries(ready.entries()),
-            is_durable: !must_sync,
-            messages,
-            term: ready.hs().map_or(0, |hard_state| hard_state.term),
-            snapshot,
-        });
+        self.persistence
+            .push(&self.core, ready, must_sync, messages);
         Ok(())
     }
 
     /// Reports that the Ready with this number is durable, or has failed.
     pub(crate) fn on_persisted(&mut self, number: u64, result: raft_rocks::Result<()>) {
-        let mut unpersisted = self.unpersisted.iter_mut();
-        if let Err(error) = result {
-            self.failure.get_or_insert(error.into());
-        } else if let Some(ready) = unpersisted.find(|ready| ready.number == number) {
-            ready.is_durable = true;
+        match result {
+            Ok(()) => self.persistence.set_durable(number),
+            Err(error) => {
+                self.core.failure.get_or_insert(error.into());
+            }
         }
     }
 
     /// Releases the messages of each Ready that is durable together with all before it.
     fn release_persisted(&mut self) -> Result<()> {
-        while self
-            .unpersisted
-            .front()
-            .is_some_and(|ready| ready.is_durable)
-            && let Some(ready) = self.unpersisted.pop_front()
-        {
-            self.durable_term = self.durable_term.max(ready.term);
-            self.raw.on_persist_ready(ready.number);
+        while let Some(ready) = self.persistence.pop_durable() {
+            self.core.raw.on_persist_ready(ready.number);
             self.send(ready.messages);
             if ready.snapshot.index != 0 {
                 self.follow_snapshot(&ready.snapshot)?;
@@ -189,27 +174,31 @@ impl<S: LogStore> Peer<S> {
 
     /// Adopts the configuration and membership of a stored snapshot.
     fn follow_snapshot(&mut self, metadata: &SnapshotMetadata) -> Result<()> {
-        self.raw.advance_apply_to(metadata.index);
-        self.conf_state = metadata.get_conf_state().clone();
-        if let Some((_, mut reader)) = self.store().open_snapshot()? {
-            self.membership = snapshot_data::read_header(&mut reader)?.membership;
-        }
-        self.assign_commit_zones();
-        self.out.restore = true;
+        self.core.raw.advance_apply_to(metadata.index);
+        let membership = match self.core.store().open_snapshot()? {
+            Some((_, mut reader)) => snapshot_data::read_header(&mut reader)?.membership,
+            None => self.members.membership().clone(),
+        };
+        self.members = Members::new(
+            &mut self.core,
+            metadata.get_conf_state().clone(),
+            membership,
+        );
+        self.core.out.restore = true;
         Ok(())
     }
 
     fn send(&mut self, messages: Vec<Message>) {
         for mut message in messages {
-            self.priorities.send(&mut message, self.options.priority);
+            self.priorities
+                .send(&mut message, self.core.options.priority);
             if message.get_msg_type() == MessageType::MsgAppend {
-                self.shared_commits.insert(message.to, message.commit);
-                self.shorten_repeated_probe(&mut message);
+                self.replication.send(&self.core, &mut message);
             }
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.send_snapshot(message);
+                self.compaction.send_snapshot(&mut self.core, message);
             } else {
-                self.out.messages.push(message);
+                self.core.out.messages.push(message);
             }
         }
     }
@@ -221,14 +210,16 @@ impl<S: LogStore> Peer<S> {
         let mut changes = BTreeMap::new();
         for entry in &entries {
             if let Some((change, context)) = decode_change(entry)? {
-                changes.insert(entry.index, self.apply_change(&change, context));
+                let result = self.members.apply_change(&mut self.core, &change, context);
+                self.replication.retain(self.members.conf_state());
+                changes.insert(entry.index, result);
             }
         }
         // For raft an entry is applied once its configuration change is; the machine may lag.
-        self.raw.advance_apply_to(last);
-        self.out.committed_bytes += bytes_of_entries(&entries);
+        self.core.raw.advance_apply_to(last);
+        self.core.out.committed_bytes += bytes_of_entries(&entries);
         let indexes = last + 1 - entries.len() as u64..last + 1;
-        self.out.committed.push(Committed { indexes, changes });
+        self.core.out.committed.push(Committed { indexes, changes });
         Ok(())
     }
 }

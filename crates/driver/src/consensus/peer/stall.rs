@@ -1,4 +1,4 @@
-//! Leaders whose disk hangs. Nobody else notices: heartbeats need no disk, and the other nodes
+//! Leaders whose disk hangs. The other nodes do not notice: heartbeats need no disk, and they
 //! commit entries that this leader never applies.
 //!
 //! Invariants:
@@ -11,67 +11,67 @@
 //!    entry appends an empty one for the first invariant. That entry ignores the host's limit, which another
 //!    group may have filled.
 
-use super::{Handover, Peer, Unpersisted};
-use crate::model::LogStore;
+use super::core::Core;
+use super::persistence::Persistence;
+use crate::model::{LogStore, RaftId};
 
 /// Election timeouts between two handovers.
 const PAUSE: u64 = 10;
 
-impl<S: LogStore> Peer<S> {
-    /// Returns for how many whole ticks the oldest write that is not durable has been waiting.
-    pub(crate) fn stalled_ticks(&self) -> u64 {
-        let waited = |ready: &Unpersisted| self.ticks - ready.tick;
-        let oldest = self.unpersisted.iter().find(|ready| !ready.is_durable);
-        // It began during a tick.
-        oldest.map_or(0, waited).saturating_sub(1)
-    }
+/// An attempt to hand over leadership because of a stalled disk.
+#[derive(Clone, Copy, Debug)]
+struct Handover {
+    tick: u64,
+    term: u64,
+}
 
+/// The handovers of a leader whose disk hangs.
+#[derive(Default)]
+pub(super) struct Stall {
+    /// The last attempt.
+    handover: Option<Handover>,
+    /// The first tick at which another empty entry may test the disks.
+    disk_test_at: u64,
+}
+
+impl Stall {
     /// Returns whether this node has handed over so recently that it would not do so again.
-    pub(super) fn has_left_stalled_disk(&self) -> bool {
-        let pause = PAUSE * self.options.election_ticks as u64;
+    pub(super) fn has_left_stalled_disk(&self, core: &Core<impl LogStore>) -> bool {
+        let pause = PAUSE * core.election_ticks();
         self.handover
-            .is_some_and(|last| self.ticks < last.tick + pause)
+            .is_some_and(|last| core.ticks() < last.tick + pause)
     }
 
-    /// Returns whether a write of any group of this host has waited too long.
-    pub(super) fn is_host_stalled(&self) -> bool {
-        let limit = self.options.stall_ticks;
-        limit > 0 && self.stalled_ticks().max(self.host.stalled_ticks) >= limit
-    }
-
-    /// Hands leadership over if this node's disk hangs and another one's does not.
-    pub(super) fn leave_stalled_disk(&mut self) {
-        if !self.is_leader() || !self.is_host_stalled() {
-            return;
-        }
-        let election_ticks = self.options.election_ticks as u64;
-        let term = self.term();
+    /// Returns whether a leader on a stalled host should hand over to `to` now.
+    pub(super) fn hands_over(
+        &mut self,
+        core: &mut Core<impl LogStore>,
+        persistence: &Persistence,
+        to: RaftId,
+    ) -> bool {
+        let (id, tick, term) = (core.id(), core.ticks(), core.term());
         let is_recent = self.handover.is_some_and(|last| {
             let pause = if last.term == term { 1 } else { PAUSE };
-            self.ticks < last.tick + pause * election_ticks
+            tick < last.tick + pause * core.election_ticks()
         });
-        if is_recent || self.raw.raft.lead_transferee.is_some() {
-            return;
+        if is_recent || core.raw.raft.lead_transferee.is_some() {
+            return false;
         }
-        let has_entries = |ready: &&Unpersisted| !ready.is_durable && ready.last > 0;
-        let Some(to) = self.successor() else { return };
-        let Some(oldest) = self.unpersisted.iter().find(has_entries) else {
-            if self.ticks >= self.disk_test_at {
-                self.disk_test_at = self.ticks + election_ticks;
+        let Some(oldest) = persistence.oldest_entries() else {
+            if tick >= self.disk_test_at {
+                self.disk_test_at = tick + core.election_ticks();
                 // A dropped proposal is repeated.
-                let _ = self.raw.propose(Vec::new(), Vec::new());
+                let _ = core.raw.propose(Vec::new(), Vec::new());
             }
-            return;
+            return false;
         };
-        if oldest.last <= self.commit() && self.stalled_ticks() > 0 {
-            let ticks = self.stalled_ticks().max(self.host.stalled_ticks);
-            let tick = self.ticks;
-            self.handover = Some(Handover { tick, term });
-            self.transfer_leader(to);
-            let id = self.id();
-            log::warn!(
-                "node {id}: a write has waited for the disk for {ticks} ticks; node {to} leads"
-            );
+        let ticks = persistence.stalled_ticks(core);
+        if oldest > core.commit() || ticks == 0 {
+            return false;
         }
+        self.handover = Some(Handover { tick, term });
+        let ticks = ticks.max(core.host.stalled_ticks);
+        log::warn!("node {id}: a write has waited for the disk for {ticks} ticks; node {to} leads");
+        true
     }
 }

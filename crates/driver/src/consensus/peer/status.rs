@@ -2,52 +2,42 @@
 
 use super::Peer;
 use super::output::{PeerProgress, RaftStatus};
-use crate::model::{LogStore, NodeId, RaftId};
+use crate::model::{LogStore, NodeId};
 
 impl<S: LogStore> Peer<S> {
-    /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
-    /// tell: it is false for a moment in every election timeout.
-    pub(super) fn is_recent_active(&self, id: RaftId) -> bool {
-        let responded = self
-            .followers
-            .get(&id)
-            .map_or(0, |follower| follower.responded_at);
-        // A new leader has no responses yet.
-        let last = responded.max(self.followed_at);
-        id == self.id() || self.ticks <= last + self.options.election_ticks as u64
-    }
-
     /// Returns the status of this node, without the requests, which its replica has.
     pub fn status(&self) -> RaftStatus {
-        let raft = &self.raw.raft;
+        let raft = &self.core.raw.raft;
         let mut progress = Vec::new();
-        if self.is_leader() {
+        if self.core.is_leader() {
             progress.extend(raft.prs().iter().map(|(id, progress)| PeerProgress {
                 id: NodeId(*id),
                 matched: progress.matched,
-                recent_active: self.is_recent_active(*id),
+                recent_active: self.followers.is_recent_active(&self.core, *id),
                 pending_snapshot: progress.pending_snapshot,
             }));
             progress.sort_unstable_by_key(|progress| progress.id);
         }
         RaftStatus {
-            id: NodeId(self.id()),
+            id: NodeId(self.core.id()),
             role: raft.state,
             term: raft.term,
-            leader: self.leader().map(NodeId),
+            leader: self.core.leader().map(NodeId),
             commit: raft.raft_log.committed,
-            applied: self.applied,
+            applied: self.core.applied,
             first_index: raft.raft_log.first_index(),
             last_index: raft.raft_log.last_index(),
-            snapshot_index: self.snapshot_index(),
-            snapshot_failures: self.snapshot_failures(),
+            snapshot_index: self.core.snapshot_index(),
+            snapshot_failures: self
+                .compaction
+                .snapshot_failures(&self.core, &self.followers),
             proposals: 0,
             reads: 0,
-            stalled_ticks: self.stalled_ticks(),
-            has_pending_change: self.is_leader() && raft.has_pending_conf(),
-            conf_state: self.conf_state.clone(),
-            commit_zones: self.options.commit_zones.clone(),
-            membership: self.membership.clone(),
+            stalled_ticks: self.persistence.stalled_ticks(&self.core),
+            has_pending_change: self.core.is_leader() && raft.has_pending_conf(),
+            conf_state: self.members.conf_state().clone(),
+            commit_zones: self.core.options.commit_zones.clone(),
+            membership: self.members.membership().clone(),
             progress,
         }
     }
@@ -56,16 +46,18 @@ impl<S: LogStore> Peer<S> {
 #[cfg(feature = "metrics")]
 impl<S: LogStore> From<&Peer<S>> for crate::metrics::Sample {
     fn from(peer: &Peer<S>) -> Self {
-        let (raft, leader) = (&peer.raw.raft, peer.leader());
-        let has_campaigned = peer.is_leader() || raft.state == raft::StateRole::Candidate;
+        let (raft, leader) = (&peer.core.raw.raft, peer.core.leader());
+        let has_campaigned = peer.core.is_leader() || raft.state == raft::StateRole::Candidate;
         Self {
             is_running: true,
-            is_leader: peer.is_leader(),
+            is_leader: peer.core.is_leader(),
             lacks_leader: leader.is_none(),
             campaign_term: if has_campaigned { raft.term } else { 0 },
             leader_term: leader.map_or(0, |_| raft.term),
-            apply_lag: raft.raft_log.committed.saturating_sub(peer.applied),
-            snapshot_failures: peer.snapshot_failures(),
+            apply_lag: raft.raft_log.committed.saturating_sub(peer.core.applied),
+            snapshot_failures: peer
+                .compaction
+                .snapshot_failures(&peer.core, &peer.followers),
             ..Self::default()
         }
     }

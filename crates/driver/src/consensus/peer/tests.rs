@@ -1,11 +1,12 @@
 //! Tests of a single peer.
 
+use raft::eraftpb::ConfState;
 use raft_rocks::RaftMachineStorage;
 
 use super::*;
 use crate::apply::applier::Applier;
-use crate::model::NodeId;
 use crate::model::membership::{MemberChange, NodeInfo};
+use crate::model::{CommandContext, NodeId, RequestError};
 use crate::scratch::{Count, Scratch};
 
 /// Starts one of three nodes.
@@ -65,8 +66,8 @@ fn node_does_not_campaign_in_the_turn_in_which_its_log_grows() {
         message.mut_entries().push(entry);
         let metadata = message.mut_snapshot().mut_metadata();
         (metadata.index, metadata.term) = (2, 1);
-        metadata.set_conf_state(peer.conf_state.clone());
-        peer.raw.step(message).unwrap();
+        metadata.set_conf_state(peer.members.conf_state().clone());
+        peer.core.raw.step(message).unwrap();
         peer.campaign();
         let status = peer.status();
         assert_eq!(
@@ -98,7 +99,8 @@ fn heartbeat_responses_do_not_accumulate_behind_a_slow_disk() {
         peer.step(message(MessageType::MsgHeartbeat));
     }
     assert!(peer.drain(&never_durable).unwrap().messages.is_empty());
-    let waiting = peer.unpersisted.iter();
+    (1..=100).for_each(|number| peer.on_persisted(number, Ok(())));
+    let waiting = std::iter::from_fn(|| peer.persistence.pop_durable());
     let messages = waiting.map(|ready| ready.messages.len());
     assert_eq!(messages.collect::<Vec<_>>(), [0, 1]);
 }
@@ -120,7 +122,7 @@ impl Alone {
         let mut alone = Alone { peer };
         alone.peer.campaign();
         alone.settle();
-        assert!(alone.peer.is_leader());
+        assert!(alone.peer.core.is_leader());
         alone
     }
 
@@ -132,7 +134,7 @@ impl Alone {
             Box::new(move |_| reports.send(number).unwrap())
         };
         self.peer.drain(&acknowledge).unwrap();
-        while self.peer.unpersisted.iter().any(|ready| !ready.is_durable) {
+        while self.peer.persistence.is_writing() {
             let number = persisted.recv().unwrap();
             self.peer.on_persisted(number, Ok(()));
             self.peer.drain(&acknowledge).unwrap();
@@ -156,17 +158,24 @@ fn refused_change_does_not_block_the_next() {
             ..NodeInfo::default()
         };
         let change = vec![MemberChange::Learner(node)];
-        alone.peer.propose_change(change, None, None)
+        alone.peer.members.propose_change(
+            &mut alone.peer.core,
+            &alone.peer.followers,
+            change,
+            None,
+            None,
+        )
     };
     alone
         .peer
+        .core
         .propose(vec![0; 100], CommandContext::default())
         .unwrap();
     assert_eq!(change(&mut alone), Err(RequestError::Dropped));
     alone.settle();
     change(&mut alone).unwrap();
     alone.settle();
-    assert_eq!(alone.peer.conf_state().get_learners(), [2]);
+    assert_eq!(alone.peer.members.conf_state().get_learners(), [2]);
 }
 
 /// The replacement of a lost node has another id. Without a zone, it would make commits wait for all voters.
@@ -185,10 +194,20 @@ fn new_members_and_replacements_get_their_commit_zones() {
         })
     });
     for change in added {
-        alone.peer.propose_change(vec![change], None, None).unwrap();
+        alone
+            .peer
+            .members
+            .propose_change(
+                &mut alone.peer.core,
+                &alone.peer.followers,
+                vec![change],
+                None,
+                None,
+            )
+            .unwrap();
         alone.settle();
     }
-    let progress = alone.peer.raw.raft.prs().iter();
+    let progress = alone.peer.core.raw.raft.prs().iter();
     let mut zones: Vec<_> = progress
         .map(|(id, node)| (*id, node.commit_group_id))
         .collect();
@@ -206,6 +225,7 @@ fn unapplied_entries_are_output_in_bounded_parts() {
     for _ in 0..250 {
         alone
             .peer
+            .core
             .propose(vec![0; 1000], CommandContext::default())
             .unwrap();
         alone.settle();
@@ -221,7 +241,7 @@ fn unapplied_entries_are_output_in_bounded_parts() {
     peer.campaign();
     let mut entries = 0;
     while entries < 250 {
-        let was_leader = peer.is_leader();
+        let was_leader = peer.core.is_leader();
         let committed = peer.drain(&never_durable).unwrap().committed;
         let part: usize = committed.into_iter().map(|part| part.indexes.count()).sum();
         assert!((1..=8).contains(&part), "{part} entries");
@@ -229,7 +249,7 @@ fn unapplied_entries_are_output_in_bounded_parts() {
         entries += part;
     }
     peer.drain(&never_durable).unwrap();
-    assert!(peer.is_leader());
+    assert!(peer.core.is_leader());
 }
 
 #[test]
@@ -238,12 +258,13 @@ fn pauses_between_failed_snapshots_grow() {
     let mut peer = Alone::lead(&scratch, PeerOptions::default()).peer;
     let mut checkpoint = crate::model::retention::Checkpoint::default();
     (checkpoint.index, checkpoint.needs_snapshot) = (2, true);
-    peer.on_checkpoint(checkpoint);
+    peer.compaction.on_checkpoint(checkpoint);
     let mut attempts = Vec::new();
     for tick in 0..2000 {
         if peer.drain(&never_durable).unwrap().snapshot_wanted {
             attempts.push(tick);
-            peer.on_snapshot(SnapshotOutcome::Failed);
+            peer.compaction
+                .on_snapshot(&peer.core, SnapshotOutcome::Failed);
         }
         peer.tick(Duration::ZERO);
     }
@@ -260,10 +281,11 @@ fn stream_ticks(status: raft::SnapshotStatus) -> Vec<u64> {
     message.set_snapshot(raft::Storage::snapshot(&scratch.store, 0, 2).unwrap());
     let mut attempts = Vec::new();
     for tick in 0..250 {
-        peer.send_snapshot(message.clone());
+        peer.compaction
+            .send_snapshot(&mut peer.core, message.clone());
         if !peer.drain(&never_durable).unwrap().snapshots.is_empty() {
             attempts.push(tick);
-            peer.report_snapshot(2, status);
+            peer.compaction.report_snapshot(&mut peer.core, 2, status);
         }
         peer.tick_quietly(Duration::ZERO);
     }
@@ -288,20 +310,24 @@ fn hands_over(matched: u64, is_joint: bool, is_corrupt: bool) -> bool {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
     if is_joint {
-        peer.conf_state.set_voters(vec![1, 3]);
-        peer.conf_state.set_voters_outgoing(vec![1, 2, 3]);
+        let mut joint = ConfState::from((vec![1, 3], vec![]));
+        joint.set_voters_outgoing(vec![1, 2, 3]);
+        peer.members = Members::new(&mut peer.core, joint, Membership::default());
     }
-    let raft = &mut peer.raw.raft;
+    let raft = &mut peer.core.raw.raft;
     raft.become_candidate();
     raft.become_leader();
     (raft.raft_log.committed, raft.raft_log.applied) = (2, 2);
     raft.mut_prs().get_mut(3).unwrap().matched = matched;
     raft.mut_prs().get_mut(2).unwrap().matched = 2;
     for _ in 0..10 {
-        peer.priorities.reported.insert(2, 1);
-        peer.prefer_priority(is_corrupt);
+        let mut response = Message::default();
+        response.set_msg_type(MessageType::MsgHeartbeatResponse);
+        (response.from, response.priority) = (2, 1);
+        peer.priorities.receive(&mut response);
+        peer.end_round(is_corrupt);
     }
-    peer.priorities.target == Some(2)
+    peer.core.raw.raft.lead_transferee == Some(2)
 }
 
 /// Leadership returned to a preferred node whose disk was too full for the snapshot.
@@ -345,7 +371,7 @@ fn corrupt_follower_reports_the_lowest_priority() {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
     let reported = [false, true].map(|is_corrupt| {
-        peer.prefer_priority(is_corrupt);
+        peer.end_round(is_corrupt);
         let mut response = Message::default();
         response.set_msg_type(MessageType::MsgHeartbeatResponse);
         peer.priorities.send(&mut response, 5);
@@ -360,7 +386,7 @@ fn corrupt_follower_reports_the_lowest_priority() {
 fn repeated_question_of_a_follower_confirms_no_later_read() {
     let scratch = Scratch::new();
     let mut peer = started(&scratch, None);
-    let raft = &mut peer.raw.raft;
+    let raft = &mut peer.core.raw.raft;
     raft.become_candidate();
     raft.become_leader();
     raft.raft_log.commit_to(2);
@@ -374,13 +400,13 @@ fn repeated_question_of_a_follower_confirms_no_later_read() {
     question.entries.push(raft::eraftpb::Entry::default());
     question.entries[0].data = vec![7; 24].into();
     peer.step(question.clone());
-    let heartbeat = peer.raw.raft.msgs.pop().unwrap();
+    let heartbeat = peer.core.raw.raft.msgs.pop().unwrap();
     (response.term, response.context) = (heartbeat.term, heartbeat.context);
     peer.step(response.clone());
-    assert_eq!(peer.raw.raft.pending_read_count(), 0);
+    assert_eq!(peer.core.raw.raft.pending_read_count(), 0);
 
-    peer.request_read(Duration::ZERO);
+    peer.reads.request(&mut peer.core, Duration::ZERO);
     peer.step(question);
     peer.step(response);
-    assert_eq!(peer.raw.raft.read_states, []);
+    assert_eq!(peer.core.raw.raft.read_states, []);
 }

@@ -12,6 +12,9 @@ use std::time::Duration;
 
 use raft::eraftpb::Message;
 
+use super::core::Core;
+use crate::model::LogStore;
+
 /// The questions to the quorum that confirm the same reads.
 #[derive(Debug)]
 struct Round {
@@ -23,8 +26,11 @@ struct Round {
     asked_tick: u64,
 }
 
+/// The rounds and the lease of one node.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
+pub struct Reads {
+    /// The latest time that the caller has reported.
+    now: Duration,
     /// The number of rounds that have begun.
     rounds: u64,
     open: Option<Round>,
@@ -39,16 +45,68 @@ pub(crate) struct Reads {
     transfer_term: u64,
 }
 
+fn question_context(core: &Core<impl LogStore>, question: u64) -> Vec<u8> {
+    let parts = [core.id(), core.incarnation(), question];
+    parts.iter().flat_map(|part| part.to_be_bytes()).collect()
+}
+
 impl Reads {
+    pub(super) fn set_time(&mut self, now: Duration) {
+        self.now = now;
+    }
+
+    /// Asks the quorum to confirm a read that arrives at `now`. Returns its round, which a later output
+    /// confirms.
+    pub(crate) fn request(&mut self, core: &mut Core<impl LogStore>, now: Duration) -> u64 {
+        self.now = self.now.max(now);
+        let round = self.next_round();
+        self.ask_quorum(core);
+        round
+    }
+
+    /// Returns whether this leader may serve a read at `now` alone: until its lease ends no other node is
+    /// elected.
+    pub fn has_lease(&self, core: &Core<impl LogStore>, now: Duration) -> bool {
+        core.is_leader()
+            && core.raw.raft.commit_to_current_term()
+            && self.is_leased(self.now.max(now), core.term())
+    }
+
+    /// Asks the question that is due. raft drops it without a leader that has committed in its term.
+    pub(super) fn ask_quorum(&mut self, core: &mut Core<impl LogStore>) {
+        let every = core.options.heartbeat_ticks as u64;
+        if let Some(question) = self.ask(self.now, core.term(), core.ticks(), every) {
+            core.raw.read_index(question_context(core, question));
+        }
+    }
+
+    pub(super) fn on_read_state(
+        &mut self,
+        core: &mut Core<impl LogStore>,
+        index: u64,
+        context: &[u8],
+    ) {
+        // The leader has appended a tag to the three numbers of a follower's question.
+        let context = context.get(..3 * size_of::<u64>()).unwrap_or_default();
+        let number = context.last_chunk().map(|bytes| u64::from_be_bytes(*bytes));
+        let lease = core.options.lease.filter(|_| core.is_leader());
+        if let Some(number) = number.filter(|number| question_context(core, *number) == context)
+            && let Some(round) = self.confirm(number, core.term(), lease)
+        {
+            core.out.confirmed.push((round, index));
+            self.ask_quorum(core);
+        }
+    }
+
     /// Returns the round that will confirm a read that arrives now.
-    pub(crate) fn next_round(&mut self) -> u64 {
+    fn next_round(&mut self) -> u64 {
         self.is_wanted = true;
         self.rounds + 1
     }
 
     /// Returns the number of a question to ask now: for a new round, or again after `every` ticks,
     /// because it may be lost.
-    pub(crate) fn ask(&mut self, now: Duration, term: u64, tick: u64, every: u64) -> Option<u64> {
+    fn ask(&mut self, now: Duration, term: u64, tick: u64, every: u64) -> Option<u64> {
         match &mut self.open {
             Some(round) if tick >= round.asked_tick + every => round.asked_tick = tick,
             None if self.is_wanted => {
@@ -68,7 +126,7 @@ impl Reads {
 
     /// Appends a number to a follower's question, so that it differs from other copies of the packet, for
     /// the reason at [`Round::first`]. The answer includes this number.
-    pub(crate) fn tag_question(&mut self, message: &mut Message) {
+    pub(super) fn tag_question(&mut self, message: &mut Message) {
         self.received += 1;
         if let Some(question) = message.entries.first_mut() {
             question.data = [&question.data[..], &self.received.to_be_bytes()]
@@ -79,12 +137,7 @@ impl Reads {
 
     /// Returns the round that ends because a quorum has confirmed a question. On a leader in `term`,
     /// `lease` is how long the confirmation keeps other leaders away.
-    pub(crate) fn confirm(
-        &mut self,
-        number: u64,
-        term: u64,
-        lease: Option<Duration>,
-    ) -> Option<u64> {
+    fn confirm(&mut self, number: u64, term: u64, lease: Option<Duration>) -> Option<u64> {
         let round = self.open.take_if(|round| number >= round.first)?;
         if let Some(lasts) = lease
             && round.term == term
@@ -95,13 +148,13 @@ impl Reads {
         Some(self.rounds)
     }
 
-    pub(crate) fn has_lease(&self, now: Duration, term: u64) -> bool {
+    fn is_leased(&self, now: Duration, term: u64) -> bool {
         self.lease
             .is_some_and(|(granted, end)| granted == term && now < end)
     }
 
     /// Ends the lease: leadership is to be transferred in this term.
-    pub(crate) fn end_lease(&mut self, term: u64) {
+    pub(super) fn end_lease(&mut self, term: u64) {
         self.transfer_term = term;
         self.lease = None;
     }
@@ -137,9 +190,9 @@ mod tests {
     fn lease_lasts_from_begin_of_round_to_end_of_term() {
         let (mut reads, round) = begun(3, 0);
         reads.confirm(round, 3, Some(SECOND));
-        assert!(reads.has_lease(SECOND + SECOND / 2, 3));
-        assert!(!reads.has_lease(2 * SECOND, 3));
-        assert!(!reads.has_lease(SECOND, 4));
+        assert!(reads.is_leased(SECOND + SECOND / 2, 3));
+        assert!(!reads.is_leased(2 * SECOND, 3));
+        assert!(!reads.is_leased(SECOND, 4));
     }
 
     #[test]
@@ -147,14 +200,14 @@ mod tests {
         let (mut reads, round) = begun(3, 0);
         reads.end_lease(3);
         reads.confirm(round, 3, Some(SECOND));
-        assert!(!reads.has_lease(SECOND, 3));
+        assert!(!reads.is_leased(SECOND, 3));
     }
 
     #[test]
     fn lease_is_not_granted_by_round_of_earlier_term() {
         let (mut reads, round) = begun(3, 0);
         reads.confirm(round, 4, Some(SECOND));
-        assert!(!reads.has_lease(SECOND, 4));
+        assert!(!reads.is_leased(SECOND, 4));
     }
 
     #[test]

@@ -1,29 +1,63 @@
 //! Configuration changes: proposed, and followed once they are committed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use prost::Message as _;
 use raft::ProgressState;
-use raft::eraftpb::{ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
 use raft_rocks::internal::EntryId;
 
-use super::Peer;
+use super::core::Core;
+use super::followers::Followers;
 use super::output::ChangeResult;
 use crate::model::{
-    ChangeContext, LogStore, MemberChange, MembershipError, NodeId, NodeInfo, RaftId, RequestError,
-    Roles, encode_changes, membership, node_number, roles, zone_of,
+    ChangeContext, LogStore, MemberChange, Membership, MembershipError, NodeId, NodeInfo, RaftId,
+    RequestError, Roles, encode_changes, membership, node_number, roles, zone_of,
 };
 
-/// Election timeouts without a message after which a node counts as lost, if another one claims to
-/// replace it.
-const SILENT_ELECTIONS: u64 = 2;
+/// The committed configuration, and the descriptions of its nodes.
+pub struct Members {
+    conf_state: ConfState,
+    membership: Membership,
+}
 
-impl<S: LogStore> Peer<S> {
+impl Members {
+    /// Adopts the members of a start or of a snapshot.
+    pub(super) fn new(
+        core: &mut Core<impl LogStore>,
+        conf_state: ConfState,
+        membership: Membership,
+    ) -> Self {
+        core.assign_commit_zones();
+        Members {
+            conf_state,
+            membership,
+        }
+    }
+
+    /// Returns the committed membership.
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    /// Returns the committed configuration.
+    pub fn conf_state(&self) -> &ConfState {
+        &self.conf_state
+    }
+
+    /// Returns whether a node commits alone, also in a joint configuration.
+    pub(super) fn is_sole_voter(&self, id: RaftId) -> bool {
+        let outgoing = self.conf_state.get_voters_outgoing();
+        self.conf_state.get_voters() == [id] && outgoing.iter().all(|voter| *voter == id)
+    }
+
     /// Proposes a change on the leader. An empty one leaves a joint configuration. With `seen`, the members
     /// must still have these roles. A change of the voters needs their answers to the
-    /// [roll call](Self::begin_roll_call) with this number; without one, only this node counts as live.
+    /// [roll call](Followers::begin_roll_call) with this number; without one, only this node counts as live.
     pub(crate) fn propose_change(
-        &mut self,
+        &self,
+        core: &mut Core<impl LogStore>,
+        followers: &Followers,
         mut changes: Vec<MemberChange>,
         seen: Option<Roles>,
         roll_call: Option<u64>,
@@ -37,7 +71,7 @@ impl<S: LogStore> Peer<S> {
             }
         }
         let ((change, nodes), may_move) = (encode_changes(changes), seen.is_some());
-        if !self.raw.raft.apply_to_current_term() {
+        if !core.raw.raft.apply_to_current_term() {
             // A new leader may not have applied an earlier change yet.
             return Err(RequestError::Dropped);
         }
@@ -48,22 +82,24 @@ impl<S: LogStore> Peer<S> {
         // raft-rs would silently replace the change by an empty entry.
         let is_joint = !self.conf_state.get_voters_outgoing().is_empty();
         let leaves_joint = change.get_changes().is_empty();
-        if self.raw.raft.has_pending_conf() || is_joint != leaves_joint {
+        if core.raw.raft.has_pending_conf() || is_joint != leaves_joint {
             return Err(RequestError::ChangeInProgress);
         }
         self.membership.check_addresses(&change, &nodes)?;
-        self.check_live_majority(&change, roll_call)?;
+        self.check_live_majority(core, followers, &change, roll_call)?;
         let merged = |node| self.merged(&change, node, may_move);
         let nodes = nodes.into_iter().map(merged).collect();
-        let proposed = self.pass_change(&ChangeContext { nodes, level: 0 }, change);
+        let proposed = pass_change(core, &ChangeContext { nodes, level: 0 }, change);
         proposed.map_err(|_| RequestError::Dropped)?;
-        Ok(self.last_entry())
+        Ok(core.last_entry())
     }
 
     /// Refuses a change after which the live voters could commit nothing, not even its reversal. Only a proposal is
     /// checked: all nodes must apply a committed change alike.
     fn check_live_majority(
         &self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
         change: &ConfChangeV2,
         roll_call: Option<u64>,
     ) -> Result<(), MembershipError> {
@@ -77,9 +113,10 @@ impl<S: LogStore> Peer<S> {
                 }
             };
         }
-        let is_live = |id: &RaftId| self.has_answered(*id, roll_call.unwrap_or(u64::MAX));
+        let is_live =
+            |id: &RaftId| followers.has_answered(core, *id, roll_call.unwrap_or(u64::MAX));
         let (live, silent): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_live);
-        let zones = &self.options.commit_zones;
+        let zones = &core.options.commit_zones;
         let all_zones: BTreeSet<_> = voters.iter().map(|id| zone_of(zones, *id)).collect();
         let live_zones: BTreeSet<_> = live.iter().filter_map(|id| zone_of(zones, *id)).collect();
         let spans_zones = zones.is_empty() || live_zones.len() >= all_zones.len().min(2);
@@ -106,68 +143,25 @@ impl<S: LogStore> Peer<S> {
         known
     }
 
-    /// Passes a change to raft-rs, which counts it as pending even if it refuses it, until another
-    /// entry is applied. In an idle cluster no later change would be accepted.
-    fn pass_change(&mut self, context: &ChangeContext, change: ConfChangeV2) -> raft::Result<()> {
-        let pending = self.raw.raft.pending_conf_index;
-        let context = context.encode_to_vec();
-        let proposed = self.raw.propose_conf_change(context, change);
-        if proposed.is_err() {
-            self.raw.raft.pending_conf_index = pending;
-        }
-        proposed
-    }
-
     pub(super) fn apply_change(
         &mut self,
+        core: &mut Core<impl LogStore>,
         change: &ConfChangeV2,
         context: ChangeContext,
     ) -> ChangeResult {
         self.membership.check(change, &context.nodes)?;
-        let conf_state = self.raw.apply_conf_change(change);
+        let conf_state = core.raw.apply_conf_change(change);
         let conf_state = conf_state.map_err(|e| MembershipError::Raft(e.to_string()))?;
         self.membership.follow(&conf_state, context);
-        self.flows
-            .retain(|id, _| membership::contains(&conf_state, *id));
-        let id = self.id();
+
+        let id = core.id();
         let votes = [conf_state.get_voters(), conf_state.get_voters_outgoing()];
         if !votes.iter().any(|voters| voters.contains(&id)) {
-            self.step_down();
+            core.step_down();
         }
         self.conf_state = conf_state.clone();
-        self.assign_commit_zones();
+        core.assign_commit_zones();
         Ok((conf_state, self.membership.clone()))
-    }
-
-    /// Replaces the zones of [`PeerOptions::commit_zones`](super::PeerOptions::commit_zones).
-    pub(crate) fn set_commit_zones(&mut self, zones: BTreeMap<NodeId, u64>) {
-        self.options.commit_zones = zones;
-        self.assign_commit_zones();
-    }
-
-    /// Passes the zones to raft-rs, which knows none for new members and after a snapshot.
-    pub(super) fn assign_commit_zones(&mut self) {
-        let zones = &self.options.commit_zones;
-        let raft = &mut self.raw.raft;
-        let nodes = raft.prs().iter().map(|(id, _)| *id);
-        // raft-rs has no zone 0.
-        let assigned = nodes.filter_map(|id| Some((id, zone_of(zones, id)?.saturating_add(1))));
-        let assigned: Vec<(u64, u64)> = assigned.collect();
-        raft.clear_commit_group();
-        raft.assign_commit_groups(&assigned);
-        raft.enable_group_commit(!zones.is_empty());
-    }
-
-    /// Ends the leadership of a node that lost its vote. raft-rs lets it continue: a removed leader
-    /// panics at the next acknowledgement (`Raft::maybe_commit` needs its own progress), and a
-    /// learner that leads a single voter answers reads alone.
-    pub(super) fn step_down(&mut self) {
-        if self.is_leader() {
-            // Tells the others that the change is committed.
-            self.raw.ping();
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
-        }
     }
 
     /// Completes the description of a node that has lost its store and was the member
@@ -177,7 +171,12 @@ impl<S: LogStore> Peer<S> {
     /// # Errors
     /// [`MembershipError::StoreMismatch`]: the member is running.
     /// [`MembershipError::RetiredId`], [`MembershipError::UnknownNode`]: it is none.
-    pub fn replacement(&self, mut node: NodeInfo) -> Result<NodeInfo, MembershipError> {
+    pub(crate) fn replacement(
+        &self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
+        mut node: NodeInfo,
+    ) -> Result<NodeInfo, MembershipError> {
         let Some(lost) = node.replaces else {
             return Ok(node);
         };
@@ -193,7 +192,7 @@ impl<S: LogStore> Peer<S> {
                 false => MembershipError::UnknownNode(lost),
             });
         };
-        if self.may_be_running(member.id.0) {
+        if followers.may_be_running(core, member.id.0) {
             return Err(MembershipError::StoreMismatch(member.id));
         }
         node.id = membership.next_id_of(member.id);
@@ -202,20 +201,10 @@ impl<S: LogStore> Peer<S> {
         Ok(node)
     }
 
-    /// Returns whether a node may be running. raft-rs's `recent_active` does not tell: it is false for a
-    /// moment in every election timeout.
-    fn may_be_running(&self, id: RaftId) -> bool {
-        // A new leader has heard of few others before.
-        let heard = self.heard.get(&id).copied().unwrap_or(0);
-        let silent_since = heard.max(self.followed_at);
-        let silent_ticks = SILENT_ELECTIONS * self.options.election_ticks as u64;
-        id == self.id() || self.ticks < silent_since + silent_ticks
-    }
-
     /// Returns whether this leader can begin a change on its own initiative.
-    pub(super) fn can_change(&self) -> bool {
-        let raft = &self.raw.raft;
-        self.is_leader()
+    pub(super) fn can_change(&self, core: &Core<impl LogStore>) -> bool {
+        let raft = &core.raw.raft;
+        core.is_leader()
             && !raft.has_pending_conf()
             && raft.apply_to_current_term()
             && raft.lead_transferee.is_none()
@@ -223,31 +212,31 @@ impl<S: LogStore> Peer<S> {
     }
 
     /// Puts a level in force that all members support.
-    pub(crate) fn raise_level(&mut self, level: u32) {
-        if level > self.membership.level && self.can_change() {
+    pub(crate) fn raise_level(&self, core: &mut Core<impl LogStore>, level: u32) {
+        if level > self.membership.level && self.can_change(core) {
             // It changes nothing in the configuration.
-            let (change, nodes) = encode_changes(vec![MemberChange::Promote(NodeId(self.id()))]);
+            let (change, nodes) = encode_changes(vec![MemberChange::Promote(NodeId(core.id()))]);
             // A dropped proposal is repeated.
-            let _ = self.pass_change(&ChangeContext { nodes, level }, change);
+            let _ = pass_change(core, &ChangeContext { nodes, level }, change);
         }
     }
 
     /// Leaves a joint configuration. raft-rs does so by itself, but not after an election in it.
-    pub(super) fn leave_joint(&mut self) {
-        if self.is_leader() && !self.conf_state.get_voters_outgoing().is_empty() {
+    pub(super) fn leave_joint(&self, core: &mut Core<impl LogStore>, followers: &Followers) {
+        if core.is_leader() && !self.conf_state.get_voters_outgoing().is_empty() {
             // A refused proposal is repeated.
-            let _ = self.propose_change(Vec::new(), None, None);
+            let _ = self.propose_change(core, followers, Vec::new(), None, None);
         }
     }
 
     /// Promotes a learner whose log and machine have caught up, and removes the members that it replaces.
-    pub(super) fn promote_learner(&mut self) {
-        if !self.can_change() {
+    pub(super) fn promote_learner(&self, core: &mut Core<impl LogStore>, followers: &Followers) {
+        if !self.can_change(core) {
             return;
         }
-        let raft = &self.raw.raft;
+        let raft = &core.raw.raft;
         let last = raft.raft_log.last_index();
-        let lag_max = self.options.promote_lag_max;
+        let lag_max = core.options.promote_lag_max;
         let has_caught_up = |id| {
             let progress = raft.prs().get(id);
             // A learner with all entries stays in the probing state until the next one.
@@ -264,15 +253,33 @@ impl<S: LogStore> Peer<S> {
             // A member that is running was not lost.
             let is_due = (promoted.is_some() || !replaced.is_empty())
                 && has_caught_up(node.id.0)
-                && self.has_applied(node.id.0, lag_max)
-                && !replaced.iter().any(|id| self.may_be_running(id.0));
+                && followers.has_applied(node.id.0, lag_max)
+                && !replaced
+                    .iter()
+                    .any(|id| followers.may_be_running(core, id.0));
             let removed = replaced.into_iter().map(MemberChange::Remove);
             is_due.then(|| promoted.into_iter().chain(removed).collect())
         });
         if let Some(changes) = changes {
             let (change, _) = encode_changes(changes);
             // A dropped proposal is repeated.
-            let _ = self.pass_change(&ChangeContext::default(), change);
+            let _ = pass_change(core, &ChangeContext::default(), change);
         }
     }
+}
+
+/// Passes a change to raft-rs, which counts it as pending even if it refuses it, until another
+/// entry is applied. In an idle cluster no later change would be accepted.
+fn pass_change(
+    core: &mut Core<impl LogStore>,
+    context: &ChangeContext,
+    change: ConfChangeV2,
+) -> raft::Result<()> {
+    let pending = core.raw.raft.pending_conf_index;
+    let context = context.encode_to_vec();
+    let proposed = core.raw.propose_conf_change(context, change);
+    if proposed.is_err() {
+        core.raw.raft.pending_conf_index = pending;
+    }
+    proposed
 }

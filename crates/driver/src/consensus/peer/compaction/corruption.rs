@@ -1,0 +1,70 @@
+//! Leaders with a corrupt store that no intact voter can relieve; `priority.rs` has the handover.
+//!
+//! A follower that needs a corrupt entry cannot catch up, and so cannot take over. If another node is down, the group
+//! commits nothing meanwhile. The leader therefore sends its state in place of the entry.
+//!
+//! Invariants:
+//! 1. The log is compacted for this only if a live follower's next entries are unreadable: other members may need the
+//!    intact ones for their own repair.
+//! 2. No snapshot can replace an entry that is not committed. The leader then stops with the error of the read.
+
+use raft::{GetEntriesContext, StorageError};
+
+use super::Compaction;
+use crate::consensus::peer::core::Core;
+use crate::consensus::peer::followers::Followers;
+use crate::model::LogStore;
+
+impl Compaction {
+    /// Takes the next step for followers that wait for corrupt data. Runs once in an election timeout.
+    pub(crate) fn lead_despite_corruption(
+        &mut self,
+        core: &mut Core<impl LogStore>,
+        followers: &Followers,
+        is_corrupt: bool,
+    ) {
+        if !is_corrupt || !core.is_leader() {
+            self.has_renewed = false;
+            return;
+        }
+        let mut streams = self.streams.values();
+        if streams.any(|stream| stream.failures > 0) && !self.has_renewed {
+            // The stored snapshot may be the corrupt part.
+            (self.is_needed, self.has_renewed) = (true, true);
+        }
+        let progress = core.raw.raft.prs().iter();
+        let live =
+            progress.filter(|(id, _)| **id != core.id() && followers.is_recent_active(core, **id));
+        let unreadable = live.filter_map(|(_, follower)| {
+            Some((follower.next_idx, read_error(core, follower.next_idx)?))
+        });
+        let Some((next, error)) = unreadable.min_by_key(|(next, _)| *next) else {
+            return;
+        };
+        let (id, stored) = (core.id(), core.snapshot_index());
+        if next <= stored {
+            log::warn!(
+                "node {id} sends a snapshot in place of the entries from {next} on: {error}"
+            );
+            core.out.compact = Some(stored + 1);
+        } else if next <= core.commit() {
+            self.is_needed = true;
+        } else {
+            core.failure.get_or_insert(error.into());
+        }
+    }
+}
+
+/// Returns the error at the entries of a message that begins with `next`.
+fn read_error(core: &Core<impl LogStore>, next: u64) -> Option<raft::Error> {
+    let end = core.store().last_index().ok()? + 1;
+    let (bytes_max, context) = (
+        core.options.message_bytes_max,
+        GetEntriesContext::empty(false),
+    );
+    let error = core
+        .store()
+        .entries(next.min(end), end, bytes_max, context)
+        .err()?;
+    matches!(error, raft::Error::Store(StorageError::Other(_))).then_some(error)
+}

@@ -1,0 +1,154 @@
+//! The appends of a leader: how they carry commits, and how they pass a slow link.
+//!
+//! raft-rs would send each commit in a message of its own. The next entries carry it as well, and
+//! then every node handles both in one turn. The caller soon sends the remaining commits.
+//!
+//! On a slow link, heartbeats overtake entries, and raft-rs repeats its probe with all entries after
+//! each heartbeat response. Its only reaction to a refused message is to send all unacknowledged
+//! entries again. Both would fill the link with copies.
+//!
+//! Invariants:
+//! 1. A repeated probe has no entries. It follows the first one on the link, so its response tells whether that was lost.
+//! 2. After a full queue, replication continues with the first refused entry, once the follower has acknowledged the
+//!    earlier ones or responds to a heartbeat. The window then grows from one message by one per acknowledgement.
+
+use std::collections::HashMap;
+
+use raft::ProgressState;
+use raft::eraftpb::{ConfState, Message, MessageType};
+
+use super::core::Core;
+use crate::model::{LogStore, RaftId, contains};
+
+/// The replication to a member. It outlasts a term, like the size of the window in raft-rs.
+#[derive(Default)]
+struct Flow {
+    /// The term of the last probe with entries, and the index before them.
+    probe: Option<(u64, u64)>,
+    /// The limit of unacknowledged messages, once a full queue has lowered it.
+    window: Option<usize>,
+}
+
+/// The appends that a leader has sent, as far as raft-rs does not track them.
+#[derive(Default)]
+pub(crate) struct Replication {
+    flows: HashMap<RaftId, Flow>,
+    /// The highest commit that a message has carried, by receiver.
+    shared_commits: HashMap<RaftId, u64>,
+}
+
+impl Replication {
+    /// Forgets the nodes that are not in this configuration.
+    pub(super) fn retain(&mut self, conf_state: &ConfState) {
+        self.flows.retain(|id, _| contains(conf_state, *id));
+    }
+
+    /// Records an append that leaves, and removes its entries if it repeats a probe.
+    pub(super) fn send(&mut self, core: &Core<impl LogStore>, append: &mut Message) {
+        self.shared_commits.insert(append.to, append.commit);
+        let progress = core.raw.raft.prs().get(append.to);
+        if progress.is_some_and(|progress| progress.state == ProgressState::Probe)
+            && !append.get_entries().is_empty()
+        {
+            let probe = Some((append.term, append.index));
+            let flow = self.flows.entry(append.to).or_default();
+            if std::mem::replace(&mut flow.probe, probe) == probe {
+                append.mut_entries().clear();
+            }
+        }
+    }
+
+    /// Continues the replication if a message for this leader is an acknowledgement. Runs before raft handles it.
+    pub(super) fn resume_flow(&mut self, core: &mut Core<impl LogStore>, message: &Message) {
+        let (raft, from) = (&mut core.raw.raft, message.from);
+        if message.get_msg_type() != MessageType::MsgAppendResponse
+            || message.reject
+            || message.term != raft.term
+        {
+            return;
+        }
+        let (Some(flow), Some(progress)) =
+            (self.flows.get_mut(&from), raft.mut_prs().get_mut(from))
+        else {
+            return;
+        };
+        if let Some(window) = &mut flow.window
+            && *window < core.options.inflight_max
+            && message.index > progress.matched
+        {
+            *window += 1;
+            progress.ins.set_cap(*window);
+        }
+        if progress.state != ProgressState::Probe
+            || flow.probe != Some((message.term, progress.next_idx - 1))
+        {
+            return;
+        }
+        // A probe of this turn would keep its entries once the probing has ended.
+        if message.index > progress.matched {
+            discard_appends(core, from);
+        } else if message.index + 1 >= progress.next_idx {
+            // raft-rs ignores an acknowledgement without new entries, and would probe forever.
+            progress.become_replicate();
+            discard_appends(core, from);
+            core.raw.raft.send_append(from);
+        }
+    }
+
+    /// Reports that a full queue has refused the entries after `index`, which this node sent in `term`.
+    pub(crate) fn report_full(
+        &mut self,
+        core: &mut Core<impl LogStore>,
+        to: RaftId,
+        term: u64,
+        index: u64,
+    ) {
+        let is_current = core.is_leader() && term == core.term();
+        let raft = &mut core.raw.raft;
+        if is_current
+            && let Some(progress) = raft.mut_prs().get_mut(to)
+            && progress.state == ProgressState::Replicate
+            && (progress.matched..progress.next_idx).contains(&index)
+        {
+            progress.next_idx = index + 1;
+            progress.ins = raft::Inflights::new(1);
+            progress.ins.add(index);
+            self.flows.entry(to).or_default().window = Some(1);
+            // The follower would reject the appends of this turn, which follow the gap.
+            discard_appends(core, to);
+        }
+    }
+
+    /// Returns the commit that messages have carried to all followers, as far as they can receive
+    /// one now; `u64::MAX` without such a follower.
+    pub(crate) fn shared_commit(&self, core: &Core<impl LogStore>) -> u64 {
+        if !core.is_leader() {
+            return u64::MAX;
+        }
+        let last = core.raw.raft.raft_log.last_index();
+        let progress = core.raw.raft.prs().iter();
+        let receivers = progress.filter(|(id, follower)| {
+            let is_next = follower.state == ProgressState::Replicate && !follower.is_paused();
+            // The entries that the others lack will carry it.
+            **id != core.id() && is_next && follower.next_idx > last
+        });
+        let shared = receivers.map(|(id, _)| self.shared_commits.get(id).copied());
+        shared
+            .map(Option::unwrap_or_default)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Sends the commit to the followers, if one of them lacks it.
+    pub(crate) fn share_commit(&self, core: &mut Core<impl LogStore>) {
+        if core.commit() > self.shared_commit(core) {
+            core.raw.raft.bcast_append();
+        }
+    }
+}
+
+/// Discards the appends for a follower that no Ready has taken yet.
+fn discard_appends(core: &mut Core<impl LogStore>, to: RaftId) {
+    let messages = &mut core.raw.raft.msgs;
+    messages.retain(|message| message.to != to || message.get_msg_type() != MessageType::MsgAppend);
+}
