@@ -6,4 +6,3 @@ pub(crate) mod digest;
 
 pub(crate) use self::applier::{AppliedEntry, Applier, Progress};
 pub(crate) use self::comparison::{Comparison, DigestReport};
-pub(crate) use self::digest::Digest;

@@ -7,144 +7,114 @@
 //! Invariants:
 //! 1. Every request has exactly one response, from the one table in `requests.rs`.
 //! 2. Every [`Action::SendSnapshot`] and [`Action::MakeSnapshot`] is reported back once.
-//! 3. Entries are submitted only while the host's limit has room. Heartbeats, votes, changes of the members and
-//!    empty entries do not wait.
-//! 4. A response follows the entries that were committed before it on their way to the machine.
 
+mod admission;
+mod delays;
 mod forwarding;
+mod lifecycle;
 mod listed;
 mod messages;
 mod moving;
+mod outbox;
 mod packets;
 mod proposing;
+mod rejections;
 mod requests;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft::SnapshotStatus;
-use raft::eraftpb::{ConfState, Message};
+use raft::eraftpb::Message;
 
+use self::admission::Admission;
+use self::delays::Delays;
+use self::forwarding::Forwarder;
+use self::lifecycle::Lifecycle;
+use self::listed::ListedHosts;
 pub use self::messages::{
     Action, Input, Leadership, MemoryLimits, NodeStatus, PersistedHook, Refusal, ReplicaConfig,
 };
-use self::requests::{Caller, Requests, Wait};
-use crate::apply::{Applier, Comparison};
-use crate::consensus::peer::{self, Committed, OnDurable, Peer};
+use self::outbox::{Caller, Outbox};
+use self::rejections::Rejections;
+use self::requests::{Requests, Wait};
+use crate::apply::{Applier, Comparison, Progress};
+use crate::consensus::peer::{self, OnDurable, Peer};
 use crate::model::{
-    Error, GroupLoad, Load, LogStore, NodeId, NodeInfo, Preprocessor, RaftId, RequestKey,
-    Reservation, Result, Share, StateMachine, contains, has_machine_data,
+    Error, GroupLoad, Load, LogStore, NodeId, Preprocessor, RaftId, Result, StateMachine, contains,
+    has_machine_data,
 };
 use crate::options::NodeOptions;
-use crate::protocol::{AddressBook, Body, Inquiry, ReceivedRequests, Rejection};
-
-/// How long a commit waits for entries that carry it to the followers.
-const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// How long a follower collects committed entries for which no request waits: each batch costs a write.
-const APPLY_DELAY: Duration = Duration::from_millis(5);
+use crate::protocol::{AddressBook, Body, ReceivedRequests};
 
 /// One member of one group. `R` identifies the caller of a request.
+///
+/// Each part owns its state, and uses only the parts before it. The replica itself passes the inputs
+/// to them.
 pub struct Replica<S: LogStore, R> {
     peer: Peer<S>,
+    outbox: Outbox<R>,
+    requests: Requests<R>,
+    admission: Admission,
+    forwarder: Forwarder,
+    lifecycle: Lifecycle,
+    listed: ListedHosts,
+    delays: Delays,
+    comparison: Comparison,
+    received: ReceivedRequests,
+    rejections: Rejections,
+    load: GroupLoad,
     options: NodeOptions,
-    book: AddressBook,
     preprocessor: Option<Preprocessor>,
     on_persisted: PersistedHook,
-    requests: Requests<R>,
-    /// The key of the last request that this start has forwarded.
-    forwarded: RequestKey,
-    received: ReceivedRequests,
-    /// Nodes that could not be reached and have not sent a packet since.
-    unreachable: HashSet<RaftId>,
-    /// The highest term of an applied entry.
-    applied_term: u64,
-    memory: MemoryLimits,
-    /// This group's share of [`MemoryLimits::requests`].
-    request_share: Share,
-    /// The entries that raft has accepted and that are not durable.
-    unpersisted: Reservation,
-    load: GroupLoad,
-    /// Appends that wait for the disk.
-    held: VecDeque<(Message, Reservation)>,
-    /// Committed entries that are collected, and when they are due.
-    collected: Option<(Committed, Duration)>,
-    /// A commit that a follower lacks, and when to send it separately.
-    unshared: Option<(u64, Duration)>,
-    comparison: Comparison,
-    /// The questions to the listed hosts, until most of them have confirmed this node.
-    inquiry: Inquiry,
+    /// The last one that was published.
     leadership: Leadership,
     /// Whether the machine has the data of an earlier replica, until its first snapshot.
     has_leftover_data: bool,
-    /// Set on a removed node: it neither campaigns nor leads.
-    is_quiet: bool,
-    /// Whether the node had no vote in its last configuration as a member, or has had none yet.
-    is_learner: bool,
-    /// The cause of a shutdown, and the tick at which it ends even with requests in progress.
-    stopping: Option<(Error, u64)>,
     /// Whether the applier's report has left work for the next drain.
     is_due: bool,
-    /// Whether the shutdown is complete.
-    has_ended: bool,
-    /// Logged refusals of packets, by sender.
-    refusals: HashSet<(NodeId, Rejection)>,
-    packets_refused: u64,
-    messages_dropped: u64,
-    actions: Vec<Action<R>>,
-    /// They follow the other actions.
-    responses: Vec<Action<R>>,
 }
 
 impl<S: LogStore, R> Replica<S, R> {
     /// Starts the replica of an applier whose machine has the state in the store.
     pub fn new(config: ReplicaConfig, applier: &mut Applier<S, impl StateMachine>) -> Result<Self> {
         let (options, identity, memory) = (config.options, config.identity, config.memory);
-        let mut forwarded = RequestKey::default();
-        forwarded.incarnation = config.incarnation;
         let (checkpoint, store) = (applier.configure(&options), applier.store().clone());
         let has_leftover_data = applier.applied() == 0 && has_machine_data(&store)?;
         let state = (applier.applied(), applier.membership().clone());
         let start = (identity.node_id.0, config.incarnation);
         let mut peer = Peer::new(start, options.peer.clone(), store, state)?;
         peer.compaction.on_checkpoint(checkpoint);
+        let lifecycle = Lifecycle::new(&identity, peer.members.conf_state());
+        let book = AddressBook::new(config.group, config.address, options.level, identity);
         let mut replica = Replica {
-            is_learner: identity.removed_as_learner
-                || peer.members.conf_state().get_voters().is_empty(),
             peer,
-            is_quiet: identity.removed,
-            book: AddressBook::new(config.group, config.address, options.level, identity),
+            outbox: Outbox::new(book),
+            requests: Requests::new(),
+            load: GroupLoad::new(memory.load.clone()),
+            admission: Admission::new(memory),
+            forwarder: Forwarder::new(config.incarnation),
+            lifecycle,
+            listed: ListedHosts::default(),
+            delays: Delays::default(),
+            comparison: Comparison::new(&options.application_version),
+            received: ReceivedRequests::default(),
+            rejections: Rejections::default(),
+            options,
             preprocessor: applier.machine().preprocessor(),
             on_persisted: config.on_persisted,
-            requests: Requests::new(),
-            forwarded,
-            received: ReceivedRequests::default(),
-            unreachable: HashSet::new(),
-            applied_term: 0,
-            request_share: Share::new(&memory.requests, memory.group_request_bytes),
-            unpersisted: memory.unpersisted.reserve(0),
-            load: GroupLoad::new(memory.load.clone()),
-            memory,
-            held: VecDeque::new(),
-            collected: None,
-            unshared: None,
-            comparison: Comparison::new(&options.application_version),
-            inquiry: Inquiry::default(),
-            options,
             leadership: Leadership::default(),
             has_leftover_data,
-            stopping: None,
             is_due: false,
-            has_ended: false,
-            refusals: HashSet::new(),
-            packets_refused: 0,
-            messages_dropped: 0,
-            actions: Vec::new(),
-            responses: Vec::new(),
         };
-        replica.follow_role(&replica.peer.members.conf_state().clone());
         replica.follow_membership()?;
         Ok(replica)
+    }
+
+    /// Begins to compare its cluster with that of the hosts at these addresses, which may include this one.
+    pub(crate) fn compare_with(&mut self, addresses: BTreeSet<String>) {
+        self.listed = ListedHosts::new(self.peer.core.incarnation(), addresses);
     }
 
     /// Returns the raft core.
@@ -154,27 +124,33 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Handles an input. `now` never decreases and counts pauses of the process, as CLOCK_BOOTTIME does.
     pub fn handle(&mut self, input: Input<R>, now: Duration) {
+        let (peer, requests, outbox) = (&mut self.peer, &mut self.requests, &mut self.outbox);
         match input {
             Input::Tick => self.tick(now),
             Input::Packet(packet) => self.receive(packet, now),
             Input::Request(request, caller) => self.admit(request, Caller::Local(caller)),
             Input::Read(consistency, caller) => self.read(consistency, caller, now),
-            Input::Persisted(number, result) => self.peer.on_persisted(number, result),
-            Input::Fetched(context) => self.peer.core.on_fetched(context),
-            Input::Refused(refusal) => self.on_refused(refusal),
-            Input::Unreachable(address, number) => self.on_unreachable(&address, number),
-            Input::SnapshotMade(outcome) => {
-                self.peer.compaction.on_snapshot(&self.peer.core, outcome)
+            Input::Persisted(number, result) => peer.on_persisted(number, result),
+            Input::Fetched(context) => peer.core.on_fetched(context),
+            Input::Refused(Refusal::Messages(to)) => peer.core.report_unreachable(to),
+            Input::Refused(Refusal::Entries { to, term, index }) => {
+                peer.replication
+                    .report_full(&mut peer.core, to, term, index)
             }
+            Input::Refused(Refusal::Request(counter)) => {
+                self.forwarder.on_refused(requests, outbox, counter)
+            }
+            Input::Unreachable(address, number) => self
+                .forwarder
+                .on_unreachable(peer, requests, outbox, &address, number),
+            Input::SnapshotMade(outcome) => peer.compaction.on_snapshot(&peer.core, outcome),
             Input::SnapshotSent(to, status) => {
-                self.peer
-                    .compaction
-                    .report_snapshot(&mut self.peer.core, to, status)
+                peer.compaction.report_snapshot(&mut peer.core, to, status)
             }
-            Input::MakeSnapshot => self.peer.compaction.request_snapshot(),
-            Input::Campaign => self.peer.campaign(),
-            Input::CommitZones(zones) => self.peer.core.set_commit_zones(zones),
-            Input::Shutdown => self.begin_shutdown(Error::ShutDown),
+            Input::MakeSnapshot => peer.compaction.request_snapshot(),
+            Input::Campaign => peer.campaign(),
+            Input::CommitZones(zones) => peer.core.set_commit_zones(zones),
+            Input::Shutdown => self.lifecycle.begin_shutdown(peer, Error::ShutDown),
         }
     }
 
@@ -183,54 +159,85 @@ impl<S: LogStore, R> Replica<S, R> {
         self.peer.step_snapshot(message, data)
     }
 
+    /// Handles the applier's report, and returns the responses that it completes. It handles no Ready, so
+    /// the applier's thread can call it and respond without a thread switch. Call it only after a
+    /// [`drain`](Self::drain), not between one and its inputs.
+    pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
+        self.peer.core.applied = self.peer.core.applied.max(progress.applied);
+        match progress.entries {
+            Some(entries) => entries.into_iter().for_each(|entry| {
+                self.requests
+                    .settle(&self.peer.core, &mut self.outbox, entry)
+            }),
+            None => {
+                self.has_leftover_data = false;
+                self.forwarder
+                    .end_tracing(&mut self.requests, &mut self.outbox);
+            }
+        }
+        self.requests.pass(&mut self.outbox, progress.applied);
+        self.requests.serve_reads(&self.peer.core, &mut self.outbox);
+        self.peer
+            .core
+            .share_commits_at_once(self.requests.has_remote());
+        if let Some(digest) = progress.digest {
+            // An interval whose digests are lost is not compared.
+            let report = self.comparison.add(digest);
+            self.outbox.send_to_members(&Body::Digest(report));
+        }
+        if let Some(checkpoint) = progress.checkpoint {
+            self.peer.compaction.on_checkpoint(checkpoint);
+        }
+        // A shutdown ends with the last request.
+        self.is_due |= progress.checkpoint.is_some() || self.lifecycle.is_stopping();
+        self.outbox.take()
+    }
+
     /// Returns the work since the last call. After a shutdown it fails with its cause.
     pub fn drain(&mut self, now: Duration) -> Result<Vec<Action<R>>> {
-        if let Some((cause, _)) = self.stopping.take_if(|_| self.has_ended) {
+        if let Some(cause) = self.lifecycle.take_cause() {
             return Err(cause);
         }
-        self.release_held();
+        self.admission.release(&mut self.peer);
+        self.release_proposals();
         self.release_changes();
-        if self.unshared.take_if(|(_, at)| *at <= now).is_some() {
-            self.peer.replication.share_commit(&mut self.peer.core);
-        }
+        self.delays.share_due_commit(&mut self.peer, now);
         let output = self.drain_peer()?;
-        self.unpersisted.resize(self.peer.persistence.bytes());
-        // Before other nodes can report the change.
+        self.admission
+            .set_unpersisted(self.peer.persistence.bytes());
+        // The application learns of a new leader before other nodes can report it.
         self.follow_leader();
         self.carry_out(output, now)?;
-        let (commit, shared) = (
-            self.peer.core.commit(),
-            self.peer.replication.shared_commit(&self.peer.core),
-        );
-        if self.unshared.is_none_or(|(commit, _)| commit <= shared) {
-            self.unshared = (commit > shared).then(|| (commit, now + COMMIT_DELAY));
-        }
-        // The last responses and messages leave first.
-        self.is_due = self.is_shut_down();
-        self.has_ended = self.is_due;
-        Ok(self.take_actions())
+        self.delays.watch_commit(&self.peer, now);
+        // The last responses and messages leave first; the next drain returns the cause.
+        self.is_due = self.lifecycle.try_end(&self.peer, self.requests.len());
+        Ok(self.outbox.take())
     }
 
     fn drain_peer(&mut self) -> Result<peer::Output> {
         let acknowledge = |number, messages| -> OnDurable {
-            let envelopes = self.book.envelopes(messages).collect();
+            let envelopes = self.outbox.book.envelopes(messages).collect();
             let on_persisted = Arc::clone(&self.on_persisted);
             Box::new(move |result| on_persisted(number, result.map(|()| envelopes)))
         };
         let output = self.peer.drain(&acknowledge);
         if let Err(Error::AcknowledgedEntriesLost { acknowledged, .. }) = output {
             // The store is not opened again, whatever happens next.
-            self.book.identity.lost = Some(acknowledged);
-            self.save_identity();
+            self.outbox.book.identity.lost = Some(acknowledged);
+            self.outbox.save_identity();
         }
         output
     }
 
     fn carry_out(&mut self, output: peer::Output, now: Duration) -> Result<()> {
-        let envelopes = self.book.envelopes(output.messages);
-        self.actions.extend(envelopes.map(Action::Send));
+        let has_changed =
+            output.restore || output.committed.iter().any(|part| !part.changes.is_empty());
+        if has_changed {
+            self.lifecycle.follow_roles(&self.peer, &output);
+        }
+        self.outbox.send_messages(output.messages);
         for message in output.snapshots {
-            let Some(to) = self.book.node(message.to) else {
+            let Some(to) = self.outbox.book.node(message.to) else {
                 self.peer.compaction.report_snapshot(
                     &mut self.peer.core,
                     message.to,
@@ -238,55 +245,36 @@ impl<S: LogStore, R> Replica<S, R> {
                 );
                 continue;
             };
-            let envelope = self.book.envelope(to, Body::Raft(Vec::new()));
-            self.actions
+            let envelope = self.outbox.book.envelope(to, Body::Raft(Vec::new()));
+            self.outbox
                 .push(Action::SendSnapshot(Box::new(message), envelope));
         }
-        if output.restore || output.committed.iter().any(|part| !part.changes.is_empty()) {
-            // A promotion and the removal can be committed together.
-            let changes = output
-                .committed
-                .iter()
-                .flat_map(|part| part.changes.values());
-            self.is_learner &= !output.restore;
-            changes
-                .flatten()
-                .for_each(|(conf_state, _)| self.follow_role(conf_state));
-            self.follow_role(&self.peer.members.conf_state().clone());
+        if has_changed {
             self.follow_membership()?;
         }
         for (round, index) in output.confirmed {
-            self.confirm_reads(round, index);
+            self.requests
+                .confirm_reads(&self.peer.core, &mut self.outbox, round, index);
         }
         if output.restore {
-            self.apply_collected();
-            self.actions.push(Action::Restore);
+            let earlier = self.delays.take_collected(true, now);
+            self.outbox.extend(earlier.map(Action::Apply));
+            self.outbox.push(Action::Restore);
         }
         for part in output.committed {
-            match &mut self.collected {
-                Some((earlier, _)) => earlier.append(part),
-                None => self.collected = Some((part, now + APPLY_DELAY)),
-            }
+            self.delays.collect(part, now);
         }
         let is_awaited = self.peer.core.is_leader()
-            || !self.responses.is_empty()
+            || output.snapshot_wanted
+            || self.outbox.has_responses()
             || self.requests.has(Wait::ENTRIES)
             || self.requests.has(Wait::MACHINE);
-        if is_awaited
-            || output.snapshot_wanted
-            || self.collected.as_ref().is_some_and(|(.., due)| *due <= now)
-        {
-            self.apply_collected();
-        }
-        self.actions.extend(output.compact.map(Action::Compact));
-        self.actions
+        let collected = self.delays.take_collected(is_awaited, now);
+        self.outbox.extend(collected.map(Action::Apply));
+        self.outbox.extend(output.compact.map(Action::Compact));
+        self.outbox
             .extend(output.snapshot_wanted.then_some(Action::MakeSnapshot));
         Ok(())
-    }
-
-    fn apply_collected(&mut self) {
-        let collected = self.collected.take().map(|(committed, ..)| committed);
-        self.actions.extend(collected.map(Action::Apply));
     }
 
     /// Returns whether [`drain`](Self::drain) has work without another input.
@@ -294,22 +282,17 @@ impl<S: LogStore, R> Replica<S, R> {
         self.is_due
             || (!self.peer.core.is_leader() && self.requests.has(Wait::DISK))
             || self.peer.has_more()
-            || (self.is_holding() && self.memory.unpersisted.has_room())
+            || (self.is_holding() && self.admission.has_capacity())
     }
 
     /// Returns whether inputs wait for capacity in [`MemoryLimits::unpersisted`], which other groups may free.
     pub fn is_holding(&self) -> bool {
-        !self.held.is_empty() || self.requests.has(Wait::DISK)
+        self.admission.is_holding() || self.requests.has(Wait::DISK)
     }
 
     /// Returns when [`drain`](Self::drain) has work that waits for more of its kind.
     pub fn deadline(&self) -> Option<Duration> {
-        let collected = self.collected.as_ref().map(|(.., due)| *due);
-        self.unshared
-            .map(|(_, due)| due)
-            .into_iter()
-            .chain(collected)
-            .min()
+        self.delays.deadline()
     }
 
     fn tick(&mut self, now: Duration) {
@@ -317,37 +300,34 @@ impl<S: LogStore, R> Replica<S, R> {
             stalled_ticks: self.peer.persistence.stalled_ticks(&self.peer.core),
             leaders: u64::from(self.peer.core.is_leader()),
         });
-        if self.is_quiet {
+        if self.lifecycle.is_quiet {
             self.peer.tick_quietly(now);
         } else {
             self.peer.tick(now);
         }
-        self.ask_listed();
-        self.follow_addresses();
-        self.stop_removed_learner();
-        self.expire(self.peer.core.ticks());
+        let (peer, outbox) = (&mut self.peer, &mut self.outbox);
+        self.listed.ask(peer, outbox);
+        moving::follow_addresses(peer, outbox, &mut self.forwarder, &self.options);
+        self.lifecycle.stop_removed_learner(peer, outbox);
+        self.requests
+            .expire(&mut self.outbox, self.peer.core.ticks());
         if self.options.level > self.peer.members.membership().level {
             self.peer
                 .members
-                .raise_level(&mut self.peer.core, self.book.common_level());
+                .raise_level(&mut self.peer.core, self.outbox.book.common_level());
         }
     }
 
     fn follow_leader(&mut self) {
-        let (term, leader) = (self.peer.core.term(), self.peer.core.leader());
-        if self.leadership
-            != (Leadership {
-                term,
-                leader: leader.map(NodeId),
-            })
-        {
-            self.leadership = Leadership {
-                term,
-                leader: leader.map(NodeId),
-            };
-            self.actions.push(Action::Leadership(self.leadership));
+        let leadership = Leadership {
+            term: self.peer.core.term(),
+            leader: self.peer.core.leader().map(NodeId),
+        };
+        if std::mem::replace(&mut self.leadership, leadership) != leadership {
+            self.outbox.push(Action::Leadership(leadership));
         }
-        self.finish_transfers();
+        self.requests
+            .finish_transfers(&self.peer.core, &mut self.outbox);
     }
 
     /// Adopts the committed membership. A downgraded node may find the level in force only when it reads
@@ -358,101 +338,25 @@ impl<S: LogStore, R> Replica<S, R> {
         if level > supported {
             return Err(Error::UnsupportedLevel { level, supported });
         }
-        self.book.set_membership(membership.clone());
-        self.received.retain(|id| self.book.member(id).is_some());
-        self.unreachable.retain(|id| self.book.node(*id).is_some());
-        self.actions.push(Action::Membership(membership.clone()));
+        self.outbox.book.set_membership(membership.clone());
+        self.received
+            .retain(|id| self.outbox.book.member(id).is_some());
+        self.forwarder.retain(&self.outbox.book);
+        self.outbox.push(Action::Membership(membership.clone()));
         if membership.is_retired(self.peer.core.id()) {
-            self.mark_removed(membership.successor(self.peer.core.id()).cloned());
+            let successor = membership.successor(self.peer.core.id()).cloned();
+            self.lifecycle
+                .mark_removed(&mut self.peer, &mut self.outbox, successor);
         }
         Ok(())
     }
 
-    fn follow_role(&mut self, conf_state: &ConfState) {
-        if contains(conf_state, self.peer.core.id()) {
-            self.is_learner = conf_state.get_learners().contains(&self.peer.core.id());
-        }
-    }
-
-    /// Stops a removed learner, once its log can reveal no promotion. A voter continues: members that have lost the
-    /// commit of its removal may need its vote.
-    fn stop_removed_learner(&mut self) {
-        let identity = &mut self.book.identity;
-        if identity.removed && self.is_learner && self.peer.core.applied >= self.peer.core.commit()
-        {
-            if !std::mem::replace(&mut identity.removed_as_learner, true) {
-                self.save_identity();
-            }
-            self.begin_shutdown(Error::Removed);
-        }
-    }
-
-    /// Records that this node is no member, and stops it if `successor` has taken its address too.
-    fn mark_removed(&mut self, successor: Option<NodeInfo>) {
-        let identity = &mut self.book.identity;
-        if identity.removed && (identity.successor.is_some() || successor.is_none()) {
-            return;
-        }
-        log::warn!(
-            "node {} was removed from group {}",
-            identity.node_id,
-            self.book.group
-        );
-        (identity.removed, identity.successor) = (true, successor.clone());
-        self.save_identity();
-        if let Some(successor) = successor.filter(|node| node.address == self.book.address) {
-            self.begin_shutdown(Error::StoreReplaced { by: successor.id });
-        }
-    }
-
-    fn save_identity(&mut self) {
-        self.actions
-            .push(Action::SaveIdentity(self.book.identity.clone()));
-    }
-
-    /// Hands over and completes the requests in progress. Corruption takes precedence as the cause.
-    fn begin_shutdown(&mut self, cause: Error) {
-        if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
-            self.stopping = Some((cause, self.peer.core.ticks() + 2 * self.election_ticks()));
-            if let Some(to) = self.peer.successor() {
-                self.peer.transfer_leader(to);
-            }
-        }
-    }
-
-    /// Returns whether a shutdown is complete, or has taken too long.
-    fn is_shut_down(&self) -> bool {
-        self.stopping.as_ref().is_some_and(|(_, until)| {
-            let leads_others = self.peer.successor().is_some();
-            self.peer.core.ticks() >= *until || (!leads_others && self.requests.len() == 0)
-        })
-    }
-
     /// Ends all requests, because the node stops. No message leaves.
     pub fn stop(&mut self) -> Vec<Action<R>> {
-        self.expire(u64::MAX);
-        self.held.clear();
-        self.unpersisted.resize(0);
+        self.requests.expire(&mut self.outbox, u64::MAX);
+        self.admission.clear();
         self.load.update(Load::default());
-        self.actions.retain(|action| match action {
-            Action::Send(envelope) => matches!(envelope.packet.body, Body::Response(..)),
-            action => matches!(action, Action::SaveIdentity(_)),
-        });
-        self.take_actions()
-    }
-
-    fn take_actions(&mut self) -> Vec<Action<R>> {
-        self.actions.append(&mut self.responses);
-        std::mem::take(&mut self.actions)
-    }
-
-    fn election_ticks(&self) -> u64 {
-        self.options.peer.election_ticks as u64
-    }
-
-    fn send(&mut self, to: &NodeInfo, body: Body) {
-        self.actions
-            .push(Action::Send(self.book.envelope(to, body)));
+        self.outbox.take_at_stop()
     }
 
     /// Returns the status, without the mailbox and the clock of the host.
@@ -466,11 +370,11 @@ impl<S: LogStore, R> Replica<S, R> {
         let is_member = |id: &RaftId| contains(&raft.conf_state, *id);
         let differing = self.comparison.differing.iter().copied();
         NodeStatus {
-            removed: self.book.identity.removed,
+            removed: self.outbox.book.identity.removed,
             disk_stall: Duration::ZERO,
             requests: self.requests.len(),
-            messages_dropped: self.messages_dropped,
-            packets_refused: self.packets_refused,
+            messages_dropped: self.admission.messages_dropped(),
+            packets_refused: self.rejections.count(),
             differing_members: differing.filter(is_member).map(NodeId).collect(),
             successor: self.peer.successor().map(NodeId),
             raft,
@@ -482,8 +386,8 @@ impl<S: LogStore, R> Replica<S, R> {
 impl<S: LogStore, R> From<&Replica<S, R>> for crate::metrics::Sample {
     fn from(replica: &Replica<S, R>) -> Self {
         Self {
-            messages_dropped: replica.messages_dropped,
-            packets_refused: replica.packets_refused,
+            messages_dropped: replica.admission.messages_dropped(),
+            packets_refused: replica.rejections.count(),
             ..Self::from(&replica.peer)
         }
     }

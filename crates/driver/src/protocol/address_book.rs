@@ -93,6 +93,10 @@ impl AddressBook {
         self.others().map(level).fold(self.level, u32::min)
     }
 
+    pub(crate) fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
     pub(crate) fn set_membership(&mut self, membership: Membership) {
         self.follow_log(&membership);
         self.levels.retain(|id, _| membership.node(*id).is_some());

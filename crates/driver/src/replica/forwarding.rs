@@ -12,14 +12,17 @@
 //!    in that term. It refuses the repetition, which says nothing about the first one.
 //! 3. A snapshot may contain commands that the sender has not met. Those before it are no longer traced.
 
-use super::Replica;
-use super::messages::{Action, Refusal};
-use super::requests::{Caller, Forwarding, Wait, Waiting};
+use std::collections::HashSet;
+
+use super::messages::Action;
+use super::outbox::Outbox;
+use super::requests::{Forwarding, Requests, Wait, Waiting};
+use crate::consensus::peer::Peer;
 use crate::model::{
     LogStore, NodeInfo, NodeNumber, RaftId, Request, RequestError, RequestKey, RequestResult,
     node_number,
 };
-use crate::protocol::{Body, REMEMBERED};
+use crate::protocol::{AddressBook, Body, REMEMBERED};
 
 /// The limit of redirections to another leader.
 const ATTEMPTS_MAX: u8 = 4;
@@ -32,23 +35,40 @@ fn body(key: RequestKey, mut request: Request, term: Option<u64>) -> Body {
     Body::Request(key, request)
 }
 
-impl<S: LogStore, R> Replica<S, R> {
-    /// Forwards a request of this node, or names the leader.
-    pub(super) fn forward_to_leader(&mut self, request: Request, waiting: Waiting<R>) {
-        let forwards = self.options.forward_requests && matches!(waiting.caller, Caller::Local(_));
-        match self.not_leader() {
-            RequestError::NotLeader {
-                leader: Some(leader),
-            } if forwards => {
-                let term = matches!(request, Request::Propose(_)).then(|| self.peer.core.term());
-                self.forward(&leader, term, request, waiting);
-            }
-            error => self.finish(waiting, Err(error)),
+/// The forwarded requests of one start. They wait in the table of [`Requests`].
+pub(super) struct Forwarder {
+    /// The key of the last request.
+    forwarded: RequestKey,
+    /// Nodes that could not be reached and have not sent a packet since.
+    unreachable: HashSet<RaftId>,
+}
+
+impl Forwarder {
+    pub(super) fn new(incarnation: u64) -> Self {
+        Forwarder {
+            forwarded: RequestKey {
+                incarnation,
+                counter: 0,
+            },
+            unreachable: HashSet::new(),
         }
     }
 
-    fn forward(
+    pub(super) fn next_key(&mut self) -> RequestKey {
+        self.forwarded.counter += 1;
+        self.forwarded
+    }
+
+    /// Forgets the nodes whose addresses are no longer known.
+    pub(super) fn retain(&mut self, book: &AddressBook) {
+        self.unreachable.retain(|id| book.node(*id).is_some());
+    }
+
+    /// Sends a request to a leader. With `term`, it is traced.
+    pub(super) fn forward<R>(
         &mut self,
+        requests: &mut Requests<R>,
+        outbox: &mut Outbox<R>,
         to: &NodeInfo,
         term: Option<u64>,
         request: Request,
@@ -57,10 +77,9 @@ impl<S: LogStore, R> Replica<S, R> {
         let attempts = waiting.forwarding.attempts + 1;
         if attempts > ATTEMPTS_MAX || self.unreachable.contains(&to.id.0) {
             // A leader that has just failed, for instance.
-            return self.finish(waiting, Err(RequestError::Dropped));
+            return waiting.finish(outbox, Err(RequestError::Dropped));
         }
-        self.forwarded.counter += 1;
-        self.send(to, body(self.forwarded, request.clone(), term));
+        outbox.send(to, body(self.next_key(), request.clone(), term));
         waiting.request = Some(Box::new(request));
         waiting.forwarding = Forwarding {
             to: to.id.0,
@@ -68,23 +87,29 @@ impl<S: LogStore, R> Replica<S, R> {
             was_repeated: false,
             attempts,
         };
-        self.requests
-            .insert(Wait::Response(self.forwarded.counter), waiting);
+        requests.insert(Wait::Response(self.forwarded.counter), waiting);
     }
 
     /// Ends or redirects a request to which `from` has responded, unless only the log can tell its outcome.
-    pub(super) fn on_response(&mut self, from: RaftId, counter: u64, result: RequestResult) {
+    /// Returns the request if this node has become the leader, and has to start it.
+    pub(super) fn on_response<R>(
+        &mut self,
+        requests: &mut Requests<R>,
+        outbox: &mut Outbox<R>,
+        from: RaftId,
+        counter: u64,
+        result: RequestResult,
+    ) -> Option<(Request, Waiting<R>)> {
         let wait = Wait::Response(counter);
-        let Some((_, mut waiting)) = self.requests.pop(wait..=wait) else {
-            return;
-        };
+        let (_, mut waiting) = requests.pop(wait..=wait)?;
         let is_final = match result {
             Ok(_) => true,
             Err(RequestError::OutcomeUnknown) => waiting.forwarding.term.is_none(),
             Err(_) => !waiting.forwarding.was_repeated,
         };
         if !is_final || waiting.forwarding.to != from {
-            return self.requests.insert(wait, waiting);
+            requests.insert(wait, waiting);
+            return None;
         }
         match (result, waiting.request.take()) {
             (
@@ -93,91 +118,105 @@ impl<S: LogStore, R> Replica<S, R> {
                 }),
                 Some(request),
             ) => {
-                if leader.id == self.peer.core.id() {
-                    return self.start_in_order(*request, waiting);
+                if leader.id == outbox.book.identity.node_id {
+                    return Some((*request, waiting));
                 }
                 // This node has not heard of the new leader's term yet.
-                self.forward(&leader, None, *request, waiting);
+                self.forward(requests, outbox, &leader, None, *request, waiting);
             }
-            (result, _) => self.finish(waiting, result),
+            (result, _) => waiting.finish(outbox, result),
         }
+        None
     }
 
-    pub(super) fn on_refused(&mut self, refusal: Refusal) {
-        let counter = match refusal {
-            Refusal::Messages(to) => return self.peer.core.report_unreachable(to),
-            Refusal::Entries { to, term, index } => {
-                return self
-                    .peer
-                    .replication
-                    .report_full(&mut self.peer.core, to, term, index);
-            }
-            Refusal::Request(counter) => counter,
-        };
+    /// Ends a request that the transport has not accepted, unless an earlier copy may have arrived.
+    pub(super) fn on_refused<R>(
+        &mut self,
+        requests: &mut Requests<R>,
+        outbox: &mut Outbox<R>,
+        counter: u64,
+    ) {
         let wait = Wait::Response(counter);
-        let sent = self.requests.iter_mut(wait..=wait).next();
+        let sent = requests.iter_mut(wait..=wait).next();
         match sent.map(|(_, waiting)| waiting.forwarding) {
-            Some(sent) if sent.was_repeated => self.lose_contact(sent.to),
-            Some(sent) => self.on_response(sent.to, counter, Err(RequestError::Dropped)),
+            Some(sent) if sent.was_repeated => self.lose_contact(requests, outbox, sent.to),
+            Some(sent) => drop(self.on_response(
+                requests,
+                outbox,
+                sent.to,
+                counter,
+                Err(RequestError::Dropped),
+            )),
             None => {}
         }
     }
 
-    pub(super) fn on_unreachable(&mut self, address: &str, number: Option<NodeNumber>) {
+    pub(super) fn on_unreachable<R>(
+        &mut self,
+        peer: &mut Peer<impl LogStore>,
+        requests: &mut Requests<R>,
+        outbox: &mut Outbox<R>,
+        address: &str,
+        number: Option<NodeNumber>,
+    ) {
         let is_lost = |node: &&NodeInfo| {
             node.address == address && number.is_none_or(|number| number == node_number(node.id))
         };
-        let leader = self.peer.core.leader().and_then(|id| self.book.node(id));
-        let lost = self.book.others().chain(leader).filter(is_lost);
+        let leader = peer.core.leader().and_then(|id| outbox.book.node(id));
+        let lost = outbox.book.others().chain(leader).filter(is_lost);
         for id in lost.map(|node| node.id).collect::<Vec<_>>() {
-            self.peer.core.report_unreachable(id.0);
-            self.lose_contact(id.0);
+            peer.core.report_unreachable(id.0);
+            self.lose_contact(requests, outbox, id.0);
         }
     }
 
     /// Notes that packets to this node were lost, and ends the requests whose outcome is now unknown.
-    fn lose_contact(&mut self, id: RaftId) {
+    fn lose_contact<R>(&mut self, requests: &mut Requests<R>, outbox: &mut Outbox<R>, id: RaftId) {
         self.unreachable.insert(id);
-        self.end_untraced();
+        self.end_untraced(requests, outbox);
     }
 
     /// Notes that a snapshot has replaced entries, and ends the requests whose outcome is now unknown.
-    pub(super) fn end_tracing(&mut self) {
-        for (_, waiting) in self.requests.iter_mut(Wait::RESPONSES) {
+    pub(super) fn end_tracing<R>(&mut self, requests: &mut Requests<R>, outbox: &mut Outbox<R>) {
+        for (_, waiting) in requests.iter_mut(Wait::RESPONSES) {
             waiting.forwarding.term = None;
         }
-        self.end_untraced();
+        self.end_untraced(requests, outbox);
     }
 
-    fn end_untraced(&mut self) {
+    fn end_untraced<R>(&mut self, requests: &mut Requests<R>, outbox: &mut Outbox<R>) {
         let is_lost = |wait, waiting: &Waiting<R>| {
             let Forwarding { to, term, .. } = waiting.forwarding;
             Wait::RESPONSES.contains(&wait) && term.is_none() && self.unreachable.contains(&to)
         };
-        for (_, waiting) in self.requests.extract(is_lost) {
-            self.finish(waiting, Err(RequestError::OutcomeUnknown));
+        for (_, waiting) in requests.extract(is_lost) {
+            waiting.finish(outbox, Err(RequestError::OutcomeUnknown));
         }
     }
 
     /// Notes that a packet of this node has arrived, and sends it the traced commands that may be lost.
-    pub(super) fn regain_contact(&mut self, id: RaftId) {
+    pub(super) fn regain_contact<R>(
+        &mut self,
+        requests: &mut Requests<R>,
+        outbox: &mut Outbox<R>,
+        id: RaftId,
+    ) {
         if self.unreachable.is_empty() || !self.unreachable.remove(&id) {
             return;
         }
         // Later requests may overtake these.
         let mut key = self.forwarded;
         let oldest = Wait::Response(key.counter.saturating_sub(REMEMBERED / 2) + 1);
-        for (wait, waiting) in self.requests.iter_mut(oldest..=Wait::Response(u64::MAX)) {
+        for (wait, waiting) in requests.iter_mut(oldest..=Wait::Response(u64::MAX)) {
             let Forwarding { to, term, .. } = waiting.forwarding;
             if to == id
                 && term.is_some()
                 && let (Wait::Response(counter), Some(request), Some(to)) =
-                    (wait, &waiting.request, self.book.node(id))
+                    (wait, &waiting.request, outbox.book.node(id))
             {
                 (waiting.forwarding.was_repeated, key.counter) = (true, counter);
                 let body = body(key, Request::clone(request), term);
-                self.actions
-                    .push(Action::Send(self.book.envelope(to, body)));
+                outbox.push(Action::Send(outbox.book.envelope(to, body)));
             }
         }
     }

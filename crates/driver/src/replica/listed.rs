@@ -6,55 +6,52 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Replica;
+use super::lifecycle::Lifecycle;
+use super::outbox::Outbox;
+use crate::consensus::peer::Peer;
 use crate::model::{Error, LogStore, Membership, NodeId};
 use crate::protocol::{Answer, Body, Inquiry, Packet, Question, node_at};
 
-impl<S: LogStore, R> Replica<S, R> {
-    /// Begins to ask the hosts at these addresses, which may include this one.
-    pub(crate) fn compare_with(&mut self, listed: BTreeSet<String>) {
-        self.inquiry = Inquiry::new(self.forwarded.incarnation, listed);
+/// The questions to the listed hosts, until most of them have confirmed this node.
+#[derive(Default)]
+pub(super) struct ListedHosts {
+    inquiry: Inquiry,
+}
+
+impl ListedHosts {
+    pub(super) fn new(incarnation: u64, addresses: BTreeSet<String>) -> Self {
+        let inquiry = Inquiry::new(incarnation, addresses);
+        ListedHosts { inquiry }
     }
 
     /// Repeats the questions. A working cluster asks ever more rarely, because a listed host may
     /// be gone for good.
-    pub(super) fn ask_listed(&mut self) {
-        let ticks = self.peer.core.ticks();
-        let is_working =
-            self.peer.core.leader().is_some() && self.peer.members.membership().nodes.len() > 1;
-        if ticks.is_power_of_two() || (!is_working && ticks.is_multiple_of(self.election_ticks())) {
+    pub(super) fn ask<R>(&mut self, peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>) {
+        let ticks = peer.core.ticks();
+        let is_working = peer.core.leader().is_some() && peer.members.membership().nodes.len() > 1;
+        if ticks.is_power_of_two()
+            || (!is_working && ticks.is_multiple_of(peer.core.election_ticks()))
+        {
             for question in self.inquiry.questions() {
-                if question.address != self.book.address {
+                if question.address != outbox.book.address {
                     let to = node_at(NodeId(0), question.address.clone());
-                    self.send(&to, Body::Question(question));
+                    outbox.send(&to, Body::Question(question));
                 }
             }
         }
     }
 
-    /// Answers a host of any cluster, or of none.
-    pub(super) fn answer(&mut self, packet: &Packet, question: Question) {
-        let (identity, latest) = (&self.book.identity, self.peer.members.membership());
-        let mut first = identity.members.iter();
-        let is_initial = identity.is_initial_member
-            && packet.cluster_id.is_empty()
-            && first.any(|node| node.store_id == packet.from_store);
-        let membership = if is_initial || latest.nodes.is_empty() {
-            identity.first_membership()
-        } else {
-            latest.clone()
-        };
-        let answer = Answer::Node {
-            membership,
-            is_initial,
-        };
-        let to = node_at(NodeId(0), packet.from_address.clone());
-        self.send(&to, Body::Answer(question, answer));
-    }
-
-    pub(super) fn on_answer(&mut self, from: NodeId, question: Question, answer: Answer) {
+    pub(super) fn on_answer<R>(
+        &mut self,
+        peer: &mut Peer<impl LogStore>,
+        outbox: &mut Outbox<R>,
+        lifecycle: &mut Lifecycle,
+        from: NodeId,
+        question: Question,
+        answer: Answer,
+    ) {
         if let Answer::Node { membership, .. } = &answer
-            && membership.cluster_id != self.book.identity.cluster_id
+            && membership.cluster_id != outbox.book.identity.cluster_id
             && self.inquiry.addresses.contains(&question.address)
             && self
                 .inquiry
@@ -65,33 +62,37 @@ impl<S: LogStore, R> Replica<S, R> {
                 "the listed host at {} has another cluster than node {}; correct the list, or \
                  the directory of one of the two",
                 question.address,
-                self.book.identity.node_id
+                outbox.book.identity.node_id
             );
         }
         self.inquiry.receive(from, question, answer);
-        let (identity, listed) = (&self.book.identity, &self.inquiry.addresses);
+        let (identity, listed) = (&outbox.book.identity, &self.inquiry.addresses);
         let id = identity.node_id;
-        let others = listed.len() - usize::from(listed.contains(&self.book.address));
+        let others = listed.len() - usize::from(listed.contains(&outbox.book.address));
         let (removing, keeping): (Vec<&Membership>, Vec<_>) = (self.inquiry.nodes())
             .map(|(.., membership)| membership)
             .filter(|membership| membership.cluster_id == identity.cluster_id)
             .partition(|membership| membership.is_retired(id));
-        if let Some(addresses) = self.foreign_majority() {
-            self.begin_shutdown(Error::OtherCluster { addresses });
+        if let Some(addresses) = self.foreign_majority(peer, outbox) {
+            lifecycle.begin_shutdown(peer, Error::OtherCluster { addresses });
         } else if removing.len() * 2 > others {
             let successor = removing.iter().find_map(|known| known.successor(id));
-            self.mark_removed(successor.cloned());
-            self.begin_shutdown(Error::Removed);
+            lifecycle.mark_removed(peer, outbox, successor.cloned());
+            lifecycle.begin_shutdown(peer, Error::Removed);
         } else if keeping.len() * 2 > others {
             self.inquiry = Inquiry::default();
         }
     }
 
     /// Returns the listed hosts that share another cluster, if they are a majority.
-    fn foreign_majority(&self) -> Option<Vec<String>> {
+    fn foreign_majority<R>(
+        &self,
+        peer: &Peer<impl LogStore>,
+        outbox: &Outbox<R>,
+    ) -> Option<Vec<String>> {
         let mut clusters: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (address, from, membership) in self.inquiry.nodes() {
-            if membership.cluster_id != self.book.identity.cluster_id {
+            if membership.cluster_id != outbox.book.identity.cluster_id {
                 let nodes = clusters.entry(&membership.cluster_id).or_default();
                 nodes.insert(from, address.clone());
             }
@@ -99,10 +100,35 @@ impl<S: LogStore, R> Replica<S, R> {
         let largest = clusters.into_values().max_by_key(BTreeMap::len)?;
         // One host with a wrong store must not stop all members that have joined through it. A
         // former member can also have another cluster on purpose, after its removal.
-        let is_alone = self.book.others().next().is_none();
-        let is_stranger = |id: &NodeId| !self.peer.members.membership().has_left(*id);
+        let is_alone = outbox.book.others().next().is_none();
+        let is_stranger = |id: &NodeId| !peer.members.membership().has_left(*id);
         let is_credible = largest.len() > 1 || (is_alone && largest.keys().all(is_stranger));
         let is_majority = largest.len() * 2 > self.inquiry.addresses.len();
         (is_credible && is_majority).then(|| largest.into_values().collect())
     }
+}
+
+/// Answers a host of any cluster, or of none.
+pub(super) fn answer<R>(
+    peer: &Peer<impl LogStore>,
+    outbox: &mut Outbox<R>,
+    packet: &Packet,
+    question: Question,
+) {
+    let (identity, latest) = (&outbox.book.identity, peer.members.membership());
+    let mut first = identity.members.iter();
+    let is_initial = identity.is_initial_member
+        && packet.cluster_id.is_empty()
+        && first.any(|node| node.store_id == packet.from_store);
+    let membership = if is_initial || latest.nodes.is_empty() {
+        identity.first_membership()
+    } else {
+        latest.clone()
+    };
+    let answer = Answer::Node {
+        membership,
+        is_initial,
+    };
+    let to = node_at(NodeId(0), packet.from_address.clone());
+    outbox.send(&to, Body::Answer(question, answer));
 }

@@ -15,10 +15,13 @@ use std::collections::BTreeSet;
 
 use raft_rocks::internal::EntryId;
 
-use super::Replica;
+use super::forwarding::Forwarder;
+use super::outbox::Outbox;
+use crate::consensus::peer::Peer;
 use crate::model::{
     LogStore, MemberChange, MembershipError, NodeId, NodeInfo, RaftId, Request, RequestError, roles,
 };
+use crate::options::NodeOptions;
 use crate::protocol::{Body, node_at};
 
 /// Election timeouts without a leader after which the operator is told about seeds.
@@ -30,136 +33,125 @@ fn is_same(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
     node.address == address && node.context == context
 }
 
-impl<S: LogStore, R> Replica<S, R> {
-    /// Forgets former addresses, and publishes this node's. Runs at each tick.
-    pub(super) fn follow_addresses(&mut self) {
-        if !self
-            .peer
-            .members
-            .membership()
-            .is_retired(self.peer.core.id())
-        {
-            self.publish_address();
-        } else if !self.book.is_published {
-            self.announce_address();
-        }
-        let period = ADDRESS_ELECTIONS * self.election_ticks();
-        if self.peer.core.ticks().is_multiple_of(period) {
-            self.book.age();
-        }
+/// Forgets former addresses, and publishes this node's. Runs at each tick.
+pub(super) fn follow_addresses<R>(
+    peer: &mut Peer<impl LogStore>,
+    outbox: &mut Outbox<R>,
+    forwarder: &mut Forwarder,
+    options: &NodeOptions,
+) {
+    if !peer.members.membership().is_retired(peer.core.id()) {
+        publish_address(peer, outbox, forwarder, options);
+    } else if !outbox.book.is_published {
+        announce_address(peer, outbox, options);
     }
+    let period = ADDRESS_ELECTIONS * peer.core.election_ticks();
+    if peer.core.ticks().is_multiple_of(period) {
+        outbox.book.age();
+    }
+}
 
-    /// Takes the next step if the group has another description of this node.
-    fn publish_address(&mut self) {
-        let (id, address, context) = (
-            self.peer.core.id(),
-            &self.book.address,
-            &self.options.context,
-        );
-        // A new member has only the description from its join, until its first snapshot.
-        if self
-            .book
-            .member(id)
-            .is_none_or(|stored| is_same(stored, address, context))
-        {
-            if self.may_be_removed_learner() {
-                self.announce_address();
-            }
-            return;
+/// Takes the next step if the group has another description of this node.
+fn publish_address<R>(
+    peer: &mut Peer<impl LogStore>,
+    outbox: &mut Outbox<R>,
+    forwarder: &mut Forwarder,
+    options: &NodeOptions,
+) {
+    let (id, address, context) = (peer.core.id(), &outbox.book.address, &options.context);
+    // A new member has only the description from its join, until its first snapshot.
+    if outbox
+        .book
+        .member(id)
+        .is_none_or(|stored| is_same(stored, address, context))
+    {
+        if may_be_removed_learner(peer, outbox) {
+            announce_address(peer, outbox, options);
         }
-        let (ticks, group) = (self.peer.core.ticks() - 1, self.book.group);
-        if ticks == 0 {
-            log::info!(
-                "node {id} tells group {group} its new description, with the address {address}"
-            );
-        } else if ticks == ELECTIONS_LOGGED * self.election_ticks() {
-            log::warn!(
-                "the new address of node {id} in group {group} is not stored yet; if the other members have moved \
+        return;
+    }
+    let (ticks, group) = (peer.core.ticks() - 1, outbox.book.group);
+    if ticks == 0 {
+        log::info!("node {id} tells group {group} its new description, with the address {address}");
+    } else if ticks == ELECTIONS_LOGGED * peer.core.election_ticks() {
+        log::warn!(
+            "the new address of node {id} in group {group} is not stored yet; if the other members have moved \
                  too, start the node with one of their new addresses as a seed (NodeOptions::seeds)"
+        );
+    }
+    let mut own = node_at(NodeId(id), address.clone());
+    own.context.clone_from(context);
+    if peer.core.is_leader() {
+        // A refused change is repeated.
+        let _ = store_address(peer, own);
+    } else if let Some(leader) = peer.core.leader().and_then(|id| outbox.book.node(id)) {
+        // The membership shows the result, so nothing waits for the response.
+        if ticks.is_multiple_of(options.peer.heartbeat_ticks as u64) {
+            outbox.send(
+                &leader.clone(),
+                Body::Request(forwarder.next_key(), Request::Publish(own)),
             );
         }
-        let mut own = node_at(NodeId(id), address.clone());
-        own.context.clone_from(context);
-        if self.peer.core.is_leader() {
-            // A refused change is repeated.
-            let _ = self.store_address(own);
-        } else if let Some(leader) = self.peer.core.leader().and_then(|id| self.book.node(id)) {
-            // The membership shows the result, so nothing waits for the response.
-            if ticks.is_multiple_of(self.options.peer.heartbeat_ticks as u64) {
-                self.forwarded.counter += 1;
-                self.send(
-                    &leader.clone(),
-                    Body::Request(self.forwarded, Request::Publish(own)),
-                );
-            }
-        } else {
-            self.announce_address();
+    } else {
+        announce_address(peer, outbox, options);
+    }
+}
+
+/// Returns whether this node has no vote, and has not heard of a leader for an election timeout.
+fn may_be_removed_learner<R>(peer: &Peer<impl LogStore>, outbox: &Outbox<R>) -> bool {
+    let (id, known) = (peer.core.id(), peer.members.conf_state());
+    peer.core.leader().is_none()
+        && peer.core.ticks() > peer.core.election_ticks()
+        && !outbox.book.identity.removed
+        && !known.get_voters().contains(&id)
+        && !known.get_voters_outgoing().contains(&id)
+}
+
+/// Sends this node's address to all known nodes and seeds, once per election timeout.
+fn announce_address<R>(peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>, options: &NodeOptions) {
+    if (peer.core.ticks() - 1).is_multiple_of(peer.core.election_ticks()) {
+        // Members may have exchanged their addresses, so the packets name no receiver.
+        let nodes = outbox.book.others().chain(outbox.book.learned());
+        let known = nodes.map(|node| &node.address);
+        let addresses: BTreeSet<String> = known.chain(&options.seeds).cloned().collect();
+        for address in addresses {
+            outbox.send(&node_at(NodeId(0), address), Body::Moved);
         }
     }
+}
 
-    /// Returns whether this node has no vote, and has not heard of a leader for an election timeout.
-    fn may_be_removed_learner(&self) -> bool {
-        let (id, known) = (self.peer.core.id(), self.peer.members.conf_state());
-        self.peer.core.leader().is_none()
-            && self.peer.core.ticks() > self.election_ticks()
-            && !self.book.identity.removed
-            && !known.get_voters().contains(&id)
-            && !known.get_voters_outgoing().contains(&id)
+/// Responds to a member that has moved with the latest known addresses of the others.
+pub(super) fn send_members<R>(peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>, to: RaftId) {
+    if let Some(to) = outbox
+        .book
+        .node(to)
+        .filter(|_| to != peer.core.id())
+        .cloned()
+    {
+        let others = outbox.book.others().filter(|node| node.id != to.id);
+        outbox.send(&to, Body::Members(others.cloned().collect()));
     }
+}
 
-    /// Sends this node's address to all known nodes and seeds, once per election timeout.
-    fn announce_address(&mut self) {
-        if (self.peer.core.ticks() - 1).is_multiple_of(self.election_ticks()) {
-            // Members may have exchanged their addresses, so the packets name no receiver.
-            let nodes = self.book.others().chain(self.book.learned());
-            let known = nodes.map(|node| &node.address);
-            let addresses: BTreeSet<String> = known.chain(&self.options.seeds).cloned().collect();
-            for address in addresses {
-                self.send(&node_at(NodeId(0), address), Body::Moved);
-            }
-        }
+/// Proposes the address and context of a member, unless they are stored.
+pub(super) fn store_address(
+    peer: &mut Peer<impl LogStore>,
+    node: NodeInfo,
+) -> Result<Option<EntryId>, RequestError> {
+    let stored = peer.members.membership().node(node.id);
+    let mut stored = stored.ok_or(MembershipError::UnknownNode(node.id))?.clone();
+    if is_same(&stored, &node.address, &node.context) {
+        return Ok(None);
     }
-
-    /// Responds to a member that has moved with the latest known addresses of the others.
-    pub(super) fn send_members(&mut self, to: RaftId) {
-        if let Some(to) = self
-            .book
-            .node(to)
-            .filter(|_| to != self.peer.core.id())
-            .cloned()
-        {
-            let others = self.book.others().filter(|node| node.id != to.id);
-            self.send(&to, Body::Members(others.cloned().collect()));
-        }
-    }
-
-    /// Proposes the address and context of a member, unless they are stored.
-    pub(super) fn store_address(
-        &mut self,
-        node: NodeInfo,
-    ) -> Result<Option<EntryId>, RequestError> {
-        let stored = self.peer.members.membership().node(node.id);
-        let mut stored = stored.ok_or(MembershipError::UnknownNode(node.id))?.clone();
-        if is_same(&stored, &node.address, &node.context) {
-            return Ok(None);
-        }
-        (stored.address, stored.context) = (node.address, node.context);
-        let seen = self.peer.members.conf_state();
-        let change = if seen.get_voters().contains(&node.id.0) {
-            MemberChange::Voter(stored)
-        } else {
-            MemberChange::Learner(stored)
-        };
-        let seen = Some(roles(seen));
-        self.peer
-            .members
-            .propose_change(
-                &mut self.peer.core,
-                &self.peer.followers,
-                vec![change],
-                seen,
-                None,
-            )
-            .map(Some)
-    }
+    (stored.address, stored.context) = (node.address, node.context);
+    let seen = peer.members.conf_state();
+    let change = if seen.get_voters().contains(&node.id.0) {
+        MemberChange::Voter(stored)
+    } else {
+        MemberChange::Learner(stored)
+    };
+    let seen = Some(roles(seen));
+    peer.members
+        .propose_change(&mut peer.core, &peer.followers, vec![change], seen, None)
+        .map(Some)
 }

@@ -1,29 +1,22 @@
-//! The way of a request through the table: admitted, started, and finished.
+//! The start of requests: within the limits, in order, and on the leader.
 //!
-//! Invariants:
-//! 1. A proposal is applied only if the applied entry has its index *and* its term: after a change
-//!    of leaders another entry may be at its index.
-//! 2. It is dropped only if another entry is applied at its index, or one of a later term before it: terms
-//!    never decrease along the log. Its absence from this node's log proves nothing: a later leader may still
-//!    have it. Every other end has an unknown outcome.
-//! 3. A linearizable read is served once the machine has applied the index of its round.
-//! 4. A change of the voters is proposed only once a majority of the future voters has responded *after* its arrival.
-//!    Earlier responses prove nothing about a node that has just stopped, and a new leader has none.
+//! A change of the voters is proposed only once a majority of the future voters has responded *after*
+//! its arrival. Earlier responses prove nothing about a node that has just stopped, and a new leader
+//! has none.
 
 use std::time::Duration;
 
 use raft_rocks::internal::EntryId;
 
-use super::Replica;
-use super::messages::Action;
-use super::requests::{Caller, Forwarding, Wait, Waiting};
-use crate::apply::{AppliedEntry, Progress};
+use super::outbox::Caller;
+use super::requests::{Wait, Waiting};
+use super::{Replica, moving};
 use crate::consensus::peer::Consistency;
 use crate::model::{
-    Applied, CommandContext, ENTRY_OVERHEAD_BYTES, LogStore, MemberChange, MembershipError, NodeId,
-    NodeInfo, Proposal, RaftId, Request, RequestError, RequestResult, Response,
+    CommandContext, ENTRY_OVERHEAD_BYTES, LogStore, MemberChange, MembershipError, NodeId,
+    NodeInfo, Proposal, RaftId, Request, RequestError,
 };
-use crate::protocol::{Body, encoded_len};
+use crate::protocol::encoded_len;
 
 /// The limit for the output of a preprocessor, which must fit a packet.
 const PROCESSED_BYTES_MAX: usize = 5 << 20;
@@ -31,18 +24,6 @@ const PROCESSED_BYTES_MAX: usize = 5 << 20;
 const ROLL_CALL_ELECTIONS: u64 = 2;
 
 impl<S: LogStore, R> Replica<S, R> {
-    pub(super) fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
-        let ticks = self.options.peer.request_ticks;
-        Waiting {
-            caller,
-            until: ticks.saturating_add(self.peer.core.ticks() + 1),
-            request: None,
-            joined: None,
-            forwarding: Forwarding::default(),
-            _memory: None,
-        }
-    }
-
     /// Starts a request within the limits. The host limits the number of local ones.
     pub(super) fn admit(&mut self, request: Request, caller: Caller<R>) {
         let max = self.options.command_bytes_max;
@@ -53,25 +34,25 @@ impl<S: LogStore, R> Replica<S, R> {
         let is_remote = matches!(caller, Caller::Remote(..));
         let is_full = is_remote && self.requests.len() >= self.options.requests_max;
         let mut waiting = self.waiting(caller);
-        waiting._memory = self.request_share.try_reserve(bytes);
+        waiting._memory = self.admission.reserve_request(bytes);
         let error = if bytes > max && matches!(request, Request::Propose(_)) {
             RequestError::TooLarge { bytes, max }
-        } else if self.book.identity.removed && !is_remote {
+        } else if self.outbox.book.identity.removed && !is_remote {
             RequestError::Removed
-        } else if self.book.identity.removed || self.stopping.is_some() {
+        } else if self.outbox.book.identity.removed || self.lifecycle.is_stopping() {
             RequestError::Dropped
         } else if is_full || waiting._memory.is_none() {
             RequestError::Busy
         } else {
             return self.start_in_order(request, waiting);
         };
-        self.finish(waiting, Err(error));
+        waiting.finish(&mut self.outbox, Err(error));
     }
 
     /// Starts a request, unless it is a proposal that has to wait for the disk.
     pub(super) fn start_in_order(&mut self, request: Request, mut waiting: Waiting<R>) {
         let is_proposal = matches!(request, Request::Propose(_)) && self.peer.core.is_leader();
-        if is_proposal && (!self.memory.unpersisted.has_room() || self.requests.has(Wait::DISK)) {
+        if is_proposal && (!self.admission.has_capacity() || self.requests.has(Wait::DISK)) {
             waiting.request = Some(Box::new(request));
             return self.requests.insert(Wait::Disk, waiting);
         }
@@ -80,7 +61,7 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Starts the proposals that have waited for the disk. Another leader has another disk.
     pub(super) fn release_proposals(&mut self) {
-        while (self.memory.unpersisted.has_room() || !self.peer.core.is_leader())
+        while (self.admission.has_capacity() || !self.peer.core.is_leader())
             && let Some((_, mut waiting)) = self.requests.pop(Wait::DISK)
             && let Some(request) = waiting.request.take()
         {
@@ -123,8 +104,8 @@ impl<S: LogStore, R> Replica<S, R> {
     fn await_voters(&mut self, change: Request, mut waiting: Waiting<R>) {
         // The refusal has to reach the caller before the request expires.
         let ticks_max = self.options.peer.request_ticks.div_ceil(2);
-        let until =
-            self.peer.core.ticks() + ticks_max.min(ROLL_CALL_ELECTIONS * self.election_ticks());
+        let until = self.peer.core.ticks()
+            + ticks_max.min(ROLL_CALL_ELECTIONS * self.peer.core.election_ticks());
         waiting.request = Some(Box::new(change));
         self.requests.insert(
             Wait::Voters(
@@ -143,7 +124,7 @@ impl<S: LogStore, R> Replica<S, R> {
             Request::Propose(proposal) => self.propose(proposal, &waiting.caller).map(Some),
             Request::ChangeMembership(..) => return self.await_voters(request, waiting),
             Request::Join(node) => self.join(node, &mut waiting.joined),
-            Request::Publish(node) => self.store_address(node),
+            Request::Publish(node) => moving::store_address(&mut self.peer, node),
             Request::TransferLeader(to) => return self.transfer_leader(to.0, waiting),
         };
         self.await_entry(proposed, waiting);
@@ -159,8 +140,8 @@ impl<S: LogStore, R> Replica<S, R> {
             Ok(Some(EntryId { index, term })) => {
                 self.requests.insert(Wait::Entry(index, term), waiting)
             }
-            Ok(None) => self.finish_applied(waiting),
-            Err(error) => self.finish(waiting, Err(error)),
+            Ok(None) => waiting.finish_at(&mut self.outbox, self.peer.core.applied),
+            Err(error) => waiting.finish(&mut self.outbox, Err(error)),
         }
         // The client may read from the node that forwarded its request.
         self.peer
@@ -184,8 +165,7 @@ impl<S: LogStore, R> Replica<S, R> {
         if bytes > max {
             return Err(RequestError::TooLarge { bytes, max });
         }
-        self.unpersisted
-            .resize(self.unpersisted.bytes() + bytes + ENTRY_OVERHEAD_BYTES as usize);
+        self.admission.add(bytes + ENTRY_OVERHEAD_BYTES as usize);
         self.peer.core.propose(proposal.command, context)
     }
 
@@ -240,37 +220,32 @@ impl<S: LogStore, R> Replica<S, R> {
 
     fn transfer_leader(&mut self, to: RaftId, mut waiting: Waiting<R>) {
         if !self.peer.members.conf_state().get_voters().contains(&to) {
-            return self.finish(
-                waiting,
+            return waiting.finish(
+                &mut self.outbox,
                 Err(MembershipError::UnknownNode(NodeId(to)).into()),
             );
         }
         self.peer.transfer_leader(to);
-        waiting.until = self.peer.core.ticks() + 2 * self.election_ticks() + 1;
+        waiting.until = self.peer.core.ticks() + 2 * self.peer.core.election_ticks() + 1;
         self.requests.insert(Wait::Leader(to), waiting);
-    }
-
-    pub(super) fn finish_transfers(&mut self) {
-        while let Some(leader) = self.peer.core.leader().map(Wait::Leader)
-            && let Some((_, waiting)) = self.requests.pop(leader..=leader)
-        {
-            self.finish_applied(waiting);
-        }
     }
 
     pub(super) fn read(&mut self, consistency: Consistency, caller: R, now: Duration) {
         let waiting = self.waiting(Caller::Local(caller));
-        if self.book.identity.removed && consistency != Consistency::Stale {
-            return self.finish(waiting, Err(RequestError::Removed));
+        if self.outbox.book.identity.removed && consistency != Consistency::Stale {
+            return waiting.finish(&mut self.outbox, Err(RequestError::Removed));
         }
-        if self.has_leftover_data || self.book.identity.diverged.is_some() {
-            return self.finish(waiting, Err(RequestError::Dropped));
+        if self.has_leftover_data || self.outbox.book.identity.diverged.is_some() {
+            return waiting.finish(&mut self.outbox, Err(RequestError::Dropped));
         }
         let wait = match consistency {
             Consistency::Leader if !self.peer.core.is_leader() => {
-                return self.finish(waiting, Err(self.not_leader()));
+                let error = self.not_leader();
+                return waiting.finish(&mut self.outbox, Err(error));
             }
-            Consistency::Stale | Consistency::Leader => return self.finish_applied(waiting),
+            Consistency::Stale | Consistency::Leader => {
+                return waiting.finish_at(&mut self.outbox, self.peer.core.applied);
+            }
             Consistency::Lease if self.peer.reads.has_lease(&self.peer.core, now) => {
                 Wait::Machine(self.peer.core.commit())
             }
@@ -279,124 +254,43 @@ impl<S: LogStore, R> Replica<S, R> {
             }
         };
         self.requests.insert(wait, waiting);
-        self.serve_reads();
+        self.requests.serve_reads(&self.peer.core, &mut self.outbox);
     }
 
-    pub(super) fn confirm_reads(&mut self, round: u64, index: u64) {
-        while let Some((_, waiting)) = self.requests.pop(Wait::Round(0)..=Wait::Round(round)) {
-            self.requests.insert(Wait::Machine(index), waiting);
-        }
-        self.serve_reads();
-    }
-
-    fn serve_reads(&mut self) {
-        let reached = Wait::Machine(0)..=Wait::Machine(self.peer.core.applied);
-        while let Some((_, waiting)) = self.requests.pop(reached.clone()) {
-            self.finish_applied(waiting);
-        }
-    }
-
-    /// Handles the applier's report, and returns the responses that it completes. It handles no Ready, so
-    /// the applier's thread can call it and respond without a thread switch. Call it only after a
-    /// [`drain`](Self::drain), not between one and its inputs.
-    pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
-        self.peer.core.applied = self.peer.core.applied.max(progress.applied);
-        match progress.entries {
-            Some(entries) => entries.into_iter().for_each(|entry| self.settle(entry)),
-            None => {
-                self.has_leftover_data = false;
-                self.end_tracing();
-            }
-        }
-        // A snapshot has replaced these.
-        let passed = Wait::Entry(0, 0)..=Wait::Entry(progress.applied, u64::MAX);
-        while let Some((_, waiting)) = self.requests.pop(passed.clone()) {
-            self.finish(waiting, Err(RequestError::OutcomeUnknown));
-        }
-        self.serve_reads();
-        self.peer
+    fn not_leader(&self) -> RequestError {
+        let leader = self
+            .peer
             .core
-            .share_commits_at_once(self.requests.has_remote());
-        if let Some(digest) = progress.digest {
-            self.report_digest(digest);
-        }
-        if let Some(checkpoint) = progress.checkpoint {
-            self.peer.compaction.on_checkpoint(checkpoint);
-        }
-        // A shutdown ends with the last request.
-        self.is_due |= progress.checkpoint.is_some() || self.stopping.is_some();
-        self.take_actions()
-    }
-
-    /// Ends the request of an applied entry, and those that can never be applied after it.
-    fn settle(&mut self, entry: AppliedEntry) {
-        let (index, term, key) = (entry.index, entry.term, entry.key);
-        let own = match key.filter(|key| key.incarnation == self.forwarded.incarnation) {
-            Some(key) => Wait::Response(key.counter),
-            None => Wait::Entry(index, term),
-        };
-        if let Some((_, waiting)) = self.requests.pop(own..=own) {
-            let applied = |output| Response::Applied(Applied { index, output });
-            self.finish(waiting, entry.result.map(applied));
-        }
-        while let Some((_, other)) = self
-            .requests
-            .pop(Wait::Entry(index, 0)..=Wait::Entry(index, u64::MAX))
-        {
-            self.finish(other, Err(RequestError::Dropped));
-        }
-        if term > self.applied_term {
-            self.applied_term = term;
-            let is_passed = |wait, waiting: &Waiting<R>| match wait {
-                Wait::Entry(at, proposed) => at > index && proposed < term,
-                Wait::Response(_) => waiting.forwarding.term.is_some_and(|traced| traced < term),
-                _ => false,
-            };
-            for (_, waiting) in self.requests.extract(is_passed) {
-                self.finish(waiting, Err(RequestError::Dropped));
-            }
-        }
-    }
-
-    /// Ends the requests that expire at `tick` or earlier.
-    pub(super) fn expire(&mut self, tick: u64) {
-        for (wait, waiting) in self.requests.extract(|_, waiting| waiting.until <= tick) {
-            let error = match wait {
-                Wait::Entry(..) | Wait::Response(_) => RequestError::OutcomeUnknown,
-                Wait::Leader(_) if tick == u64::MAX => RequestError::OutcomeUnknown,
-                Wait::Disk
-                | Wait::Round(_)
-                | Wait::Machine(_)
-                | Wait::Leader(_)
-                | Wait::Voters(..) => RequestError::Dropped,
-            };
-            self.finish(waiting, Err(error));
-        }
-    }
-
-    pub(super) fn not_leader(&self) -> RequestError {
-        let leader = self.peer.core.leader().and_then(|id| self.book.node(id));
+            .leader()
+            .and_then(|id| self.outbox.book.node(id));
         RequestError::NotLeader {
             leader: leader.cloned().map(Box::new),
         }
     }
 
-    /// Ends a request that needs no entry.
-    fn finish_applied(&mut self, waiting: Waiting<R>) {
-        let (index, output) = (self.peer.core.applied, None);
-        self.finish(waiting, Ok(Response::Applied(Applied { index, output })));
+    /// Forwards a request of this node, or names the leader.
+    fn forward_to_leader(&mut self, request: Request, waiting: Waiting<R>) {
+        let forwards = self.options.forward_requests && matches!(waiting.caller, Caller::Local(_));
+        match self.not_leader() {
+            RequestError::NotLeader {
+                leader: Some(leader),
+            } if forwards => {
+                let term = matches!(request, Request::Propose(_)).then(|| self.peer.core.term());
+                self.forwarder.forward(
+                    &mut self.requests,
+                    &mut self.outbox,
+                    &leader,
+                    term,
+                    request,
+                    waiting,
+                );
+            }
+            error => waiting.finish(&mut self.outbox, Err(error)),
+        }
     }
 
-    pub(super) fn finish(&mut self, waiting: Waiting<R>, mut result: RequestResult) {
-        if let (Some(id), Ok(response)) = (waiting.joined, &mut result) {
-            let membership = self.peer.members.membership().clone();
-            *response = Response::Joined { id, membership };
-        }
-        match waiting.caller {
-            Caller::Local(caller) => self.responses.push(Action::Respond(caller, result)),
-            Caller::Remote(to, key) => {
-                self.send(&to, Body::Response(key, result.map(Response::fit_to_send)))
-            }
-        }
+    fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
+        let ticks = self.options.peer.request_ticks;
+        Waiting::new(caller, ticks.saturating_add(self.peer.core.ticks() + 1))
     }
 }

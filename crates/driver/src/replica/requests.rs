@@ -1,14 +1,28 @@
 //! The table of all requests that have no result yet, ordered by what they wait for.
+//!
+//! Invariants:
+//! 1. A proposal is applied only if the applied entry has its index *and* its term: after a change
+//!    of leaders another entry may be at its index.
+//! 2. It is dropped only if another entry is applied at its index, or one of a later term before it: terms
+//!    never decrease along the log. Its absence from this node's log proves nothing: a later leader may still
+//!    have it. Every other end has an unknown outcome.
+//! 3. A linearizable read is served once the machine has applied the index of its round.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::model::{NodeId, NodeInfo, RaftId, Request, RequestKey, SharedReservation};
+use super::outbox::{Caller, Outbox};
+use crate::apply::AppliedEntry;
+use crate::consensus::peer::Core;
+use crate::model::{
+    Applied, LogStore, NodeId, RaftId, Request, RequestError, RequestResult, Response,
+    SharedReservation,
+};
 
 /// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// Room for more entries that are not durable.
+    /// Capacity for more entries that are not durable.
     Disk,
     /// The machine's result of the entry with this index and term.
     Entry(u64, u64),
@@ -34,13 +48,6 @@ impl Wait {
     pub(super) const RESPONSES: Waits = Wait::Response(0)..=Wait::Response(u64::MAX);
 }
 
-/// The receiver of a result.
-pub(super) enum Caller<R> {
-    Local(R),
-    /// The node that has forwarded the request.
-    Remote(Box<NodeInfo>, RequestKey),
-}
-
 pub(super) struct Waiting<R> {
     pub caller: Caller<R>,
     /// The tick at which it expires.
@@ -52,6 +59,32 @@ pub(super) struct Waiting<R> {
     pub forwarding: Forwarding,
     /// Its bytes in the limits of the group and of the host.
     pub _memory: Option<SharedReservation>,
+}
+
+impl<R> Waiting<R> {
+    pub(super) fn new(caller: Caller<R>, until: u64) -> Self {
+        Waiting {
+            caller,
+            until,
+            request: None,
+            joined: None,
+            forwarding: Forwarding::default(),
+            _memory: None,
+        }
+    }
+
+    pub(super) fn finish(self, outbox: &mut Outbox<R>, mut result: RequestResult) {
+        if let (Some(id), Ok(response)) = (self.joined, &mut result) {
+            let membership = outbox.book.membership().clone();
+            *response = Response::Joined { id, membership };
+        }
+        outbox.respond(self.caller, result);
+    }
+
+    /// Ends a request that needs no entry, with the applied index of the state machine.
+    pub(super) fn finish_at(self, outbox: &mut Outbox<R>, applied: u64) {
+        self.finish(outbox, Ok(Response::Applied(Applied::new(applied, None))));
+    }
 }
 
 /// The state of a forwarded request; `forwarding.rs` has the rules.
@@ -72,6 +105,8 @@ pub(super) struct Requests<R> {
     waiting: BTreeMap<(Wait, u64), Waiting<R>>,
     inserted: u64,
     remote: usize,
+    /// The highest term of an applied entry.
+    applied_term: u64,
 }
 
 fn keys(waits: Waits) -> RangeInclusive<(Wait, u64)> {
@@ -84,6 +119,7 @@ impl<R> Requests<R> {
             waiting: BTreeMap::new(),
             inserted: 0,
             remote: 0,
+            applied_term: 0,
         }
     }
 
@@ -144,5 +180,90 @@ impl<R> Requests<R> {
         let waiting = self.waiting.remove(&key)?;
         self.remote -= usize::from(matches!(waiting.caller, Caller::Remote(..)));
         Some((key.0, waiting))
+    }
+
+    pub(super) fn finish_transfers(&mut self, core: &Core<impl LogStore>, outbox: &mut Outbox<R>) {
+        while let Some(leader) = core.leader().map(Wait::Leader)
+            && let Some((_, waiting)) = self.pop(leader..=leader)
+        {
+            waiting.finish_at(outbox, core.applied);
+        }
+    }
+
+    pub(super) fn confirm_reads(
+        &mut self,
+        core: &Core<impl LogStore>,
+        outbox: &mut Outbox<R>,
+        round: u64,
+        index: u64,
+    ) {
+        while let Some((_, waiting)) = self.pop(Wait::Round(0)..=Wait::Round(round)) {
+            self.insert(Wait::Machine(index), waiting);
+        }
+        self.serve_reads(core, outbox);
+    }
+
+    pub(super) fn serve_reads(&mut self, core: &Core<impl LogStore>, outbox: &mut Outbox<R>) {
+        let reached = Wait::Machine(0)..=Wait::Machine(core.applied);
+        while let Some((_, waiting)) = self.pop(reached.clone()) {
+            waiting.finish_at(outbox, core.applied);
+        }
+    }
+
+    /// Ends the request of an applied entry, and those that can never be applied after it.
+    pub(super) fn settle(
+        &mut self,
+        core: &Core<impl LogStore>,
+        outbox: &mut Outbox<R>,
+        entry: AppliedEntry,
+    ) {
+        let (index, term, key) = (entry.index, entry.term, entry.key);
+        let own = match key.filter(|key| key.incarnation == core.incarnation()) {
+            Some(key) => Wait::Response(key.counter),
+            None => Wait::Entry(index, term),
+        };
+        if let Some((_, waiting)) = self.pop(own..=own) {
+            let applied = |output| Response::Applied(Applied { index, output });
+            waiting.finish(outbox, entry.result.map(applied));
+        }
+        while let Some((_, other)) = self.pop(Wait::Entry(index, 0)..=Wait::Entry(index, u64::MAX))
+        {
+            other.finish(outbox, Err(RequestError::Dropped));
+        }
+        if term > self.applied_term {
+            self.applied_term = term;
+            let is_passed = |wait, waiting: &Waiting<R>| match wait {
+                Wait::Entry(at, proposed) => at > index && proposed < term,
+                Wait::Response(_) => waiting.forwarding.term.is_some_and(|traced| traced < term),
+                _ => false,
+            };
+            for (_, waiting) in self.extract(is_passed) {
+                waiting.finish(outbox, Err(RequestError::Dropped));
+            }
+        }
+    }
+
+    /// Ends the requests that expire at `tick` or earlier.
+    pub(super) fn expire(&mut self, outbox: &mut Outbox<R>, tick: u64) {
+        for (wait, waiting) in self.extract(|_, waiting| waiting.until <= tick) {
+            let error = match wait {
+                Wait::Entry(..) | Wait::Response(_) => RequestError::OutcomeUnknown,
+                Wait::Leader(_) if tick == u64::MAX => RequestError::OutcomeUnknown,
+                Wait::Disk
+                | Wait::Round(_)
+                | Wait::Machine(_)
+                | Wait::Leader(_)
+                | Wait::Voters(..) => RequestError::Dropped,
+            };
+            waiting.finish(outbox, Err(error));
+        }
+    }
+
+    /// Ends the proposals up to this index whose entries a snapshot has replaced.
+    pub(super) fn pass(&mut self, outbox: &mut Outbox<R>, applied: u64) {
+        while let Some((_, waiting)) = self.pop(Wait::Entry(0, 0)..=Wait::Entry(applied, u64::MAX))
+        {
+            waiting.finish(outbox, Err(RequestError::OutcomeUnknown));
+        }
     }
 }
