@@ -34,6 +34,12 @@ jobs:
           - scripts/rocksdb-version 0.25.0
     steps:
       - uses: actions/checkout@v4
+      # Restores the cache of ci.yml. One cache per campaign would evict it.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          cache-directories: ~/.cache/raft-rocks
+          save-if: false
       - run: .ci/hosted scripts/setup test
       - run: .ci/hosted ${{ matrix.command }}
       - uses: actions/upload-artifact@v4

@@ -19,6 +19,13 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          # The prebuilt RocksDB and the tools of scripts/setup.
+          cache-directories: ~/.cache/raft-rocks
+          # The caches of pull requests would evict that of main, which all of them can read.
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/hosted .ci/run
       - uses: actions/upload-artifact@v4
         if: failure()
