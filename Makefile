@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help setup nemesis-program demo serverdemo test check book openapi fuzz sim nemesis sharded corruption damage crash powercuts soak bench clusterbench large microbench package manual deb
+.PHONY: help setup nemesis-program demo serverdemo test enginetest check book openapi fuzz sim nemesis sharded corruption damage crash powercuts soak bench clusterbench large microbench package manual deb
 
 STAGE := scripts/stage
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
@@ -69,6 +69,10 @@ serverdemo: nemesis-program ## Runs three servers under load with crashes, parti
 test: setup ## Runs the tests of every crate once
 	@scripts/setup test
 	@scripts/test --doc --workspace $(FEATURES)
+
+enginetest: setup ## Runs only the tests of the engine, without compiling the driver or the server
+	@scripts/setup test
+	@scripts/test --doc --package raft-rocks $(FEATURES)
 
 check: setup book ## Checks format, lints, slow variants of tests, the second codec, benches, alerts, documents and packages
 	@$(STAGE) "format" cargo fmt --all --check

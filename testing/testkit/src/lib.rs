@@ -7,9 +7,12 @@ mod background;
 mod corruption;
 pub mod environment;
 mod full_wal;
+#[cfg(feature = "driver")]
 mod local;
+#[cfg(feature = "driver")]
 mod memory_log;
 pub mod model;
+#[cfg(feature = "driver")]
 mod nodes;
 mod process;
 mod records;
@@ -21,8 +24,11 @@ pub use address::free_address;
 pub use background::settle;
 pub use corruption::Corruption;
 pub use full_wal::fail_wal_writes;
+#[cfg(feature = "driver")]
 pub use local::{Faults, LocalNetwork, Traffic};
+#[cfg(feature = "driver")]
 pub use memory_log::{MemoryLog, MemorySnapshot, MemoryStaged};
+#[cfg(feature = "driver")]
 pub use nodes::{Member, Nodes};
 pub use process::{Process, Signal, command};
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
