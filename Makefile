@@ -85,7 +85,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(FEATURES) -- --test
 	@scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
-	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10
+	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10,raft-rocks/docs
 	@$(STAGE) "contents of packages" scripts/check-packages
 	@$(STAGE) "package" cargo package --package raft-rocks --package raft-storage-conformance --allow-dirty $(LOCKED)
 

@@ -1,8 +1,8 @@
-//! Tells the crate which RocksDB it is built for, and stops the build on an unsupported system with one
-//! error.
+//! Tells the crate which RocksDB it is built for, and stops the build on an unsupported system with
+//! one error. With the feature `docs`, it also converts the book to the module `docs`.
 
 use std::path::Path;
-use std::{env, fs};
+use std::{env, fs, io};
 
 /// The directory of the bindings of the fork `rust-rocksdb`. The application's replacement of librocksdb-sys
 /// reports it (docs/guide/dependencies.md).
@@ -11,6 +11,13 @@ const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-check-cfg=cfg(rocksdb_10, rust_rocksdb)");
+    if cfg!(feature = "docs") {
+        // Without the feature, a change of a page would compile the whole workspace again.
+        println!("cargo::rerun-if-changed=docs");
+        if let Err(error) = write_docs_module() {
+            return println!("cargo::error=cannot convert the book in docs/: {error}");
+        }
+    }
     let system = env::var("CARGO_CFG_TARGET_OS").unwrap_or_default();
     if !["linux", "macos"].contains(&system.as_str()) {
         return println!(
@@ -40,4 +47,74 @@ fn rocksdb_version() -> Option<[u32; 3]> {
         rest.lines().next()?.trim().parse().ok()
     };
     Some([number("MAJOR")?, number("MINOR")?, number("PATCH")?])
+}
+
+/// Writes the module `docs`, with a submodule for each page in the book's table of contents.
+fn write_docs_module() -> io::Result<()> {
+    let out = env::var("OUT_DIR").map_err(io::Error::other)?;
+    let attribute = |page: &str| {
+        let copy = page.replace('/', "-");
+        fs::write(Path::new(&out).join(&copy), with_rustdoc_links(page)?)?;
+        io::Result::Ok(format!("#[doc = include_str!({copy:?})]\n"))
+    };
+    let mut code = attribute("README.md")? + &attribute("SUMMARY.md")? + "pub mod docs {\n";
+    for line in fs::read_to_string("docs/SUMMARY.md")?.lines() {
+        if let Some((_, page, _)) = split_at_link(line)
+            && page != "README.md"
+        {
+            code += &format!("{}pub mod {} {{}}\n", attribute(page)?, module_name(page));
+        }
+    }
+    fs::write(Path::new(&out).join("docs.rs"), code + "}\n")
+}
+
+/// Returns the text of a page in which the links to other files of the book work in rustdoc.
+fn with_rustdoc_links(page: &str) -> io::Result<String> {
+    let page = Path::new("docs").join(page);
+    let text = fs::read_to_string(&page)?;
+    let (mut converted, mut rest) = (String::new(), text.as_str());
+    while let Some((before, target, after)) = split_at_link(rest) {
+        converted += &format!("{before}]({})", rustdoc_target(&page, target)?);
+        rest = after;
+    }
+    Ok(converted + rest)
+}
+
+/// Returns the text before the target of the first link, that target, and the text after it.
+fn split_at_link(text: &str) -> Option<(&str, &str, &str)> {
+    let (before, rest) = text.split_once("](")?;
+    let (target, after) = rest.split_once(')')?;
+    Some((before, target, after))
+}
+
+fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
+    let (file, anchor) = target.split_at(target.find('#').unwrap_or(target.len()));
+    if file.is_empty() || file.contains("://") {
+        return Ok(target.to_owned());
+    }
+    let path = page.with_file_name(file);
+    Ok(match file.rsplit('.').next() {
+        Some("md") if file.ends_with("README.md") => format!("crate::docs{anchor}"),
+        Some("md") => format!("crate::docs::{}{anchor}", module_name(file)),
+        Some("png") => data_url("image/png", &path)?,
+        Some("svg") => data_url("image/svg+xml", &path)?,
+        _ => format!(
+            "https://docs.rs/crate/raft-rocks/latest/source/{}",
+            path.display()
+        ),
+    })
+}
+
+/// Returns `raw_node` for `guide/raw-node.md`.
+fn module_name(page: &str) -> String {
+    let name = Path::new(page).file_stem().unwrap_or_default();
+    name.to_string_lossy().replace('-', "_")
+}
+
+/// Returns a URL that contains an image, because rustdoc copies no files to its output.
+fn data_url(media_type: &str, image: &Path) -> io::Result<String> {
+    let start = format!("data:{media_type},");
+    Ok(fs::read(image)?
+        .iter()
+        .fold(start, |url, byte| url + &format!("%{byte:02X}")))
 }

@@ -9,6 +9,8 @@
 //! [`DurableNode`] runs a `RawNode` on this storage for your [`StateMachine`]. To keep your own
 //! loop instead, read the [obligations](#obligations-of-the-caller) and [Coming from MemStorage].
 //!
+//! The [book] has a guide, a reference and a description of the internals.
+//!
 //! # Example
 //!
 //! ```
@@ -124,15 +126,17 @@
 //!   one. The format on disk is the same.
 //! - `metrics`: reports to the recorder of the [`metrics`](https://docs.rs/metrics) crate;
 //!   [Metrics] explains the metrics.
+//! - `docs`: adds the [book] to this documentation, as the module `docs`.
 //! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and forks].
 //! - `tools`: reads, repairs and restores stores that [`RaftStore::open`] refuses, for
 //!   `raft-rocks-ctl`.
 //!
-//! [Coming from MemStorage]: https://docs.rs/crate/raft-rocks/latest/source/docs/guide/memstorage.md
-//! [Testing]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/testing.md
-//! [Dependencies and forks]: https://docs.rs/crate/raft-rocks/latest/source/docs/guide/dependencies.md
-//! [Durability]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/durability.md
-//! [Metrics]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/metrics.md
+//! [book]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/
+//! [Coming from MemStorage]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/memstorage/
+//! [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
+//! [Dependencies and forks]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/dependencies/
+//! [Durability]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/durability/
+//! [Metrics]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/metrics/
 
 #[cfg(all(feature = "prost-codec", feature = "protobuf-codec"))]
 compile_error!(
@@ -202,6 +206,11 @@ pub mod internal {
     pub use crate::rocks::db::health::scrub::ScrubPosition;
     pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
 }
+
+// The module `docs`, which build.rs makes from the book. Its examples are compiled by `Pages`
+// below, or by the crate `raft-rocks-guide` if they need more than the engine.
+#[cfg(all(feature = "docs", doc, not(doctest)))]
+include!(concat!(env!("OUT_DIR"), "/docs.rs"));
 
 /// Compiles the examples in these documents.
 #[cfg(doctest)]

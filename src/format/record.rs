@@ -43,7 +43,7 @@ pub const FORMAT_VERSION: u8 = 1;
 
 /// The version of stores ([Storage format]). An open refuses any other.
 ///
-/// [Storage format]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/format.md
+/// [Storage format]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/format/
 pub const STORE_VERSION: u32 = 7;
 
 /// The length of the envelope before a payload, in bytes.

@@ -283,7 +283,7 @@ impl<'a> Batch<'a> {
     /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
     /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     ///
-    /// [Testing]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/testing.md
+    /// [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
         self.log.submit(self.write, Submission::Bounded, on_durable)

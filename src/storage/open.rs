@@ -71,7 +71,7 @@ impl RaftStore {
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     ///
-    /// [Store operations]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/stores.md
+    /// [Store operations]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/stores/
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, Expected::Existing)
     }
@@ -119,7 +119,7 @@ impl RaftStore {
     ///   was poisoned since the database was opened. The text says whether [`StoreOptions::accepted_db_options`] can
     ///   accept the option.
     ///
-    /// [Durability]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/durability.md
+    /// [Durability]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/durability/
     pub fn open_with_db(
         db: Arc<Database>,
         column_family: &str,

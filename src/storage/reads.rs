@@ -18,7 +18,7 @@ use crate::metrics;
 /// `first_index`, `last_index` and `term` read memory and cannot fail, as raft-rs requires (rules 1 and 18 of
 /// [Testing]).
 ///
-/// [Testing]: https://docs.rs/crate/raft-rocks/latest/source/docs/internals/testing.md
+/// [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
 impl raft::Storage for RaftMachineStorage {
     /// Calls [`wait_until_durable`](RaftMachineStorage::wait_until_durable) first, so that a node starts only from
     /// durable state, and returns its error as `StorageError::Other`. A running node reads its states with

@@ -74,7 +74,7 @@
 //! }
 //! ```
 //!
-//! The [guide](https://docs.rs/crate/raft-rocks/latest/source/docs/guide/driver.md) continues with
+//! The [guide](https://docs.rs/raft-rocks/latest/raft_rocks/docs/driver/) continues with
 //! several nodes and many groups.
 //!
 //! # Cargo features
@@ -83,7 +83,7 @@
 //! - `recovery` adds `recovery::supervise`, which repairs or replaces a corrupt store.
 //! - `metrics` reports the state of each host through the `metrics` facade.
 //! - `unreleased-raft` needs a
-//!   [later revision](https://docs.rs/crate/raft-rocks/latest/source/docs/reference/raft-revisions.md)
+//!   [later revision](https://docs.rs/raft-rocks/latest/raft_rocks/docs/raft_revisions/)
 //!   of raft-rs. It adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader
 //!   does not delay writes.
 //! - `core` exposes internals for this project's simulator, and is exempt from SemVer.

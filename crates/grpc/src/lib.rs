@@ -35,7 +35,7 @@
 //! - `certs`: creates a private authority and certificates, for trials and tests.
 //!
 //! [`Transport`]: raft_rocks_driver::Transport
-//! [Server operations]: https://docs.rs/crate/raft-rocks/latest/source/docs/reference/operations.md
+//! [Server operations]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/operations/
 
 mod add;
 mod call;

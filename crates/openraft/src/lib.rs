@@ -105,7 +105,7 @@
 //! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.
 //!
 //! [`append`]: openraft::storage::RaftLogStorage::append
-//! [Migration]: https://docs.rs/crate/raft-rocks/latest/source/docs/guide/migration.md
+//! [Migration]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/migration/
 
 #[cfg(not(any(feature = "openraft-0-9", feature = "openraft-0-10")))]
 compile_error!(
