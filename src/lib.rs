@@ -9,6 +9,10 @@
 //! [`DurableNode`] runs a `RawNode` on this storage for your [`StateMachine`]. To keep your own
 //! loop instead, read the [obligations](#obligations-of-the-caller) and [Coming from MemStorage].
 //!
+//! This crate is the storage engine, on which the other raft-rocks crates build. It is tested with
+//! kills, power cuts, I/O errors, full disks and corrupt files, but has no record of use in
+//! production. Until 1.0, its API may change with each minor version.
+//!
 //! The [book] has a guide, a reference and a description of the internals.
 //!
 //! # Example

@@ -1,6 +1,9 @@
 //! `raft-rocks-ctl`: inspects, checks, repairs and copies closed stores, and manages running
 //! clusters.
 //!
+//! This is the operator's tool for any application that embeds the engine. It is tested on corrupt
+//! stores, but has no record of use in production. This library has no stable API.
+//!
 //! Data goes to stdout, messages to stderr. `--json` makes stdout one JSON document (`dump`,
 //! `watch`: one per line). `exit::Exit` lists the exit codes.
 

@@ -1,5 +1,8 @@
 //! A replicated key-value server with the Redis protocol, based on raft-rocks.
 //!
+//! The server is a test bed, which runs the engine and the driver in real clusters under faults. It
+//! is not meant to replace Redis or etcd in production, and this library has no stable API.
+//!
 //! Each module uses only those before it:
 //!
 //! - [`kv`]: the state machine. [`settings`]: options, tokens and certificates for clients.

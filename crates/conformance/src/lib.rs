@@ -5,6 +5,9 @@
 //! raft-rs. A storage that violates them causes a panic, a second vote or a lost entry. This suite
 //! states these [rules](RULES) and checks each of them.
 //!
+//! The suite is a development tool that does not depend on raft-rocks. It is new, so later versions
+//! may add checks.
+//!
 //! # Usage
 //! Implement [`StoreUnderTest`] for your store. A macro generates one `#[test]` per check:
 //!

@@ -8,6 +8,11 @@
 //!    finds out whether the node creates a cluster, joins one or restarts.
 //! 4. Write with [`Node::propose`], and read with [`Node::query`].
 //!
+//! This multi-group driver is an optional framework with its own threads and protocol; the engine's
+//! `DurableNode` is the small alternative. It is tested in a simulator and in clusters under
+//! faults, but has no record of use in production, and its API is less settled than that of the
+//! engine.
+//!
 //! # Example
 //!
 //! This cluster of one node replicates a text, and still has it after a restart.

@@ -1,6 +1,9 @@
 //! gRPC transport between the nodes of a raft-rocks cluster, and a gRPC service for operators and
 //! for applications in other languages.
 //!
+//! Only the multi-group driver uses this crate. It is tested with that driver under kills and
+//! partitions, but has no record of use in production. Its API and protocol may change until 1.0.
+//!
 //! - [`listen`] creates a host of the driver with its transport and its port.
 //! - [`GrpcTransport`], a [`Transport`], sends the driver's packets. It has three streams per receiving
 //!   host: for heartbeats and votes, for other messages, and for snapshots.

@@ -1,5 +1,7 @@
 //! A durable store with the interface of raft-rs's `MemStorage`.
 //!
+//! This crate is only for tests. Its API follows that of raft-rs 0.7.
+//!
 //! Tests that were written against `MemStorage` run on raft-rocks when they import this type instead:
 //!
 //! ```

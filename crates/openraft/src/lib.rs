@@ -4,6 +4,9 @@
 //! [`RaftLogReader`](openraft::RaftLogReader): it stores entries, votes and the committed log id.
 //! The application implements the state machine, which also keeps the snapshots.
 //!
+//! This adapter is tested with openraft's storage suite, kills and power cuts, but has no record of
+//! use in production. Its API may change until 1.0.
+//!
 //! # Versions of openraft
 //!
 //! | openraft | Cargo feature | storage | tested with |
