@@ -15,10 +15,8 @@ use crate::log::async_fetch::{FetchOutcome, Fetches};
 use crate::log::raft_log::metadata_of;
 use crate::metrics;
 
-/// `first_index`, `last_index` and `term` read memory and cannot fail, as raft-rs requires (rules 1 and 18 of
-/// [Testing]).
-///
-/// [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
+/// `first_index`, `last_index` and `term` never read from the disk, and the first two never fail.
+/// `term` returns `Compacted` below `first_index - 1`, and `Unavailable` above `last_index`.
 impl raft::Storage for RaftMachineStorage {
     /// Calls [`wait_until_durable`](RaftMachineStorage::wait_until_durable) first, so that a node starts only from
     /// durable state, and returns its error as `StorageError::Other`. A running node reads its states with

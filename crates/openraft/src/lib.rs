@@ -100,7 +100,8 @@
 //! - [`append`] refuses an entry that cannot be read again at all, and openraft then stops the node: check all
 //!   variants of your type in a test.
 //! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node stops
-//!   in between, delete its data and let it join again, unless the leader sends the snapshot once more.
+//!   in between, and the leader does not send the snapshot again, replace the node by one with a new
+//!   id. Deleting its data under the old id would lose its vote.
 //! - Entries that are no longer in the cache are read from the disk on the calling thread. Writes block that thread
 //!   while the [write queue](raft_rocks::StoreOptions::write_queue_bytes) is full.
 //! - `raft_rocks::tools` cannot copy corrupt entries from another member: that needs a single
