@@ -12,7 +12,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::memory::{BlockCache, MemoryBudget};
 
-/// When writes are synced.
+/// The policy that decides when writes are synced.
 ///
 /// A Raft node must remember each acknowledged entry and vote after a crash. Only
 /// [`FsyncPolicy::Always`] ensures this through a power cut or a kernel crash. Under the others, a
@@ -31,12 +31,12 @@ use crate::memory::{BlockCache, MemoryBudget};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FsyncPolicy {
-    /// Before the write returns. Raft is safe only under this policy.
+    /// Syncs before the write returns. Raft is safe only under this policy.
     #[default]
     Always,
-    /// In the background at this interval, at least 1 ms, if there were writes.
+    /// Syncs in the background at this interval if there were writes. The minimum is 1 ms.
     Interval(Duration),
-    /// At [`sync`](crate::RaftStore::sync) and close only.
+    /// Syncs when the application calls [`sync`](crate::RaftStore::sync) or closes the store.
     Never,
 }
 
@@ -49,11 +49,11 @@ pub enum FsyncPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncMarkerPolicy {
-    /// In the background within about a second, and at close. After a power cut, corruption of records
-    /// of the last second is mistaken for an interrupted write, and they are dropped.
+    /// Syncs the marker within about a second, and at close. If a power cut also corrupts records
+    /// of that last second, the store mistakes them for an interrupted write and drops them.
     #[default]
     Background,
-    /// Before each acknowledgement, which costs a second sync per write.
+    /// Syncs the marker before each acknowledgement, which costs a second sync per write.
     Strict,
 }
 
@@ -65,15 +65,19 @@ pub enum VerifyOnOpen {
     /// [`Full`](Self::Full).
     #[default]
     Auto,
-    /// All records of the log and the snapshot file, at the speed of the disk.
+    /// Reads the whole log and the snapshot file.
     Full,
-    /// What a node needs to start: the states, the metadata, the entries that are not applied, and the snapshot file
-    /// unless later entries are applied. Of the other entries it reads the first, the last, and about twenty for each
-    /// change of the term. If corruption was found in the group or in an SST file before, the open reads everything.
+    /// Reads only the data that a node needs to start: the states, the metadata and the unapplied
+    /// entries. It also reads the snapshot file, unless later entries are applied.
+    ///
+    /// To find the terms of the applied entries, it reads the first, the last, and about twenty for
+    /// each change of the term. If the group or an SST file is known to be corrupt, it reads
+    /// everything.
     Quick,
 }
 
-/// What a store does about corrupt entries and snapshots. Under both policies, no read returns corrupt data.
+/// The store's reaction to corrupt entries and snapshots. Under both policies, no read returns
+/// corrupt data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CorruptionPolicy {
@@ -129,7 +133,8 @@ impl fmt::Debug for CorruptionCallback {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SnapshotPayload {
-    /// The data. Any `RawNode` can send it, but it is held in memory several times.
+    /// The snapshot contains the data itself. Any `RawNode` can send it, but it is held in memory
+    /// several times.
     #[default]
     Inline,
     /// A small [`SnapshotReference`](crate::SnapshotReference), for data larger than memory. The
@@ -171,8 +176,9 @@ pub struct StoreOptions {
     /// [`corruption_policy`](Self::corruption_policy).
     pub verify: VerifyOnOpen,
 
-    /// A callback that gets the first corruption that a read finds in each open group and in each column family,
-    /// before the read returns. It changes nothing else about the store. Default: `None`.
+    /// A callback that reports corruption. It runs for the first finding in each open group and in
+    /// each column family, before the failed read returns. Setting it does not change the
+    /// [`corruption_policy`](Self::corruption_policy). Default: `None`.
     ///
     /// The callback runs on the reading thread, which may be raft's. It must not block, call the store, or own a handle
     /// of it.
@@ -228,9 +234,11 @@ pub struct StoreOptions {
     /// instance one per disk. Default: `None`, which shares nothing.
     pub memory: Option<MemoryBudget>,
 
-    /// Size of an entry's data, in bytes, from which it is compressed with LZ4, if that makes it shorter. This pays for
-    /// text and similar data of a few hundred bytes and more. It costs CPU time, but fewer bytes are written, and more
-    /// entries fit into the cache. Default: `None`, which compresses nothing.
+    /// The size in bytes from which an entry's data is compressed with LZ4. Data that would not
+    /// shrink is stored unchanged. Default: `None`, which compresses nothing.
+    ///
+    /// Compression costs CPU time, but the store writes fewer bytes and caches more entries. It
+    /// helps with text of a few hundred bytes or more.
     pub compress_bytes_min: Option<usize>,
 
     /// Size of the largest snapshot, in bytes, that is stored in the database and not in a file.
@@ -241,10 +249,12 @@ pub struct StoreOptions {
     /// The data in the snapshots that raft gets. Default: [`SnapshotPayload::Inline`].
     pub snapshot_payload: SnapshotPayload,
 
-    /// The directory of the snapshot files, which belongs to one store: an open deletes files
-    /// without a record, and refuses a directory with those of another store. Default: `snapshots` in the store's directory; with
-    /// [`open_with_db`](crate::RaftStore::open_with_db) the database's canonical path, `.raft-snapshots-` and the
-    /// column family's name.
+    /// The directory of the snapshot files. Stores cannot share it: an open deletes snapshot files
+    /// that it does not know, and refuses the directory of another store.
+    ///
+    /// Default: `snapshots` in the store's directory. With
+    /// [`open_with_db`](crate::RaftStore::open_with_db), it is
+    /// `<database>.raft-snapshots-<family>`, next to the database.
     pub snapshot_dir: Option<PathBuf>,
 
     /// Column families for the application, created if missing.
@@ -268,14 +278,16 @@ pub struct StoreOptions {
     #[doc(hidden)]
     pub recycle_wal: bool,
 
-    /// Size of a reserve file, in bytes, which an open deletes if another program has filled the disk
-    /// or a quota is reached, so that the node can still vote and compact. If a single write can be
-    /// larger than a memtable, use its size for that of the memtable in the default: a write of 64 MiB
-    /// needs 136 MiB. The store restores the file when twice its
-    /// size is spare. With [`wal_dir`](Self::wal_dir), that device has a second reserve of the same size.
+    /// The size of the reserve file in bytes. If another program has filled the disk or a quota is
+    /// reached, an open deletes this file, so that the node can still vote and compact. The store
+    /// creates it again when twice its size is spare. The device of [`wal_dir`](Self::wal_dir) has
+    /// a second reserve of the same size.
     ///
-    /// Default: `None`, which is the space of an open: twice [`memtable_bytes`](Self::memtable_bytes),
-    /// plus an eighth of it or at least 2 MiB. 0 disables the reserve and deletes an existing one.
+    /// Default: `None`, which is twice [`memtable_bytes`](Self::memtable_bytes), plus an eighth of
+    /// it or at least 2 MiB. 0 disables the reserve and deletes an existing one.
+    ///
+    /// If a single write can be larger than a memtable, apply this formula to the size of that
+    /// write. For example, a write of 64 MiB needs a reserve of 136 MiB.
     pub reserve_bytes: Option<u64>,
 
     /// Names of RocksDB options that [`open_with_db`](crate::RaftStore::open_with_db) accepts although they are

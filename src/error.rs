@@ -35,7 +35,7 @@ pub struct Error(#[doc(hidden)] pub Reason);
 
 /// The kinds of [`Error`] that callers handle differently.
 ///
-/// A write that returns any other kind than [`Failed`](Self::Failed) has changed nothing.
+/// A write that fails with any kind other than [`Failed`](Self::Failed) has changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -223,15 +223,16 @@ impl Error {
         self.kind() == ErrorKind::Corruption
     }
 
-    /// Returns whether a full disk or quota is the cause. This holds for the kind `StorageFull`, and
-    /// for the kind `Failed` if the store found no space after the write that has poisoned it.
+    /// Returns whether a full disk or quota is the cause. This is always true for the kind
+    /// `StorageFull`. It is true for `Failed` if the store found its disk full after the failed
+    /// write.
     pub fn is_storage_full(&self) -> bool {
         self.kind() == ErrorKind::StorageFull || matches!(self.0, Reason::DiskFilled { .. })
     }
 
-    /// Returns the group whose data is corrupt, or whose part has made the store refuse a
-    /// [`StoreBatch`](crate::StoreBatch). Corruption of a WAL or of other shared files has no group
-    /// unless a read of that group has found it.
+    /// Returns the group whose data is corrupt, or whose part of a
+    /// [`StoreBatch`](crate::StoreBatch) was refused. Corruption of a shared file, such as a WAL,
+    /// has a group only if a read of that group found it.
     pub fn group(&self) -> Option<u64> {
         match self.0 {
             Reason::BatchRefused { group, .. } => Some(group),
@@ -638,8 +639,8 @@ pub enum Reason {
         term: u64,
     },
 
-    /// A snapshot or entries that the log contains already would delete the entries after them, outside
-    /// a `Ready`. A leader may have counted these entries as replicated.
+    /// A write outside a `Ready` repeats a snapshot or entries that the log already has, and would
+    /// delete the entries after them. A leader may have counted those as replicated.
     #[error(
         "the log contains entry {index} already, and the write would delete the later ones up to {last}; \
          store a snapshot of this node with create_snapshot, or skip stored entries; add Batch::truncate only if \

@@ -2,8 +2,7 @@
 //!
 //! raft-rs leaves it to the application to store the log, votes and snapshots. Raft is safe only if
 //! no node loses an acknowledged entry or vote. [`RaftMachineStorage`] implements
-//! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with one sync if Raft needs it, and at least two
-//! more for the file of a snapshot above 64 KiB.
+//! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with a sync if Raft needs one.
 //! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
 //! [`DurableNode`] runs a `RawNode` on this storage for your [`StateMachine`]. To keep your own
@@ -66,8 +65,8 @@
 //! itself. `examples/embed_storage.rs` and `examples/embed_async.rs` show such loops. The
 //! obligations follow from rules that raft-rs relies on; [Testing] lists the rules.
 //!
-//! 1. **Order.** Send a Ready's `messages` at any time, but those of a sole voter only after the write:
-//!    it leads before its term is durable. Send the Ready's `persisted_messages` and call
+//! 1. **Order.** Send a Ready's `messages` at any time. A sole voter has to wait for the write,
+//!    because it leads before its term is durable. Send the Ready's `persisted_messages` and call
 //!    `advance` only after [`write_ready`](RaftMachineStorage::write_ready) has returned `Ok`.
 //!    Write the Ready even when sending fails.
 //! 2. **Errors.** If a write returns an error with [`is_fatal`](Error::is_fatal), stop sending

@@ -49,7 +49,8 @@ struct Shared {
 pub struct MemoryUsage {
     /// The number of open stores.
     pub stores: usize,
-    /// Bytes of the memtables of all stores. Each store counts them after each eighth of its share.
+    /// The bytes in the memtables of all stores. A store updates its count whenever it has written
+    /// an eighth of its share.
     pub memtable_bytes: u64,
     /// Bytes in the block cache.
     pub block_cache_bytes: u64,

@@ -1,4 +1,4 @@
-//! [`DurableNode`], the thin node driver. This file has its inputs and the order of a Ready.
+//! [`DurableNode`], the driver for one group. This file has its inputs and the order of a Ready.
 
 mod compaction;
 mod identity;
@@ -226,8 +226,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// ended. The inputs since the last call share one sync. `send` should queue or drop each
     /// message without blocking.
     ///
-    /// If the disk has filled since the inputs, the node keeps their write for a later call. It is
-    /// silent until then, and [`Health`](crate::Health) shows why.
+    /// If the disk has no space for these results, the node keeps them and retries in a later call.
+    /// Until then it sends no messages, and [`Health`](crate::Health) reports the lack of space.
     ///
     /// # Errors
     /// The errors of the store, and [`ErrorKind::Failed`] if the machine has failed. After any of
@@ -270,7 +270,8 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Returns the `RawNode` for further inputs, such as `campaign`, `transfer_leader` and
-    /// `report_unreachable`. Leave its messages, configuration changes and Readies to this node.
+    /// `report_unreachable`. Do not use it to step messages, change the configuration or take a
+    /// `Ready`.
     pub fn raw_mut(&mut self) -> &mut RawNode<RaftMachineStorage> {
         &mut self.raw
     }

@@ -212,7 +212,7 @@ impl RaftStore {
         DatabaseReader::new(&self.inner.db)
     }
 
-    /// Returns the database itself, for tests that corruption or flush it.
+    /// Returns the database itself, for tests that corrupt or flush it.
     #[cfg(feature = "tools")]
     #[doc(hidden)]
     pub fn raw_database(&self) -> &crate::rocks::db::Database {
@@ -230,8 +230,8 @@ impl RaftStore {
         self.inner.db.wal.seal()
     }
 
-    /// Waits for the store's own work on its SST files, and prevents more, also backups, until the result is dropped. For
-    /// tests; feature `tools`.
+    /// Waits until the store's background work on SST files is idle. Blocks that work and backups
+    /// until the result is dropped. For tests; feature `tools`.
     #[cfg(feature = "tools")]
     #[must_use]
     #[doc(hidden)]
@@ -307,9 +307,10 @@ impl RaftMachineStorage {
         &self.store
     }
 
-    /// Persists the snapshot, the entries and the hard state of a `Ready` in one atomic write,
-    /// with one sync if Raft needs it, and at least two more for the file of a large snapshot. Send the Ready's `persisted_messages` only after this has returned
-    /// `Ok`.
+    /// Persists the snapshot, the entries and the hard state of a `Ready` in one atomic write.
+    ///
+    /// Send the Ready's `persisted_messages` only after this call has returned `Ok`. The call costs
+    /// one sync if Raft needs it, and at least two more if a large snapshot is written to a file.
     ///
     /// # Errors
     /// As [`Batch::write`].
@@ -385,10 +386,10 @@ impl RaftMachineStorage {
         self.batch().append(entries).write()
     }
 
-    /// Stores term, vote and commit, but never lowers the commit. The commit belongs to the log after
-    /// the snapshot and the entries of the same `Ready`, so store these first: a snapshot before the
-    /// stored commit is refused. A node uses [`write_ready`](Self::write_ready), which stores all of them
-    /// at once.
+    /// Stores the term, the vote and the commit index, but never lowers the commit index.
+    ///
+    /// A node uses [`write_ready`](Self::write_ready) instead. If you store a `Ready` in parts,
+    /// store its snapshot and entries first, because the commit index may refer to them.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the term would decrease, the vote of the term would change, or the commit index is
@@ -403,7 +404,7 @@ impl RaftMachineStorage {
     /// the application has rejected, pass the unchanged configuration.
     ///
     /// A machine in memory calls only [`create_snapshot`](Self::create_snapshot), and applies the
-    /// later changes again after a restart. `MemStorage`'s method has no counterpart here:
+    /// later changes again after a restart. `MemStorage`'s `set_conf_state` has no counterpart here:
     ///
     /// ```compile_fail,E0599
     /// let _ = raft_rocks::RaftMachineStorage::set_conf_state;
@@ -419,7 +420,7 @@ impl RaftMachineStorage {
             .write()
     }
 
-    /// Raises the stored commit to `index`, or does nothing for a lower one. A node that uses
+    /// Raises the stored commit index to `index`, and ignores a lower one. A node that uses
     /// [`write_ready`](Self::write_ready) need not call it.
     ///
     /// # Errors
@@ -471,9 +472,10 @@ impl RaftMachineStorage {
         self.batch().initialize_with_conf_state(conf_state).write()
     }
 
-    /// Removes the entries before `to`, which becomes the first index; does nothing when they are
-    /// gone already. The term at `to - 1` stays readable. The space of the entries returns in the
-    /// background, without further writes, and so does a missing reserve for a full disk.
+    /// Removes the entries before `to`, which becomes the first index.
+    ///
+    /// The call does nothing if they are already removed. The term at `to - 1` stays readable. The
+    /// store frees the disk space in the background, even if no further write follows.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
@@ -482,9 +484,10 @@ impl RaftMachineStorage {
         self.batch().compact(to).write()
     }
 
-    /// Stores `data`, the state machine's state at `index`, as the group's snapshot. `conf_state`
-    /// is the configuration at that index. An `index` at or past the applied one is recorded as applied,
-    /// with its configuration. An applied entry is committed, so a lower commit index is raised to `index`.
+    /// Stores `data`, the state of the machine at `index`, as the group's snapshot.
+    ///
+    /// `conf_state` is the configuration at `index`. Unless the stored applied index is higher, the
+    /// call also records `index` as applied and committed, together with this configuration.
     ///
     /// Pass the last result of `apply_conf_change`, because [`conf_state`](Self::conf_state) can be
     /// older. The store logs a warning if `index` passes a configuration change and the members stay
@@ -558,11 +561,14 @@ impl RaftMachineStorage {
         self.store_own(snapshot)
     }
 
-    /// Installs a snapshot received from the leader: replaces the whole log, and moves the applied
-    /// and commit indexes to the snapshot's. A node uses [`write_ready`](Self::write_ready), for
-    /// the reason at [`append`](Self::append). A snapshot of this node's own state machine is stored with
-    /// [`create_snapshot`](Self::create_snapshot). A call with the snapshot that is
-    /// already stored succeeds and changes nothing.
+    /// Installs a snapshot from the leader, which replaces the whole log.
+    ///
+    /// The applied and commit indexes move to the index of the snapshot. Repeating the call with
+    /// the stored snapshot changes nothing.
+    ///
+    /// A node uses [`write_ready`](Self::write_ready) instead, which stores the whole `Ready`
+    /// atomically. For a snapshot of this node's own state, use
+    /// [`create_snapshot`](Self::create_snapshot).
     ///
     /// # Errors
     /// Nothing was written after these errors:
@@ -606,10 +612,12 @@ impl RaftMachineStorage {
         drop(old);
     }
 
-    /// Makes raft's reads for lagging followers asynchronous. A read to send that misses the cache
-    /// returns "temporarily unavailable"; `on_fetched` gets its context once the entries are in
-    /// memory. The callback runs on a thread of the store and must not block: send the context to
-    /// raft's thread, and call `RawNode::on_entries_fetched` there. `None`, the default, makes
+    /// Moves the disk reads for lagging followers to a background thread.
+    ///
+    /// When entries that a follower needs are not cached, the storage returns
+    /// `LogTemporarilyUnavailable` and loads them. It then calls `on_fetched` with the context of
+    /// that read. The callback runs on a thread of the store and must not block: send the context
+    /// to raft's thread, and call `RawNode::on_entries_fetched` there. `None`, the default, makes
     /// reads synchronous again.
     ///
     /// One thread reads for all groups of the store. A group holds up to 16 results of
@@ -647,8 +655,10 @@ impl RaftMachineStorage {
             .state(|state| state.first_index()..state.last_index() + 1)
     }
 
-    /// Returns the last index that a completed sync has covered: the last one of the log under
-    /// [`FsyncPolicy::Always`](crate::FsyncPolicy::Always), unless a write is under way.
+    /// Returns the index of the last entry that is synced.
+    ///
+    /// Under [`FsyncPolicy::Always`](crate::FsyncPolicy::Always), this is the last index of the log
+    /// unless a write is in progress.
     pub fn persisted_index(&self) -> u64 {
         self.group.log.persisted_index()
     }
@@ -663,8 +673,8 @@ impl RaftMachineStorage {
         self.group.log.state(|state| (&state.hard_state).into())
     }
 
-    /// Returns the configuration at the stored [applied index](Self::applied_index). That of a running
-    /// node is newer if it has applied a change since.
+    /// Returns the configuration at the stored [applied index](Self::applied_index). A running node
+    /// has a newer one if it has applied a change since.
     pub fn conf_state(&self) -> ConfState {
         self.group
             .log
@@ -687,11 +697,13 @@ impl RaftMachineStorage {
         self.group.log.is_cached_from(index)
     }
 
-    /// Returns the entries in `range`, from its start up to `max_size` bytes as raft-rs counts
-    /// them (the size of the encoded entry), at least one; `None` and `u64::MAX` are no limit.
+    /// Returns the entries in `range`, up to a total encoded size of `max_size` bytes.
     ///
-    /// With the protobuf codec, recent entries share one buffer with their whole write: copy
-    /// what is kept for long.
+    /// The first entry is returned even if it exceeds the limit. `None` and `u64::MAX` mean no
+    /// limit.
+    ///
+    /// With the protobuf codec, a cached entry keeps the buffer of its whole write in memory. Copy
+    /// its data if you keep it for long.
     ///
     /// # Errors
     /// [`ErrorKind::OutOfDate`]: the range starts before the log. [`ErrorKind::InvalidInput`]: it ends past
@@ -715,9 +727,10 @@ impl RaftMachineStorage {
     /// Waits for the submitted writes of this group and syncs them, under every fsync policy. Returns at once if
     /// they are durable. Other groups continue meanwhile.
     ///
-    /// A node takes everything that it reads at its start for durable, but submitted writes are readable earlier,
-    /// and remain so if they fail. `RawNode::new` therefore calls this method through
-    /// [`initial_state`](raft::Storage::initial_state). Call it first on another thread if that of raft must not block.
+    /// A starting node assumes that everything it reads is durable. Submitted writes, however, are
+    /// readable before their sync, and even after they have failed. `RawNode::new` therefore calls
+    /// this method through [`initial_state`](raft::Storage::initial_state). If raft's thread must
+    /// not block, call it on another thread first.
     ///
     /// # Errors
     /// - [`ErrorKind::Failed`]: a write or sync of any group has failed. Drop all handles of the store, and open it
@@ -747,11 +760,13 @@ impl fmt::Debug for RaftMachineStorage {
     }
 }
 
-/// Makes the snapshots that raft asks for and that are not stored; registered with
-/// [`RaftMachineStorage::set_snapshot_producer`]. Closures that take the request implement it.
+/// Creates a snapshot when a follower needs a newer one than is stored.
+///
+/// Register it with [`RaftMachineStorage::set_snapshot_producer`]. Closures that take a
+/// [`SnapshotRequest`] implement this trait.
 pub trait SnapshotProducer: Send + Sync {
-    /// Starts making a snapshot on another thread: this runs on raft's and must not block. Raft
-    /// asks again until a snapshot is stored; the next request comes after this one is dropped.
+    /// Starts to create a snapshot. The call runs on raft's thread and must not block, so pass the
+    /// request to another thread. The group makes no further request until this one is dropped.
     fn request(&self, request: SnapshotRequest);
 }
 
@@ -774,8 +789,8 @@ pub struct SnapshotRequest {
 }
 
 impl SnapshotRequest {
-    /// Returns the storage for the snapshot. A producer that owned a storage would keep the store
-    /// open.
+    /// Returns the storage that needs the snapshot. Use it instead of keeping a storage in the
+    /// producer, which would prevent the store from closing.
     pub fn storage(&self) -> &RaftMachineStorage {
         &self.storage
     }

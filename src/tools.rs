@@ -40,8 +40,8 @@ pub use crate::rocks::open::contents::{Contents, classify};
 pub use crate::rocks::tools::foreign_wal::{ForeignWal, WalTail};
 pub use crate::rocks::tools::view::Current;
 
-/// Reads a store and prevents its opening meanwhile. A store that was never opened has no lock file,
-/// so that its opening is not prevented.
+/// A read-only view of a closed store. It locks the store against an open, unless the directory has
+/// no lock file yet.
 pub struct View {
     view: view::View,
     dir: PathBuf,
@@ -153,8 +153,8 @@ impl View {
         cuts.collect()
     }
 
-    /// Returns whether some column families were flushed past the end of the readable WALs, so that
-    /// the families are of different times.
+    /// Returns whether some column families contain writes that the others lack and the readable
+    /// WALs cannot restore.
     pub fn is_inconsistent(&self) -> bool {
         self.view.is_inconsistent
     }
@@ -451,9 +451,11 @@ impl Editor {
         healing::heal(&self.db, &self.snapshots, group, supplied)
     }
 
-    /// Closes the store. If an SST file of the log is corrupt, writes all records of the log to new SST files
-    /// before and deletes the old ones. Returns whether this was necessary. First
-    /// [replace](Self::heal) the entries that cannot be read.
+    /// Replaces the corrupt SST files of the log, closes the store, and returns whether there were
+    /// any.
+    ///
+    /// It copies all records to new SST files before it deletes the old ones, so
+    /// [`heal`](Self::heal) the unreadable entries first.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No record is

@@ -73,7 +73,7 @@ impl Meta {
         Meta::Snapshot,
     ];
 
-    /// The kinds that belong to `STATE_COLUMN_FAMILY`: all but the snapshot, which
+    /// The kinds that are stored in the column family of the states: all but the snapshot, which
     /// can be large.
     pub const STATES: [Meta; 5] = [
         Meta::FirstIndex,

@@ -155,8 +155,9 @@ pub struct AppliedConfState {
     /// The applied index.
     #[prost(uint64, tag = "2")]
     pub applied: u64,
-    /// Absent or zero in an imported group. A record of its own would stay in the oldest
-    /// SST file, and each lookup of it would read a block of entries in all newer ones.
+    /// The creation id, which is absent or zero in an imported group. It is part of this record
+    /// because a separate one would never be rewritten, and its lookup would search all newer SST
+    /// files.
     #[prost(message, optional, tag = "3")]
     pub creation_id: Option<CreationId>,
 }
@@ -246,7 +247,7 @@ pub struct ExtentRecord {
     /// The index after the last entry.
     #[prost(uint64, tag = "1")]
     pub end: u64,
-    /// The segment of the entries; 0 if they are in the family of the format record.
+    /// The segment of the entries.
     #[prost(uint64, tag = "2")]
     pub segment: u64,
     /// Their size in an SST file, in bytes.

@@ -14,8 +14,8 @@ pub type MachineResult<T> = std::result::Result<T, Box<dyn std::error::Error + S
 
 /// The replicated state of an application on a [`DurableNode`](crate::DurableNode).
 ///
-/// The three required methods suffice wherever the data is. A machine with durable data can also
-/// name its [`location`](Self::location), which spares it most snapshots and restores.
+/// The three required methods are enough for any machine. If its data is durable, also implement
+/// [`location`](Self::location), which avoids most snapshots and restores.
 pub trait StateMachine {
     /// The result of a command, for its proposer.
     type Output;
@@ -46,7 +46,8 @@ pub trait StateMachine {
 /// The location of a [`StateMachine`]'s data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLocation {
-    /// Each start restores the last snapshot, and applies the later commands again.
+    /// The data is in memory. Each start restores the last snapshot, and applies the later commands
+    /// again.
     Memory,
     /// All data is in column families of the store, and the machine changes it through its
     /// [`Context`]. A start continues after the last command whose changes have survived.
@@ -59,9 +60,9 @@ pub enum DataLocation {
     },
 }
 
-/// The index of a [`StateMachine`]'s call, and its access to the column families in
-/// [`StoreOptions::column_families`](crate::StoreOptions::column_families). The node writes the
-/// changes of one call atomically, after the call has returned `Ok`.
+/// The context of one call to a [`StateMachine`]. It provides the log index, and access to the
+/// [column families](crate::StoreOptions::column_families) of the application. The node writes the
+/// changes of the call atomically, after the call has returned `Ok`.
 #[derive(Debug)]
 pub struct Context<'a> {
     storage: &'a RaftMachineStorage,

@@ -24,10 +24,11 @@ use crate::rocks::db::tables::application::ApplicationPut;
 /// index, compaction. [`StoreBatch`](crate::StoreBatch) writes the batches of several groups at once.
 /// Entries, keys and metadata accumulate. For any other part, a second call replaces the first.
 ///
-/// A snapshot or entries delete the log after them. If they do not conflict with that log, the write fails
-/// with [`ErrorKind::InvalidInput`], unless it has a [`ready`](Batch::ready), a
-/// [`set_hard_state`](Batch::set_hard_state) that changes the stored one, as that of a `Ready` does, or a
-/// [`truncate`](Batch::truncate).
+/// A snapshot or new entries delete all later entries of the log. Unless they conflict with the
+/// log, this could lose acknowledged entries, so the write fails with [`ErrorKind::InvalidInput`].
+/// The store skips this check if the batch has a [`ready`](Batch::ready), a
+/// [`truncate`](Batch::truncate), or a [`set_hard_state`](Batch::set_hard_state) that changes the
+/// stored state.
 #[must_use = "nothing is written before `write` is called"]
 pub struct Batch<'a> {
     log: &'a Arc<RaftLog>,
@@ -64,9 +65,9 @@ impl<'a> Batch<'a> {
     /// ones with [`append`](Batch::append). A configuration change among the entries proves that the previous
     /// one is committed, so the write raises the stored commit index to that one.
     ///
-    /// The write fails with [`ErrorKind::InvalidInput`] if the `Ready` shows that entries are missing. The store
-    /// cannot notice that if the `Ready` also has a snapshot, a new term or a vote, and its response was taken
-    /// or acknowledges only indexes that the old log has too.
+    /// If you take the entries and do not add them, the write usually fails with
+    /// [`ErrorKind::InvalidInput`]. Do not rely on this check: it can miss the mistake if the
+    /// `Ready` also has a snapshot, a new term or a vote.
     #[inline]
     pub fn ready(mut self, ready: &'a Ready) -> Self {
         self.write.is_ready = true;
@@ -95,9 +96,9 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Installs a received snapshot, which replaces the whole log. Unlike the
-    /// [method of the storage](crate::RaftMachineStorage::apply_snapshot), it makes no exception for the snapshot that
-    /// is already stored, because the other parts of the batch continue the replaced log.
+    /// Installs a received snapshot, which replaces the whole log. Unlike the [method of the
+    /// storage](crate::RaftMachineStorage::apply_snapshot), it does not skip a snapshot that is
+    /// already stored.
     pub fn apply_snapshot(mut self, snapshot: &'a Snapshot) -> Self {
         self.snapshot = Some(snapshot);
         self
@@ -143,7 +144,7 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Raises the stored commit.
+    /// Raises the stored commit index.
     #[inline]
     pub fn set_commit(mut self, index: u64) -> Self {
         self.write.commit = Some(index);
@@ -184,7 +185,8 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Puts a key into one of the application's column families. It outlives the group.
+    /// Puts a key into one of the application's column families. Destroying the group does not
+    /// delete the key.
     pub fn put(
         mut self,
         family: impl Into<String>,
@@ -209,16 +211,20 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Makes the write durable as the policy demands, even if Raft does not need it. Without this,
-    /// application data, metadata and the applied index are not synced: the log can restore them.
+    /// Syncs this write according to the fsync policy, even if Raft does not need that.
+    ///
+    /// By default, a write of only application data, metadata or the applied index is not synced,
+    /// because the node can rebuild these from its log.
     #[inline]
     pub fn must_sync(mut self) -> Self {
         self.write.must_sync = true;
         self
     }
 
-    /// Writes all parts, or none. Other writes of the group wait meanwhile, unless this one has nothing but a
-    /// compaction, keys of the application, or metadata of a group that exists.
+    /// Writes all parts, or none.
+    ///
+    /// Other writes of the group wait for this call. They need not wait if it contains only a
+    /// compaction, keys of the application, or metadata of an existing group.
     ///
     /// # Errors
     /// Each part has the errors of the method of [`RaftMachineStorage`](crate::RaftMachineStorage) with the same name,
@@ -237,10 +243,11 @@ impl<'a> Batch<'a> {
         self.log.write(self.write)
     }
 
-    /// Writes all parts, or none, without waiting for a sync. The write survives a killed process,
-    /// and a power cut only after a later sync. It never survives without the writes that were
-    /// submitted before it. Use it for data that committed entries can restore: the applied index
-    /// with its configuration, the commit, the application's keys.
+    /// Writes all parts, or none, without waiting for a sync.
+    ///
+    /// The write survives a killed process, but a power cut can lose it until the next sync. If it
+    /// survives, so do all earlier writes. Use it for data that the node can rebuild from its log:
+    /// the applied index with its configuration, the commit index, and the application's keys.
     ///
     /// It still waits when the queue is full
     /// ([`StoreOptions::write_queue_bytes`](crate::StoreOptions::write_queue_bytes)), and once per
@@ -271,7 +278,7 @@ impl<'a> Batch<'a> {
     /// call the store: notify another thread instead. The panic of a callback does not stop the store.
     /// After a failed write or sync, every later
     /// callback gets an error. A batch that needs no sync is still acknowledged after all earlier
-    /// ones (rule 16 of [Testing]).
+    /// ones.
     ///
     /// Blocks while unacknowledged writes fill [`StoreOptions::write_queue_bytes`];
     /// [`RaftStore::stats`] returns their size. Writes of the group on other threads may pass this one meanwhile.
@@ -282,8 +289,6 @@ impl<'a> Batch<'a> {
     /// # Errors
     /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
     /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
-    ///
-    /// [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
         self.log.submit(self.write, Submission::Bounded, on_durable)

@@ -16,8 +16,9 @@ pub struct Health {
     /// deletion, move or replacement of its directory, which a thread notices within a second.
     pub failure: Option<Error>,
 
-    /// The error that entries would get for [lack of disk space](RaftStore::check_space): those that
-    /// were refused last, or else the smallest ones. It ends when space returns, without a reopen.
+    /// The error of entries for which the disk [lacks space](RaftStore::check_space). The check
+    /// uses the size of the entries that were refused last, or else a minimal size. The field
+    /// returns to `None` when they fit, without a reopen.
     pub storage_full: Option<Error>,
 
     /// The first corruption that a read or the scrub has found in each column family, and then in each open group.
@@ -31,12 +32,13 @@ pub struct Health {
     /// the database again.
     pub corruption: Vec<CorruptionReport>,
 
-    /// The description of corruption that the scrub has confirmed with a second read from the disk. Wait for it before
-    /// you replace a node, because a single read can fail for a passing reason.
+    /// The description of corruption that the scrub has confirmed with a second read from the disk.
+    /// Wait for it before you replace a node, because a single failed read can be transient.
     pub confirmed_corruption: Option<String>,
 
-    /// The description of a read of the scrub that has failed twice without proving corruption, as that of a bad sector
-    /// does. The scrub then skips the rest of that group or of the SST files. It lasts until a pass has no such failure.
+    /// The error of a read that has failed twice in the scrub without proving corruption, for
+    /// example on a bad sector. The scrub then skips the rest of that group or of the SST files.
+    /// The next pass without such a failure clears the field.
     pub scrub_failure: Option<String>,
 
     /// The number of times that the [scrub](crate::StoreOptions::scrub_bytes_per_second) has reached the end of the store.

@@ -18,9 +18,10 @@ impl RaftMachineStorage {
 
     /// Returns the value of a metadata record, from RocksDB.
     ///
-    /// Metadata is the state of the layer above that must end with the group, such as the identity
-    /// of its node. Names and values are any bytes. Snapshots and compactions do not change them. A
-    /// [submitted](super::Batch::submit) change is readable at the latest when its callback runs.
+    /// Metadata records belong to the application or driver, and are destroyed with their group.
+    /// They suit data such as the identity of the node. Names and values can be any bytes, and
+    /// snapshots and compactions do not change them. A [submitted](super::Batch::submit) change is
+    /// readable at the latest when its callback runs.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

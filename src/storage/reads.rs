@@ -26,9 +26,11 @@ impl raft::Storage for RaftMachineStorage {
         Ok(RaftState::new(self.hard_state(), self.conf_state()))
     }
 
-    /// raft-rs panics at an error that it does not know. With
-    /// [`CorruptionPolicy::Continue`](crate::CorruptionPolicy::Continue), a corrupt entry is therefore reported first,
-    /// and is "temporarily unavailable" if raft-rs allows that, as it does for a follower's entries.
+    /// Returns the entries in `[low, high)`, up to `max_size` bytes.
+    ///
+    /// A corrupt entry causes an error, at which raft-rs panics. With
+    /// [`CorruptionPolicy::Continue`](crate::CorruptionPolicy::Continue), a read for a follower
+    /// returns `LogTemporarilyUnavailable` instead, so the leader keeps running.
     ///
     /// # Panics
     /// When `high` is past the log, as the trait demands.
@@ -77,8 +79,9 @@ impl raft::Storage for RaftMachineStorage {
         Ok(self.log_range().end - 1)
     }
 
-    /// Returns "temporarily unavailable" also when the stored snapshot cannot be read: any other
-    /// error would stop the node (rule 15), and a leader can lead without it.
+    /// Returns the stored snapshot, or `SnapshotTemporarilyUnavailable` if it is missing, too old
+    /// or unreadable. raft-rs would panic at any other error, although a leader can continue
+    /// without a snapshot.
     ///
     /// A snapshot whose configuration lacks the node `to` counts as missing, because that node would
     /// ignore it. With `to` 0 the configuration is not checked.

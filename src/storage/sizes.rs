@@ -49,10 +49,10 @@ impl RaftStore {
     /// Checks whether the disk has space for a write of `bytes` now. The call reserves nothing and
     /// does not wait, and it is cheap enough for each proposal or message.
     ///
-    /// A refused `Ready` blocks its node, so a driver asks before it proposes, and before it steps a
-    /// message with entries or a snapshot. It drops such a message, and the leader sends it again.
-    /// Count 80 bytes for each entry in addition to its data, and include the entries that raft-rs
-    /// has not passed to the store yet.
+    /// A node cannot continue while the store refuses its `Ready`. Therefore call this before you
+    /// propose, and before you step a message with entries or a snapshot. If it fails, drop the
+    /// message; the leader will send it again. Count 80 bytes for each entry in addition to its
+    /// data, and include the entries that raft-rs has not passed to the store yet.
     ///
     /// The store refuses no vote, state or compaction, and no write with at most 4 KiB of empty
     /// entries, configuration changes or snapshot data. After [`open_with_db`](Self::open_with_db),
@@ -107,8 +107,10 @@ impl RaftStore {
         })
     }
 
-    /// Returns up to `count` groups with the largest logs, by descending SST bytes and then entries: those
-    /// to compact when the disk fills. Groups without entries, and those whose bounds are corrupt, are left out.
+    /// Returns up to `count` groups with the largest logs, which are the best ones to compact.
+    ///
+    /// They are ordered by descending SST bytes, and then by their number of entries. Empty groups
+    /// and those with corrupt bounds are left out.
     ///
     /// Covers each stored group, open or not. Reads nothing from the disk, except the entries
     /// after [`open_with_db`](Self::open_with_db).

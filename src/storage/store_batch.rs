@@ -118,7 +118,7 @@ impl StoreBatch {
         self.parts.len()
     }
 
-    /// Returns whether there is neither a part to write nor a refused one to report.
+    /// Returns whether the batch has no parts. A part that could not be added counts as one.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty() && self.refusal.is_none()
     }

@@ -49,7 +49,7 @@ use crate::storage::supply::{EntryId, SuppliedEntries};
 pub struct CorruptEntries {
     /// The group.
     pub group: u64,
-    /// The indexes without those of accepted entries.
+    /// The indexes that no [accepted](Self::accept) entry has replaced yet.
     pub indexes: Range<u64>,
     /// The first intact entry after them, or the last entry of the log if there is none.
     pub anchor: EntryId,
@@ -153,7 +153,7 @@ impl CorruptEntries {
         }
     }
 
-    /// Accepts entries for the first of the corrupt indexes, and removes these from
+    /// Checks entries that begin at the first corrupt index, and removes their indexes from
     /// [`indexes`](Self::indexes).
     ///
     /// # Errors

@@ -67,7 +67,7 @@ pub const UNWRITTEN: u64 = 0;
 pub enum Verdict<A = Action> {
     /// The history is linearizable.
     Linearizable,
-    /// It is not, because of this key with its history in order of invocation.
+    /// The operations on this key are not linearizable. They are listed in order of invocation.
     Violated(u64, Vec<Operation<A>>),
     /// The search for this key exceeded the limit of configurations.
     Undecided(u64),
@@ -84,8 +84,8 @@ pub fn check<A: Transition>(history: &[Operation<A>]) -> Result<(), (u64, Vec<Op
     }
 }
 
-/// Checks a history with a limit for the configurations in memory per key: their number grows
-/// exponentially with the operations without a response.
+/// Checks a history, but gives up on a key once its search has stored too many states. Their number
+/// grows exponentially with the operations that have no response.
 pub fn check_within<A: Transition>(
     history: &[Operation<A>],
     configurations_max: usize,

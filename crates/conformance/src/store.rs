@@ -16,7 +16,7 @@ pub type Step = Result<(), StepError>;
 pub struct ReadyWrite {
     /// A received snapshot, or `None` for an empty one.
     pub snapshot: Option<Snapshot>,
-    /// Entries to append, behind the snapshot if there is one.
+    /// The entries to append. They follow the snapshot if there is one.
     pub entries: Vec<Entry>,
     /// The hard state, if it changed.
     pub hard_state: Option<HardState>,
@@ -24,7 +24,7 @@ pub struct ReadyWrite {
 
 /// The writing half of a raft-rs storage.
 ///
-/// An operation is as durable as the store makes it when it returns. If it returns an error,
+/// Each operation blocks until its write is complete, including any sync. If it returns an error,
 /// nothing has changed. A panic fails the check that caused it.
 pub trait StoreUnderTest: Sized {
     /// The store's implementation of raft-rs's trait.

@@ -125,7 +125,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Ron {
 
 /// The codec [postcard](https://docs.rs/postcard), which is compact because it stores no names.
 ///
-/// After any change of the types other than a new last variant, it can read one command as another.
+/// If the types change in any way other than by a new last variant, an old entry may be decoded as
+/// a different command.
 #[derive(Clone, Copy, Debug)]
 pub struct Postcard;
 

@@ -184,9 +184,9 @@ impl<C: RaftTypeConfig> RaftLogReader<C> for LogStorage<C> {
         self.log.entries(range).map_err(read_error::<C>)
     }
 
-    /// Returns the entries of a message to a follower. They begin at `start` and come from an unchanged
-    /// log, because others would corrupt that of the follower. Otherwise none are returned, and
-    /// openraft sends a heartbeat.
+    /// Returns the entries of a message to a follower, beginning at `start`. Returns none if the
+    /// log lacks that entry or was rewritten since this reader was created, because other entries
+    /// would corrupt the follower's log. openraft then sends a heartbeat.
     async fn limited_get_log_entries(
         &mut self,
         start: u64,

@@ -17,9 +17,11 @@ use crate::files::fs::sync_dir;
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 
-/// Writes a snapshot's data to a file: [`io::Write`], then [`finish`](SnapshotWriter::finish).
-/// Deletes the file when it is dropped earlier. Syncs after each 4 MiB, so that appends never wait for more.
-/// It pauses for the syncs of busy stores in this process, which can halve its speed.
+/// Writes a snapshot's data to a file. Pass the data through [`io::Write`], and then call
+/// [`finish`](SnapshotWriter::finish). Dropping an unfinished writer deletes the file.
+///
+/// To avoid delaying appends, the writer syncs after each 4 MiB, and pauses while the stores of
+/// this process sync their WALs. The pauses can halve its speed.
 ///
 /// A write that would take the space of the log fails with [`io::ErrorKind::StorageFull`]. After any
 /// failed write, the data is deleted and all further calls fail.
@@ -198,8 +200,7 @@ impl Drop for SnapshotWriter {
     }
 }
 
-/// A complete, durable snapshot file that no record names yet. Deleted if it is dropped before a
-/// batch installs it.
+/// A complete and durable snapshot file that is not installed yet. Dropping it deletes the file.
 #[derive(Debug)]
 pub struct StagedSnapshot {
     dir: SnapshotDir,

@@ -9,7 +9,7 @@ use crate::rocks::live_logs::min_log_number;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::wals::{self, Log, Recoverable};
 
-/// The WAL files of a closed RocksDB that is no store.
+/// The WAL files of another program's closed RocksDB database.
 ///
 /// RocksDB stops at a corrupt record of a WAL or a MANIFEST, and opens an older state without an error.
 /// [`scan`](Self::scan) the database before a read-only open, and [`check`](Self::check) it afterwards. Neither
@@ -56,7 +56,8 @@ impl ForeignWal {
         Ok((!logs.is_empty()).then_some(ForeignWal { dir, logs, flushed }))
     }
 
-    /// Checks that `rocks` has recovered all valid records, and returns the ends that follow them.
+    /// Checks that `rocks` has recovered all valid records, and returns the unread tails of the
+    /// files.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is corrupt, or sequence numbers are missing.

@@ -15,8 +15,8 @@ pub type OnFetched = Arc<dyn Fn(GetEntriesContext) + Send + Sync>;
 
 /// The asynchronous half of a raft-rs storage.
 ///
-/// "Not yet durable" is a short moment in practice. Here a check can hold it: the store can be
-/// asked to make nothing durable for a while, and to let its disk fail.
+/// A real write is pending only for a moment. To observe that state, a check can tell the store to
+/// hold its writes back, or to let its disk fail.
 ///
 /// A clone of the storage is another handle of the same store. A check drops its clones before it
 /// closes the store ([`reopen`](StoreUnderTest::reopen), [`cool`](Self::cool)), which ends every
@@ -49,15 +49,16 @@ pub trait AsyncStoreUnderTest: StoreUnderTest<Storage: Clone> {
         None
     }
 
-    /// Keeps all later writes from becoming durable until [`release`](Self::release), preferably
-    /// off the disk. No write is in progress.
+    /// Keeps all later writes from becoming durable until [`release`](Self::release). If possible,
+    /// they should not reach the disk at all. The suite calls this only while no write is in
+    /// progress.
     ///
     /// # Errors
     /// The store cannot hold writes.
     fn hold(&mut self) -> Step;
 
-    /// Keeps postponed reads from completing until [`release`](Self::release). Asynchronous reads
-    /// are [enabled](Self::set_async_fetch), and the log is [cold](Self::cool).
+    /// Keeps postponed reads from completing until [`release`](Self::release). The suite calls this
+    /// only after [`cool`](Self::cool) and [`set_async_fetch`](Self::set_async_fetch).
     ///
     /// # Errors
     /// The store cannot hold reads.

@@ -12,12 +12,14 @@ pub(super) const METADATA_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum BulkWrite {
-    /// A snapshot of this node or from its leader. It may use the space that entries leave for it.
+    /// A snapshot of this node or from its leader. The store keeps disk space free for snapshots,
+    /// so it may accept one while it refuses entries.
     Snapshot,
     /// Entries, as a follower receives them or a `Ready` contains them.
     Entries,
-    /// Entries that a leader is about to propose. They are refused one segment earlier, so that its
-    /// own `Ready` and followers with disks of the same size still have space for them.
+    /// Entries that a leader is about to propose. They need one more segment of free space than
+    /// [`Entries`](Self::Entries). An accepted proposal thus still fits when the leader writes it,
+    /// and on followers with disks of the same size.
     Proposal,
 }
 
