@@ -67,11 +67,11 @@ pub struct DurableNode<M: StateMachine> {
     heard: BTreeMap<u64, u64>,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
-    /// The tick from which the node tries a snapshot again that did not fit on the disk.
+    /// The earliest tick at which the node retries a snapshot that did not fit on the disk.
     next_snapshot_tick: u64,
     /// The bytes of the entries that were applied since the last compaction.
     applied_bytes: u64,
-    /// Their number at which the node looks at the free disk space again.
+    /// The value of `applied_bytes` at which the node next checks the free disk space.
     next_space_check: u64,
     /// A Ready that the store has refused for lack of space. raft-rs takes no input until its write.
     refused_ready: Option<Ready>,
@@ -119,7 +119,8 @@ impl<M: StateMachine> DurableNode<M> {
                 self.failure = Some(error.to_string());
                 return Err(error);
             }
-            // `change_members` makes no empty node a voter, so the id may be that of a lost store.
+            // An empty node must not vote. `change_members` never makes one a voter, so its id may
+            // belong to a member whose store was lost.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
                 if self.members.voters.is_empty() =>
             {
@@ -276,8 +277,8 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self.raw
     }
 
-    /// Such a follower must not campaign: raft-rs panics if it wins, which a sole voter does at
-    /// once.
+    /// Returns whether this node does not lead and has entries that are not persisted yet. It must
+    /// not campaign then, because raft-rs panics if it wins, and a sole voter wins at once.
     fn has_unwritten_log(&self) -> bool {
         let raft = &self.raw.raft;
         raft.state != StateRole::Leader && raft.raft_log.persisted < raft.raft_log.last_index()
@@ -288,7 +289,8 @@ impl<M: StateMachine> DurableNode<M> {
         failure.map_or(Ok(()), |cause| Err(Error(Reason::NodeStopped { cause })))
     }
 
-    /// raft-rs would forward the proposal of a follower, and apply it once per copy of the message.
+    /// Refuses a proposal unless this node leads. raft-rs would forward it, and a duplicated
+    /// message would then apply it twice.
     fn check_leads(&self) -> Result<()> {
         self.check_running()?;
         if self.raw.raft.state != StateRole::Leader {
@@ -389,7 +391,7 @@ impl<M: StateMachine> DurableNode<M> {
         messages.extend(light.take_messages());
         committed.extend(light.take_committed_entries());
         messages.into_iter().for_each(send);
-        // 4. raft-rs accepts inputs again, and a configuration change is one.
+        // 4. Apply last: a configuration change must not alter raft-rs while a Ready is pending.
         self.applied_bytes += entries_len(&committed) as u64;
         for entry in &committed {
             self.apply(entry)?;
@@ -403,7 +405,8 @@ impl<M: StateMachine> DurableNode<M> {
         if let Some(mut members) = apply_change(&mut self.raw, entry) {
             members.voters.sort_unstable();
             members.learners.sort_unstable();
-            // After a restart with the former members, their majority may be gone.
+            // Sync the commit. Otherwise the node could restart with the former members, whose
+            // majority may be gone.
             let batch = self.raw.store().batch().set_commit(entry.index);
             batch.must_sync().write()?;
             // raft-rs 0.7 does not end the term of a removed or demoted leader.

@@ -176,7 +176,8 @@ impl View {
     /// # Errors
     /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: RocksDB cannot read them.
     pub fn groups(&self) -> Result<Vec<u64>> {
-        // The states may be readable in a store whose other tables are not, and which no repair of a group helps.
+        // The states can be readable although other SST files are not. Report that here, because
+        // repairing a group would not help.
         self.get(crate::format::keys::FORMAT)?;
         self.db()?.tables.groups_with_any_record()
     }
@@ -295,7 +296,8 @@ impl Locked {
     pub fn take(dir: &Path) -> Result<Locked> {
         require_store(dir)?;
         let dir = &canonical(dir)?;
-        // The original of a copy may be using the logs. The view reports their other problems.
+        // A copied store names the original's WAL directory, so fail if that is locked. The view
+        // reports other problems of this directory.
         let logs = wal_dir::find(dir).and_then(|logs| wal_dir::lock(dir, &logs).map(drop));
         if let Err(e @ Error(Reason::Locked { .. })) = logs {
             return Err(e);

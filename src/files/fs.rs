@@ -27,7 +27,8 @@ pub(crate) fn default_snapshot_dir(dir: &Path) -> PathBuf {
     dir.join("snapshots")
 }
 
-/// Returns whether a store was once open in `dir`: its last step is the lock of the snapshots.
+/// Returns whether an open of a store in `dir` has ever reached its last step, which creates the
+/// lock file of the snapshots.
 pub(crate) fn was_opened(dir: &Path) -> bool {
     let dirs = [dir.to_owned(), default_snapshot_dir(dir)];
     dirs.iter().all(|dir| dir.join(LOCK_FILE).is_file())
@@ -286,7 +287,7 @@ pub(crate) fn forget_cached_pages(dir: &Path) {
     files.for_each(forget_file);
 }
 
-/// Removes a file from the page cache. Without success, the next read gets the same pages.
+/// Evicts a file from the page cache. If that fails, the next read just gets the cached pages.
 pub(crate) fn forget_file(path: PathBuf) {
     let _file = File::open(path);
     #[cfg(target_os = "linux")]

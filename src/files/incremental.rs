@@ -1,4 +1,4 @@
-//! Writes of large files beside the write-ahead log.
+//! Writes large files in parts, so that they do not delay the syncs of the WAL.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -118,7 +118,8 @@ impl IncrementalFile {
         Ok(())
     }
 
-    /// Frees the space of a file that is given up. If that fails, its deletion does.
+    /// Frees the space of an abandoned file. If this fails, the deletion of the file frees it
+    /// later.
     pub(crate) fn clear(&self) {
         let _ = self.file.set_len(0);
     }

@@ -143,8 +143,9 @@ impl SnapshotSpace for Unlimited {
 pub(crate) struct SnapshotFiles(Mutex<BTreeMap<(u64, String), u64>>);
 
 impl SnapshotFiles {
-    /// Returns the size of the largest current snapshot, and that of all their successors together.
-    /// The current one of a group is its complete file with the lowest index.
+    /// Returns the size of the largest current snapshot, and the total size of the newer files that
+    /// will replace current ones. A group's current snapshot is its complete file with the lowest
+    /// index.
     pub(crate) fn largest_and_new(&self) -> (u64, u64) {
         let (mut largest, mut new, mut last_group) = (0, 0, None);
         for ((group, name), &bytes) in self.0.lock().iter().filter(|(_, bytes)| **bytes > 0) {
@@ -273,8 +274,9 @@ impl SnapshotDir {
         &self.path
     }
 
-    /// Returns the path of the empty file that makes an open verify the whole group. It is here because a store in
-    /// a caller's database has no other directory, and needs no free block.
+    /// Returns the path of the file that makes an open verify the whole group. The file is among
+    /// the snapshots because a store in a caller's database has no other directory. It is empty, so
+    /// it needs no free block.
     fn corruption_mark(&self, group: u64) -> PathBuf {
         self.path.join(format!("{group:016x}.corrupt"))
     }

@@ -138,7 +138,7 @@ pub(crate) fn destination(dir: &Path, logs: &Path, wanted: &Path) -> Result<Opti
 pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     let (old, database) = (outside(dir)?, dir.join(DATABASE_DIR));
     if is_database(dir, to)? {
-        // Those of an interrupted move.
+        // An interrupted move may have left WALs here.
         remove_logs(&database)?;
         remove_file(&dir.join(FILE))?;
         sync_dir(dir)?;
@@ -179,9 +179,9 @@ pub(crate) fn delete(dir: &Path) -> Result<()> {
         found => found?,
     };
     let is_own = |logs: &PathBuf| Owner::of(dir).and_then(|owner| owner.check(logs)).is_ok();
-    // Locked logs are in use by the original of this store.
+    // If the WALs are locked, this store is a copy and the original is using them.
     let logs = logs.filter(|logs| is_own(logs) && Lock::directory(logs).is_ok());
-    // First, so that a crash does not leave a store that waits for its logs.
+    // This comes first, so that a crash cannot leave a store that reports a missing WAL device.
     remove_file(&dir.join(FILE))?;
     sync_dir(dir)?;
     logs.map_or(Ok(()), |logs| remove_dir(&logs))

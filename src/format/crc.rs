@@ -3,7 +3,7 @@
 //! The crate `crc32c` spends about a hundred instructions on each call, more than on the bytes of most records. Short
 //! inputs therefore use the processor's instruction in place, if the build enables it.
 
-/// Returns the checksum of `bytes` after those whose checksum is `crc`; that of no bytes is 0.
+/// Extends the checksum `crc` with `bytes`. The checksum of an empty input is 0.
 #[inline(always)]
 pub(crate) fn append(crc: u32, bytes: &[u8]) -> u32 {
     // From this length on, the crate computes three parts at a time.

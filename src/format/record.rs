@@ -442,8 +442,8 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
     append_envelope(kind_of(R::META), group, record, out);
 }
 
-/// The bytes of [`append_meta`] for an index or a hard state, on the stack. Appends need them, and
-/// `prost` checks the capacity for each byte.
+/// An index or a hard state, encoded on the stack with the same result as [`append_meta`]. Each
+/// append needs these records, and `prost` is slower because it checks the capacity for each byte.
 pub(crate) struct EncodedIndex {
     /// A field has a tag of one byte and at most ten more.
     bytes: [u8; ENVELOPE_LEN + 3 * 11],

@@ -366,11 +366,12 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
 /// The batch that the writer passes to RocksDB: those of several writes, with records inserted between theirs.
 pub(crate) struct Joined<'a> {
     bytes: &'a mut Vec<u8>,
-    /// The content in place of `bytes`, while it is an unchanged start of the first batch.
+    /// A prefix of the first batch, which stands in for `bytes` until a change makes a copy
+    /// necessary.
     uncopied: Option<&'a [u8]>,
     count: u32,
     pub range_deletions: u32,
-    /// Whether entries in segments die.
+    /// Whether the batch deletes or replaces entries in segments.
     pub deletes_entries: bool,
     /// Whether any other raft record is deleted.
     pub deletes_records: bool,

@@ -16,7 +16,8 @@ use crate::error::Result;
 use crate::log::raft_log::RaftLog;
 use crate::thread::{join, spawn};
 
-/// Fetches of a group: as many followers can lag, each at another index.
+/// The most fetches per group, and thus the most followers that can catch up from different
+/// indexes.
 const FETCHES_MAX: usize = 16;
 
 /// Maximum number of contexts that a fetch keeps.

@@ -3,6 +3,8 @@
 //! [`stage`] validates and encodes a write against a copy of the group's state, and writes nothing. It
 //! returns the changes to commit and the state after them, or refuses the whole write.
 //!
+//! Numbered rules are those of the storage contract in docs/internals/testing.md.
+//!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
 //! truncation, entries, hard state, commit index, configuration and applied index, created
 //! snapshot, compaction.
@@ -53,7 +55,7 @@ const STATES_BYTES: usize = 160;
 /// rule for disk space.
 const EXEMPT_BYTES_MAX: usize = 4 << 10;
 
-/// Returns the most that these entries take in a write.
+/// Returns an upper bound of the bytes that these entries take in a write.
 #[inline]
 pub(crate) fn entries_len(entries: &[Entry]) -> usize {
     entries
@@ -62,7 +64,8 @@ pub(crate) fn entries_len(entries: &[Entry]) -> usize {
         .sum()
 }
 
-/// Returns whether entries need disk space by the rule. An election or a change of members does not.
+/// Returns whether the rule for disk space applies to these entries. The small entries of elections
+/// and configuration changes are exempt.
 #[inline]
 pub(crate) fn are_bulk(entries: &[Entry]) -> bool {
     let is_command =
@@ -76,11 +79,12 @@ const INDEX_MAX: u64 = u64::MAX - 1;
 /// Whether a write is synced before it is acknowledged, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sync {
-    /// Under no policy, because raft acknowledges nothing of the write.
+    /// The write needs no sync, because raft acknowledges nothing in it.
     No,
-    /// Under [`FsyncPolicy::Always`](crate::FsyncPolicy::Always) only.
+    /// The write is synced only under [`FsyncPolicy::Always`](crate::FsyncPolicy::Always).
     ByPolicy,
-    /// Under every policy, for example because a snapshot file is deleted afterwards.
+    /// The write is synced under every policy, for example because a snapshot file is deleted
+    /// afterwards.
     Force,
 }
 
@@ -402,7 +406,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
     }
     let sync = sync_needed(state, &draft, must_sync);
     if draft.has_compressed || draft.changes.position() > estimated_len {
-        // The queue and the cache keep the buffer, which was allocated for uncompressed data or has doubled.
+        // The queue and the cache keep this buffer, so its unused capacity would waste memory.
         draft.changes.shrink_to_fit();
     }
     let effect = Replacement {
@@ -440,9 +444,9 @@ fn check_keeps_acknowledged(
     Ok(())
 }
 
-/// Returns the sync that a write needs. Raft acknowledges entries, terms, votes and snapshots,
-/// but can determine commit and applied index again (rule 16). A configuration may have been set
-/// without an entry, so it could not be determined again.
+/// Returns the sync that a write needs. Entries, terms, votes and snapshots need one because raft
+/// acknowledges them, and a configuration because it may have no entry in the log. A node can
+/// recover its commit and applied indexes, so these need none.
 fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
     let next = &draft.next;
     let same_snapshot = old.snapshot == next.snapshot;
@@ -574,7 +578,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Accepts the stored configuration in any case, because a group may have none.
+    /// Checks a configuration unless it equals the stored one, which may be empty.
     fn check_new_members(&self, conf_state: &ConfState) -> Result<()> {
         if *self.next.conf_state == *conf_state {
             return Ok(());

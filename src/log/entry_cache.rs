@@ -19,7 +19,7 @@ use crate::format::write_batch::EncodedBatch;
 /// The memory that a chunk needs in addition to its bytes and places.
 const CHUNK_OVERHEAD_BYTES: usize = 144;
 
-/// The room for chunks that a cache keeps however few it has.
+/// The capacity, in chunks, that even an almost empty cache keeps allocated.
 const CHUNKS_KEPT: usize = 8;
 
 /// The positions of records in the bytes of a write. A single one needs no allocation: most appends
@@ -201,7 +201,8 @@ impl EntryCache {
         true
     }
 
-    /// Evicts the chunks that are the oldest of the budget, which has taken this cache off its list.
+    /// Evicts this cache's share of the oldest chunks. The budget has removed the cache from its
+    /// list before the call.
     pub(crate) fn shrink(&mut self) {
         let last = self.budget.evictable_with(self.listed.take().unwrap_or(0));
         while let Some((chunk, position)) = self.chunks.get(self.expired)

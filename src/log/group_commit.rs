@@ -407,7 +407,7 @@ fn barrier(queue: &Queue<DatabaseJournal>, sync: bool) -> Result<()> {
 }
 
 fn is_current(thread: &Option<thread::JoinHandle<()>>) -> bool {
-    // Each write asks, and `thread::current` counts references.
+    // Cached because every write needs the id, and `thread::current` updates a reference count.
     thread_local!(static CURRENT: thread::ThreadId = thread::current().id());
     let current = CURRENT.with(|id| *id);
     thread

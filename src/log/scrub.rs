@@ -37,7 +37,7 @@ const POSITION_FILE: &str = "scrub-position";
 /// The bytes to read between two pauses.
 const STEP_BYTES: u64 = 256 << 10;
 
-/// The least that a group counts for, so that many empty ones do not keep the thread busy.
+/// The minimum bytes charged for a group, so that many empty groups do not keep the thread busy.
 const GROUP_BYTES_MIN: u64 = 4 << 10;
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -186,7 +186,8 @@ struct Worker {
     /// Whether this pass has left out a part after a failure.
     has_failed: bool,
     horizon: Option<Horizon>,
-    /// Until then the pass waits for the open of the group at which the last run has ended.
+    /// After a restart, the pass waits until this time for the application to open the group at its
+    /// saved position.
     awaits_group_until: Option<Instant>,
     usual_pause: Duration,
     /// Whether this pass makes no pauses.
@@ -385,8 +386,9 @@ impl Worker {
         next
     }
 
-    /// Moves on to the next group, or to the family after the corrupt one, whose corruption a compaction must not find
-    /// first. Returns whether the pass goes on.
+    /// Skips to the next group or column family, and returns whether the pass continues. The
+    /// remaining families are still read, so that the scrub finds their corruption before a
+    /// compaction does.
     fn skip(&mut self) -> bool {
         self.check = None;
         if let Some(group) = self.position.group {

@@ -1,6 +1,7 @@
 //! The thread that poisons a store whose files have disappeared.
 //!
-//! The other threads of the store are optional, or can spend minutes in one compaction.
+//! This needs its own thread, because the other background threads are optional, or can spend
+//! minutes in one compaction.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};

@@ -90,9 +90,9 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Returns whether a copy of the state would hardly fit if it has grown by all new entries. The
-    /// store leaves space only for a snapshot of the last one's size, and for no compaction of the
-    /// application's families.
+    /// Returns whether the node should compact now, because a later snapshot might not fit on the
+    /// disk. The estimate assumes that each new entry has enlarged the state. The store's own
+    /// margin covers neither such growth nor compactions of the application's families.
     fn may_outgrow_disk(&mut self) -> bool {
         let store = self.raw.store().store();
         let is_due = self.applied_bytes >= self.next_space_check.max(CHECK_BYTES_MIN);
@@ -112,13 +112,15 @@ impl<M: StateMachine> DurableNode<M> {
         (self.raw.raft.raft_log.applied + 1).saturating_sub(self.storage().log_range().start)
     }
 
-    /// The configuration of data that is ahead of the applied entries is not known yet.
+    /// Returns whether the node can create a snapshot now. It cannot while the machine's data is
+    /// ahead of the applied entries, because the configuration at that index is unknown.
     fn may_snapshot(&self) -> bool {
         let applied = self.raw.raft.raft_log.applied;
         applied > 0 && self.applier.index <= applied && self.ticks >= self.next_snapshot_tick
     }
 
-    /// Each attempt encodes the whole state, so the next one waits for an election timeout.
+    /// Postpones snapshots by an election timeout if the disk was full, because each attempt
+    /// encodes the whole state.
     fn pause_snapshots_if_full(&mut self, result: Result<()>) -> Result<()> {
         let id = self.raw.raft.id;
         if !unless_full(

@@ -112,7 +112,7 @@ impl<'a> Context<'a> {
         self.changes.insert((family.into(), key.into()), None);
     }
 
-    /// The write needs no sync, because a node that loses it repeats the call.
+    /// Writes the changes without a sync: a node that loses them repeats the call of the machine.
     fn write_with(self, mut batch: Batch<'_>) -> Result<()> {
         for ((family, key), value) in self.changes {
             batch = match value {

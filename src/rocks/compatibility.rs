@@ -15,8 +15,9 @@ pub(super) const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
 /// Whether a checkpoint starts a new log without a sync of the old one.
 pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 
-/// Otherwise the release of any snapshot makes RocksDB rewrite each table of the last level, only to clear its
-/// sequence numbers (`ComputeBottommostFilesMarkedForCompaction`).
+/// The option that keeps RocksDB from rewriting the SST files of the last level only to clear their
+/// sequence numbers. By default, the release of any snapshot causes that
+/// (`ComputeBottommostFilesMarkedForCompaction`).
 const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
 /// Ends a block before an entry that does not fit, unless 99 % of it is empty (`FlushBlockBySizePolicy`; 100 would

@@ -40,8 +40,9 @@ pub(crate) struct Resources {
 impl Resources {
     /// Sets the limits of a database in `rocks`.
     pub(super) fn claim(options: &StoreOptions, rocks: &mut Options) -> Self {
-        // An SST file of the log can be dropped only after a compaction has moved it out of level 0,
-        // so the application's must not take all turns. RocksDB runs several only if a family lags.
+        // An SST file of the log can be dropped only after a compaction has moved it out of level
+        // 0, so the application's compactions must not occupy all threads. RocksDB runs several
+        // only if a family lags.
         let compactions = 1 + 2 * options.column_families.len().min(8);
         let stores = STORES.fetch_add(1, Ordering::Relaxed) + 1;
         let automatic = COMPACTIONS.fetch_add(compactions, Ordering::Relaxed) + compactions;

@@ -234,7 +234,8 @@ fn check_snapshot(snapshots: &SnapshotDir, group: u64, state: &GroupState) -> Re
     record.try_for_each(|record| reader::verify(snapshots, group, record, true))
 }
 
-/// Returns the state of a group with possible terms of the corrupt entries, and these.
+/// Returns the state of a group and its corrupt entries. The state has plausible terms in place of
+/// the unreadable ones.
 fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
     let snapshot = recovery::snapshot_record(db, group)?;
     let snapshot = snapshot.map(|record| (record.index, record.term));

@@ -141,8 +141,9 @@ fn is_linearizable<A: Transition>(
     Some(false)
 }
 
-/// Returns the operations that may be next, with whether they had a response: they were invoked
-/// before any other one returned, and their result fits the state. The last one is tried first.
+/// Returns the operations that can come next, and for each whether it had a response. An operation
+/// qualifies if it was invoked before any remaining one returned, and its result fits the state.
+/// The search tries the last candidate first.
 ///
 /// Of equal operations without a response only the earliest one counts, which may take the place of
 /// any later one. They are tried last: most of them never took effect.
@@ -175,7 +176,7 @@ fn candidates<A: Transition>(
         };
         match returned {
             true => answered.push((at, true, next)),
-            // Without a change it may as well happen later.
+            // An operation without a response that changes nothing here can be left for later.
             false if next == *state => {}
             false => unanswered.push((at, false, next)),
         }

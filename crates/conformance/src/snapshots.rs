@@ -185,7 +185,7 @@ pub(super) fn rule_14_a_snapshot_carries_the_conf_state_at_its_index<S: StoreUnd
         case.expect_snapshot(&snapshot(6, 1, &voters(&[1, 2, 3]), b"state"))?;
         case.expect_conf_state(&voters(&[1, 2, 3, 4]))
     })?;
-    // Taken after the change, of a state before it.
+    // The snapshot is created after the change, but holds a state from before it.
     case.create_snapshot(8, &joint(), b"later")?;
     case.now_and_reopened(|case| {
         case.expect_snapshot(&snapshot(8, 1, &joint(), b"later"))?;

@@ -130,7 +130,7 @@ impl<S: StoreUnderTest> ReopenAfterEveryStep<S> {
     fn step(&mut self, operation: impl FnOnce(&mut S) -> Step) -> Step {
         let outcome = operation(&mut self.0);
         if let Err(error) = self.0.reopen() {
-            // Returned, it would look like a refusal of the operation.
+            // If this error were returned, the check would take it for a refusal of the operation.
             panic!("reopening failed: {error}");
         }
         outcome

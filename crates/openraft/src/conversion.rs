@@ -10,7 +10,8 @@ use crate::types::Types;
 /// deletes all later entries.
 const CONVERTED_BYTES_MAX: u64 = 64 << 20;
 
-/// Warns if a log begins or ends with an entry without names, unless the application has chosen that.
+/// Warns if a log begins or ends with a postcard entry, unless the application has chosen that
+/// codec.
 pub(crate) fn warn_of_postcard(group: &RaftMachineStorage, codec: &str) {
     let log = group.log_range();
     // A corrupt entry is reported when openraft needs it.
@@ -46,7 +47,8 @@ pub(crate) fn convert_entries<T: Types>(
         if entries.len() as u64 != rest.end - rest.start {
             return Ok(false);
         }
-        // Also the later entries, so that the last one shows the application's codec.
+        // The later entries are encoded again too, so that the last one has the application's
+        // codec.
         for entry in &mut entries {
             let decoded = decode_entry::<T>(codec, group.group_id(), entry)?;
             let new = encode_entry::<T>(codec, &decoded)?;

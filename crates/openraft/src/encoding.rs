@@ -192,7 +192,8 @@ pub(crate) fn decode_record<T: Record>(group: u64, key: &str, bytes: &[u8]) -> R
     decoded.map_err(|e| undecodable(key, group, &e))
 }
 
-/// The engine has verified the checksum, so the cause is no corruption.
+/// Returns the error for bytes of an unexpected type. They are not corrupt, because the engine has
+/// verified their checksum.
 fn undecodable(what: impl Display, group: u64, error: &io::Error) -> Error {
     Error(Reason::InvalidArgument {
         field: "types",

@@ -1,4 +1,4 @@
-//! Compares values that have no equality by their structure. Pure.
+//! Compares the structure of values that do not implement `PartialEq`. Pure.
 //!
 //! Codecs keep numbers and text, but can lose a `Some` or select another untagged variant.
 

@@ -264,7 +264,7 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
-/// Keeps the contents of a file until it is closed: a deleted one is shortened only under its lock.
+/// Takes a shared lock, which keeps the deleter from shortening the file while it is read.
 ///
 /// # Errors
 /// `NotFound` if the file was deleted since it was opened, because it may be shortened already.

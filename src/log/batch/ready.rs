@@ -7,7 +7,7 @@ use crate::error::{Error, Reason, Result};
 use crate::format::record::HardState;
 use crate::log::group_state::GroupState;
 
-/// The signs of entries in a `Ready` that has none.
+/// The evidence that a `Ready` without entries originally had some.
 #[derive(Default, PartialEq)]
 pub(super) struct Expectations {
     must_sync: bool,
@@ -32,7 +32,8 @@ impl Expectations {
         (expected != Expectations::default()).then_some(expected)
     }
 
-    /// Compares the signs with `state`, which has the snapshot of the `Ready` if `installed`, but not its hard state.
+    /// Fails if the evidence shows that entries are missing. `state` does not have the hard state
+    /// of the `Ready` yet, and has its snapshot if `installed` is set.
     pub(super) fn check(
         &self,
         state: &GroupState,

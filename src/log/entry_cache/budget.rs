@@ -32,7 +32,8 @@ pub(crate) struct CacheBudget {
     added: AtomicU64,
     /// Locked after the lock of a cache.
     caches: Mutex<BTreeMap<u64, Weak<dyn CacheOwner>>>,
-    /// A second trim would evict newer chunks while the first has taken the oldest cache off the list.
+    /// Serializes trims. While one has taken the oldest cache off the list, a second would evict
+    /// newer chunks.
     trimming: Mutex<()>,
 }
 

@@ -25,7 +25,7 @@
 //!    of the contract).
 //! 4. Requests are acknowledged in the order of their tickets, by one thread at a time: the
 //!    committer, a blocking caller that took both roles because the queue was idle, or the writer
-//!    of requests that nobody waits for, if no earlier one is unacknowledged.
+//!    of requests that no caller waits for, if no earlier one is unacknowledged.
 //! 5. After a failed write or sync, no request is acknowledged: all waiting and later requests
 //!    return an error. The first one returns the cause, the others the journal's refusal.
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
@@ -124,7 +124,7 @@ pub(crate) struct CommitStats {
     pub stalls: u64,
 }
 
-/// One batch is being written, one waits for its sync, one is being acknowledged.
+/// The number of spare queues: one each for the batches that are written, synced and acknowledged.
 const SPARE_MAX: usize = 3;
 const SPARE_CAPACITY_MAX: usize = 1024;
 
@@ -164,8 +164,8 @@ struct State<J: Journal> {
     sync_is_due: bool,
     /// Whether a blocking caller holds both roles.
     inline: bool,
-    /// The last ticket once every caller of the last acknowledgement has submitted again, which
-    /// they are likely to do.
+    /// The ticket that the queue reaches if all callers that were just acknowledged submit again,
+    /// as they usually do.
     expected_ticket: u64,
     /// All accepted requests, plus the room reserved for submitters that are about to enqueue.
     backlog: Backlog,
@@ -276,8 +276,8 @@ impl<J: Journal> State<J> {
         }
     }
 
-    /// Returns whether the thread that wrote `batch` may acknowledge it at once: nobody waits for
-    /// it, and every earlier request is acknowledged.
+    /// Returns whether the thread that wrote `batch` may acknowledge it at once. This requires that
+    /// no caller waits for its acknowledgement, and that every earlier request is acknowledged.
     fn completes_at_once(&self, batch: &VecDeque<Accepted<J>>) -> bool {
         let is_awaited =
             |accepted: &Accepted<J>| accepted.request.sync || !accepted.request.caller_writes;
@@ -449,7 +449,8 @@ impl<J: Journal> Queue<J> {
         });
         self.journal.backlog_is(state.backlog);
         if caller_writes {
-            // It is not the next request of a caller that was just acknowledged.
+            // This request is additional to those that the committer expects from returning
+            // callers.
             state.expected_ticket += u64::from(state.expected_ticket >= ticket);
         } else {
             self.wake(state);

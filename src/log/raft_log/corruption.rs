@@ -21,7 +21,8 @@ impl RaftLog {
     /// Records the error of a read if it is corruption. The caller holds no lock of the group.
     pub(super) fn note(&self, error: &Error) {
         if matches!(error, Error(Reason::Rocks { .. } | Reason::Io { .. })) {
-            // No proof of corruption, but a quick open would let the node start and fail at this read again.
+            // This error does not prove corruption. Mark the group anyway, or a quick open would
+            // let the node start and fail at the same read.
             self.shared.snapshots.mark_corrupt(self.group);
         }
         if !error.is_corruption() {
@@ -140,7 +141,7 @@ impl LogCheck {
 
     fn clear(&self) {
         let mut corruption = self.log.corruption.upgradable_read();
-        // The mark of a destroyed group may be that of its successor by now.
+        // If the group was destroyed, the mark may now belong to a new group with the same id.
         let is_whole = self.findings == Some(corruption.findings) && self.log.check_alive().is_ok();
         if is_whole && corruption.cause.is_some() {
             log::warn!("group {} has no corruption any more", self.log.group);

@@ -35,7 +35,8 @@ impl RaftLog {
         if let Ok(fetched) = self.try_fetch(low, high, max_size, caching)? {
             return Ok(fetched);
         }
-        // Either a concurrent write changed the log, or the disk is corrupt: exclude writes.
+        // Either a concurrent write changed the log, or the disk is corrupt. Read again with writes
+        // blocked to find out.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
         match self.try_fetch(low, high, max_size, caching)? {

@@ -142,7 +142,8 @@ impl Health {
             cause: cause.clone(),
             intact_below: Vec::new(),
         };
-        // Before the I/O, which may stall on this disk: other nodes rely on a store that reports no corruption.
+        // Publish the corruption before the I/O, which may stall on this disk. Until then, other
+        // nodes count this store as intact.
         families.insert(family.to_owned(), suspension);
         let _changing = RwLockWriteGuard::downgrade_to_upgradable(families);
         self.set_compactions(family, false);

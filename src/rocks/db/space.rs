@@ -132,7 +132,8 @@ impl Space {
         Ok(())
     }
 
-    /// Accepts a write to the database of this size, which [`release`](Self::release) has to follow.
+    /// Admits a write of this size to the database. The caller must call [`release`](Self::release)
+    /// afterwards.
     ///
     /// # Errors
     /// As [`Disk::promise`] and [`Wal::check_poison`].
@@ -306,7 +307,8 @@ impl Space {
             budget.promise(&budget.wal_disk, purpose, wal_bytes, wal_bytes)?,
             budget.promise(&budget.sst_disk, purpose, bytes, bytes)?,
         ];
-        // A quota may be why the reserve is missing. A small copy is no greater risk than a flush.
+        // If the reserve is missing, a quota may be the cause, and only a probe reveals one.
+        // Otherwise a small copy needs no probe, because it risks no more than a flush.
         if self.lacks_reserve() || bytes > self.families.memtable_bytes_max() {
             let _no_writes = wal.lock_after_flush();
             let (path, needed) = (

@@ -473,7 +473,8 @@ impl Wal {
     /// Runs a call of RocksDB that flushes at any moment, as in invariant 6. No rewrite may be running.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         let _running = self.compactions.start();
-        // No number of records is lower, so writes sync until the end.
+        // The record count never falls below this value, so writes keep syncing until the call
+        // ends.
         *self.compactions.awaited_flush.lock() = Some((self.families.log.clone(), 0));
         self.sync_if_needed()?;
         let result = call();

@@ -1,4 +1,4 @@
-//! The length that a new write-ahead log gets ahead of its records.
+//! Extends a new WAL ahead of its records, which makes its syncs cheaper.
 
 use std::fs::File;
 use std::path::Path;
@@ -49,7 +49,8 @@ impl WalLength {
         }
         self.written += len + HEADER_LEN * (1 + len / BLOCK_LEN);
         if self.written > self.allocated.max(BLOCK_LEN) && self.step_max > 0 {
-            // An open after a crash reads the unused part, so that grows with the log.
+            // The step grows with the WAL, because an open after a crash has to read the unused
+            // part.
             self.allocated = self.written + (4 * self.written).min(self.step_max);
             self.lengthen(dir);
         }

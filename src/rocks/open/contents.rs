@@ -74,7 +74,8 @@ pub(crate) enum IfMissing {
 pub fn classify(dir: &Path) -> Result<Contents> {
     check_whole(dir)?;
     let path = dir.join(DATABASE_DIR);
-    // Before the marker: a concurrent creation writes them in the other order.
+    // Read the database before the marker, because a concurrent creation writes them in the
+    // opposite order.
     let files = match list_if_present(&path) {
         Err(Error(Reason::Io { source, .. })) if source.kind() == ErrorKind::NotADirectory => {
             Vec::new()
@@ -172,7 +173,7 @@ pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Marker {
     Absent,
-    /// Or a file of the application.
+    /// The file is a corrupt marker, or belongs to the application.
     Corrupt,
     /// The creation of its store is incomplete.
     Unsynced,

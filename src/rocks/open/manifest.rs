@@ -99,7 +99,7 @@ fn is_file(path: &Path) -> Result<bool> {
     match fs::metadata(path) {
         Ok(found) => Ok(found.is_file()),
         Err(e) => match e.kind() {
-            // A corrupt name may be none that a file can have.
+            // A corrupt name may not be a valid file name.
             ErrorKind::NotFound
             | ErrorKind::NotADirectory
             | ErrorKind::InvalidFilename

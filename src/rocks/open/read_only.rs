@@ -25,7 +25,7 @@ pub(crate) fn plan_of(dir: &Path, logs: &Path, assumed: Option<&str>) -> Result<
 /// Completes the error of an open: names a newer RocksDB, or the entries of lost SST files.
 pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
     let describe = || {
-        // Both refuse files on which RocksDB would not return.
+        // Both checks refuse files that would make RocksDB loop forever.
         let (manifest, _) = (Manifest::current(path)?, wals::scan(logs, 0)?);
         Db::read_only(open(path, logs, &manifest.state.family_names())?)?.describe_lost_tables()
     };

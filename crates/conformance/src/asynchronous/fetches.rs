@@ -32,7 +32,7 @@ impl<S: AsyncStoreUnderTest> Cold<S> {
         must("cool", case.store.cool())?;
         let (told, fetched) = mpsc::channel();
         let on_fetched = Arc::new(move |context| {
-            // The check may have ended.
+            // The send fails if the check has already ended.
             let _ = told.send(context);
         });
         must("set_async_fetch", case.store.set_async_fetch(on_fetched))?;
@@ -218,7 +218,7 @@ pub(super) fn rule_06_two_followers_lag_at_the_same_place<S: AsyncStoreUnderTest
     );
     cold.expect_nothing_fetched()?;
     must("release", cold.case.store.release())?;
-    // One may consume the other's entries, which are then fetched again.
+    // One follower's read may consume the entries of the other, which are then fetched again.
     for _ in 0..4 {
         if !appended(&sent, 2).is_empty() && !appended(&sent, 3).is_empty() {
             break;

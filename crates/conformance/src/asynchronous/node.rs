@@ -26,7 +26,7 @@ pub(super) struct Submitted {
 pub(super) struct Report {
     pub number: u64,
     pub outcome: Step,
-    /// The messages that waited for it.
+    /// The messages that had to wait until the Ready was durable.
     messages: Vec<Message>,
 }
 
@@ -78,7 +78,7 @@ impl<S: AsyncStoreUnderTest> Node<S> {
         let submitted = case.store.submit_ready(
             &mut ready,
             Box::new(move |outcome| {
-                // The check may have ended.
+                // The send fails if the check has already ended.
                 let _ = told.send(Report {
                     number,
                     outcome,

@@ -59,7 +59,7 @@ impl Health {
         let families: BTreeSet<String> = families.chain(corrupt).collect();
         let mut bytes = 0;
         for family in families.range(from.family.clone()..) {
-            // Each iterator sorts their memtable, so they are read at once.
+            // Read all states in one step, because each new iterator sorts their memtable.
             let has_states = family == STATE_COLUMN_FAMILY;
             if has_states && !self.scrubs_states() {
                 continue;

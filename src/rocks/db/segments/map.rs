@@ -6,7 +6,7 @@ use std::ops::{Range, RangeInclusive};
 use crate::format::record::ExtentRecord;
 use crate::rocks::group_map::GroupMap;
 
-/// The size of an extent with several entries at most. It bounds a step of a move.
+/// The maximum size of an extent with several entries. It bounds a step of a move.
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 
 /// The drift that an extent may have in addition to a sixteenth of its size; see [`Extent::can_take`].
@@ -65,10 +65,12 @@ impl Extent {
         self.end - self.first
     }
 
-    /// Returns whether `len` more entries of this size in all belong to the extent, and adds to its `drift`.
+    /// Returns whether the extent can take `len` more entries of this total size, and updates
+    /// `drift`.
     ///
-    /// The size of a part follows from the mean size of an entry. The drift is the sum of the differences between each
-    /// addition and the mean at its time, and a part is wrong by at most twice the largest drift.
+    /// The map estimates the size of a part of an extent from its mean entry size, so the entries
+    /// should have similar sizes. The *drift* sums how far each addition has differed from the
+    /// mean. An estimate is wrong by at most twice the largest drift.
     #[inline]
     pub(crate) fn can_take(&self, len: u64, bytes: u64, drift: &mut i64) -> bool {
         let expected = (self.bytes.saturating_mul(len) / self.len()).min(u32::MAX.into());

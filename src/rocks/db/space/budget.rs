@@ -57,10 +57,11 @@ impl Budget {
         sizes
     }
 
-    /// Repeats an attempt that lacks space until the reclaimer has done what it can. A write after
-    /// a compaction of the log thus finds its space, and a refusal is rarely a passing one.
+    /// Repeats an attempt that lacks space until the reclaimer has freed all it can. A write that
+    /// follows a compaction of the log therefore succeeds, and a refusal is rarely transient.
     pub(super) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
-        // Entries outlast a snapshot that waits with them, and get its space if it fails.
+        // Entries wait longer than snapshots, so that they get the space of a snapshot that gives
+        // up.
         let rounds = 2 + u64::from(purpose == Purpose::Write(BulkWrite::Entries));
         let ended = || self.compactions.shortage_rounds.load(Ordering::SeqCst);
         // The first round may have begun before this call.

@@ -10,7 +10,7 @@ use parking_lot::{Condvar, Mutex};
 pub(crate) struct Compactions {
     events: Mutex<TableEvents>,
     has_events: Condvar,
-    /// Whether `awaited_flush` applies, which is all that a write reads otherwise.
+    /// Whether `awaited_flush` applies. While this is false, writes need not lock that field.
     is_running: AtomicBool,
     /// The family that RocksDB may still flush, and the records in its memtable before. A lower
     /// number proves the flush.
@@ -28,7 +28,7 @@ pub(crate) struct Compactions {
 /// The events that can make a compaction worthwhile, and the end of the store.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct TableEvents {
-    /// Entries in segments have died.
+    /// Entries in segments were deleted or replaced.
     pub deleted_entries: bool,
     /// Other raft records were deleted.
     pub deleted_records: bool,
@@ -59,8 +59,8 @@ impl Compactions {
         }
     }
 
-    /// Waits for the `pause` and then for an event, in all for the `timeout`, and returns the events since the last call.
-    /// Only the close ends the pause.
+    /// Sleeps for `pause`, and then waits for an event until `timeout` has passed in total. Returns
+    /// the events since the last call. Only the close of the store interrupts the pause.
     pub(crate) fn take_events(&self, pause: Duration, timeout: Duration) -> TableEvents {
         let (mut events, none) = (self.events.lock(), TableEvents::default());
         self.has_events

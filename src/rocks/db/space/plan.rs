@@ -8,7 +8,7 @@ fn dead_bytes_min(segment_bytes: u64) -> u64 {
 /// The load of a store, which decides how many dead bytes it keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Load {
-    /// Hardly any writes, so entries will not die soon.
+    /// Hardly any writes, so entries will not be deleted soon.
     Quiet,
     Busy,
     /// Busy while space is scarce.
@@ -54,7 +54,7 @@ pub(crate) struct Candidate {
 }
 
 /// Returns the position of the next candidate to reclaim. Drops come first. Live data is copied only
-/// while the dead bytes exceed an allowance, because most entries would soon die where they are, and
+/// while the dead bytes exceed an allowance, because most entries would soon be deleted anyway, and
 /// then from the candidate with the least live share.
 pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64) -> Option<usize> {
     if let Some(dead) = candidates.iter().position(|of| of.method == Method::Drop) {

@@ -146,8 +146,8 @@ struct Target {
     table: Option<EntryTable>,
 }
 
-/// The method and SST file of a target, and the magnitude of its live bytes. An attempt may have
-/// failed for entries that are deleted now, so a smaller target is a new one.
+/// Identifies a target by its method, its SST file and the magnitude of its live bytes. A target
+/// that has shrunk counts as new, because the entries that made an attempt fail may be deleted now.
 type TargetKey = (Method, Option<String>, u32);
 
 impl Target {
@@ -471,7 +471,8 @@ impl Worker {
 
     /// Runs work that a close may cancel.
     fn cancellable(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        // Set before the close is looked for: a close either sees this, or is seen.
+        // Set the flag before checking for a close, so that at least one of the two threads notices
+        // the other.
         self.is_rewriting.store(true, Ordering::SeqCst);
         let done = if self.must_stop() { Ok(()) } else { work() };
         self.is_rewriting.store(false, Ordering::SeqCst);

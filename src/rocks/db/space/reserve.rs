@@ -71,8 +71,8 @@ impl Reserve {
         Ok(())
     }
 
-    /// Returns what [`Space::is_scarce`](super::Space::is_scarce) will say about this disk once the
-    /// store has full segments, if `taken` bytes are written and `freed` ones deleted until then.
+    /// Predicts [`Space::is_scarce`](super::Space::is_scarce) for this disk with full segments,
+    /// after `taken` bytes are written and `freed` bytes deleted.
     pub(crate) fn will_be_scarce(&self, segment: u64, taken: u64, freed: u64) -> bool {
         let sizes = Sizes {
             segment: segment.min(u32::MAX.into()),
@@ -143,8 +143,8 @@ impl Reserve {
             let _promise = promise(len).map_err(io::Error::other)?;
             allocate(file, from, len)?;
         }
-        // A quota has to leave as much again. This takes another file, because btrfs counts all of an
-        // allocation for as long as a file keeps a part of it.
+        // Check that a quota allows the same size once more. The probe needs a separate file,
+        // because btrfs charges a whole allocation while a file keeps any part of it.
         let probe = probe_file(&self.disk.dir)?;
         for (from, len) in steps {
             let Ok(_promise) = promise(len) else { break };

@@ -193,8 +193,8 @@ impl Db {
         }
         let is_sealed = has_segments(family) && rewrite.keys.is_some();
         if self.families.has_records(family) && !is_sealed {
-            // RocksDB flushes at most the rewritten family. The others would keep the write-ahead logs, and a
-            // repair needs all in tables of the same time.
+            // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
+            // the old WALs, and a repair needs all families flushed up to the same write.
             self.wal.seal()?;
         }
         self.wal.await_flush(family)?;

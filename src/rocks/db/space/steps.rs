@@ -22,8 +22,8 @@ use crate::rocks::db::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
 use crate::rocks::db::segments::span_of;
 use crate::rocks::db::tables::entries::read_extent;
 
-/// Moved entries get a segment of their own if they fill this part of one. Among new entries they would have to
-/// move again when those have died.
+/// Moved entries get their own segment if they fill this fraction of one. Mixed with new entries,
+/// they would have to move again once those are compacted.
 const OWN_SEGMENT_DIVISOR: u64 = 16;
 
 /// A table of entries.
@@ -122,7 +122,8 @@ impl Db {
         let (Some(segments), Span::Segments(span)) = (&self.tables.segments, &table.span) else {
             return Ok(false);
         };
-        // A backup keeps the space of its tables, but the next backup must not find them too.
+        // A move frees nothing while a backup links the SST file. It is still needed, or each later
+        // backup would link that file again.
         let is_linked = self.families.is_linked(&table.file);
         let purpose = if is_linked {
             Purpose::Optional
