@@ -1,4 +1,4 @@
-//! The files next to the database: snapshots, the sync marker, the reserve, the place of the logs.
+//! The files next to the database: snapshots, the sync marker, the reserve, the place of the WALs.
 
 pub(crate) mod fs;
 pub(crate) mod incremental;

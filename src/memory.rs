@@ -1,8 +1,8 @@
 //! Memory that several stores of a process share.
 //!
-//! RocksDB's own budget, the `WriteBufferManager`, begins a new write-ahead log when it is exceeded, without a
-//! sync of the old one. A power cut could then leave a torn log before an intact one, which the next open
-//! refuses. Each store therefore gets an equal share of the memtables, and begins its new logs itself.
+//! RocksDB's own budget, the `WriteBufferManager`, begins a new WAL when it is exceeded, without a
+//! sync of the old one. A power cut could then leave a torn WAL before an intact one, which the next open
+//! refuses. Each store therefore gets an equal share of the memtables, and begins its new WALs itself.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -218,7 +218,7 @@ pub(crate) fn queue(writes: usize, bytes: usize) {
     });
 }
 
-/// Records a write that has to wait for room in the queue.
+/// Records a write that has to wait for capacity in the queue.
 pub(crate) fn stalled() {
     recorded(|| {
         handle!(register_counter, QUEUE_STALLS).increment(1);

@@ -11,7 +11,7 @@ use crate::error::{Error, Reason, Result};
 pub(crate) const DATABASE_DIR: &str = "db";
 /// The file that an open store keeps locked.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// The file that exists while a table is known to be corrupt.
+/// The file that exists while an SST file is known to be corrupt.
 pub(crate) const CORRUPTION_FILE: &str = "corrupt";
 /// The empty file that marks a backup until it is restored.
 pub(crate) const BACKUP_FILE: &str = "unrestored-backup";
@@ -278,7 +278,7 @@ pub(crate) fn create_empty(path: &Path) -> Result<()> {
     sync_parent(path)
 }
 
-/// Makes the next reads of a directory's tables and snapshot files come from the disk, as far as the system allows.
+/// Makes the next reads of a directory's SST files and snapshot files come from the disk, as far as the system allows.
 /// Opens no other file: a close of RocksDB's `LOCK` would release its lock (fcntl(2)).
 pub(crate) fn forget_cached_pages(dir: &Path) {
     let has_data = |end: &std::ffi::OsStr| end == "sst" || end == "blob" || end == "snap";

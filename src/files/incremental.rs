@@ -12,13 +12,13 @@ use crate::error::{Error, Result};
 /// The most bytes between two syncs.
 const PART_LEN: usize = 4 << 20;
 
-/// The logs have no backlog once none has synced for this long.
+/// The WALs have no backlog once none has synced for this long.
 const IDLE_TIME: Duration = Duration::from_millis(1);
 
 /// The stores of a process share this, because they usually share a disk.
 pub(crate) static LOG_ACTIVITY: LogActivity = LogActivity::new();
 
-/// The syncs of write-ahead logs, to which large files give way.
+/// The syncs of WALs, to which large files give way.
 ///
 /// A sync that waits behind a part of a large file delays the appends after it. If the next part followed at once, a
 /// slow disk would serve one append per part, and the backlog would grow until the end of the file.
@@ -72,7 +72,7 @@ impl LogActivity {
         }
     }
 
-    /// Returns how long to wait before the next look, or `None` if the logs are idle or the deadline has come.
+    /// Returns how long to wait before the next look, or `None` if the WALs are idle or the deadline has come.
     fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
         let syncs = self.syncs.lock();
         let busy_until = match syncs.running {
@@ -84,19 +84,19 @@ impl LogActivity {
     }
 }
 
-/// A file that is synced part by part. After a single sync at the end, each sync of the write-ahead log would wait
+/// A file that is synced part by part. After a single sync at the end, each sync of the WAL would wait
 /// until the disk has the whole file.
 ///
 /// Invariants:
 /// 1. At most [`PART_LEN`] bytes are unsynced.
 /// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may succeed although
 ///    the kernel has dropped pages.
-/// 3. A part waits for busy logs, but no longer than the previous part took. The pauses thus take at most half of the time.
+/// 3. A part waits for busy WALs, but no longer than the previous part took. The pauses thus take at most half of the time.
 #[derive(Debug)]
 pub(crate) struct IncrementalFile {
     file: File,
     unsynced: usize,
-    /// The time from which the next part no longer waits for the logs.
+    /// The time from which the next part no longer waits for the WALs.
     deadline: Instant,
 }
 

@@ -1,11 +1,11 @@
-//! The sync marker: a file next to the database that records how far the log has been synced.
+//! The sync marker: a file next to the database that records how far the WAL has been synced.
 //!
-//! The end of a write-ahead log does not show whether it once was longer. The store therefore
-//! records what each sync covered before it acknowledges the writes. A log that ends earlier has
+//! The end of a WAL does not show whether it once was longer. The store therefore
+//! records what each sync covered before it acknowledges the writes. A WAL that ends earlier has
 //! lost acknowledged writes; corruption behind the recorded position is a torn write.
 //!
 //! Invariants:
-//! 1. The marker is never ahead of the log: it records a sequence number only after a sync that
+//! 1. The marker is never ahead of the WAL: it records a sequence number only after a sync that
 //!    began after that write. Its pages may therefore reach the disk at any time.
 //! 2. At most one slot is dirty. The store syncs it before it writes to the other one, so that a
 //!    power cut cannot tear both.

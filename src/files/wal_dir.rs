@@ -1,15 +1,15 @@
-//! The directory of the write-ahead logs: that of the database, or one on another device.
+//! The directory of the WALs: that of the database, or one on another device.
 //!
 //! The file `wal-dir` in the store's directory names the latter: a subdirectory of
 //! [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir) that belongs to this store alone. A device that
 //! is missing, empty or that of another store has no such subdirectory.
 //!
 //! Invariants:
-//! 1. The file alone decides which logs count. It changes atomically, and only while the logs hold no
+//! 1. The file alone decides which WALs count. It changes atomically, and only while the WALs hold no
 //!    writes, so that a crash before or after the change loses nothing.
 //! 2. Each move makes a directory with a new random name, so that nothing that remains of an earlier one is
-//!    mistaken for the present logs.
-//! 3. The logs name their store by the identity of its directory ([`Owner`]). A copy of the store cannot use
+//!    mistaken for the present WALs.
+//! 3. The WALs name their store by the identity of its directory ([`Owner`]). A copy of the store cannot use
 //!    them: it would take the last writes from the original.
 //! 4. Both files end with a checksum, so that corruption is not mistaken for a missing device or a copy.
 
@@ -34,7 +34,7 @@ const OWNER_FILE: &str = "owner";
 /// The start of a directory's name; 32 hexadecimal digits follow.
 const PREFIX: &str = "raft-rocks-";
 
-/// Returns the directory of the store's logs.
+/// Returns the directory of the store's WALs.
 ///
 /// # Errors
 /// [`Reason::WalDirMissing`]; [`Reason::InvalidArgument`]: they belong to another store, of which this is a copy.
@@ -59,7 +59,7 @@ pub(crate) fn lock(dir: &Path, logs: &Path) -> Result<Option<Lock>> {
     is_outside.then(|| Lock::directory(logs)).transpose()
 }
 
-/// Returns the directory of the logs if it is not that of the database. It may be missing.
+/// Returns the directory of the WALs if it is not that of the database. It may be missing.
 ///
 /// # Errors
 /// [`Reason::Corruption`]: the file does not name such a directory. [`Reason::Io`].
@@ -79,7 +79,7 @@ pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     Ok(Some(path))
 }
 
-/// Returns whether `wanted` holds the logs that are outside of the store's directory, or is their own subdirectory.
+/// Returns whether `wanted` holds the WALs that are outside of the store's directory, or is their own subdirectory.
 pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
     let Some(path) = outside(dir)? else {
         return Ok(false);
@@ -88,11 +88,11 @@ pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
     Ok(wanted.join(name).is_dir() || canonical(wanted).is_ok_and(|wanted| wanted.ends_with(name)))
 }
 
-/// Returns the directory of the logs as [`find`] does, and also after their device was mounted at
+/// Returns the directory of the WALs as [`find`] does, and also after their device was mounted at
 /// `wanted`. Writes nothing.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: the logs are outside, but `wanted` names no directory. Otherwise as
+/// [`Reason::InvalidArgument`]: the WALs are outside, but `wanted` names no directory. Otherwise as
 /// [`find`].
 pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
     if let Some(path) = outside(dir)? {
@@ -107,7 +107,7 @@ pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
 }
 
 /// Records the present paths of the store and of its `logs`, which are located and locked. Returns
-/// the directory to which the logs have to move, `None` if they are where `wanted` says.
+/// the directory to which the WALs have to move, `None` if they are where `wanted` says.
 ///
 /// # Errors
 /// As [`find`].
@@ -130,8 +130,8 @@ pub(crate) fn destination(dir: &Path, logs: &Path, wanted: &Path) -> Result<Opti
     Ok((!is_there).then_some(wanted))
 }
 
-/// Makes the store use logs in `to`, the result of [`destination`]. The store is closed, and its
-/// logs hold no writes.
+/// Makes the store use WALs in `to`, the result of [`destination`]. The store is closed, and its
+/// WALs hold no writes.
 ///
 /// # Errors
 /// [`Reason::Io`], [`Reason::RandomSource`]: the store uses the old directory or the new one.
@@ -167,7 +167,7 @@ pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     }
 }
 
-/// Deletes the logs outside of the store's directory, if they are known to belong to this store. Afterwards
+/// Deletes the WALs outside of the store's directory, if they are known to belong to this store. Afterwards
 /// the store is corrupt.
 #[cfg(feature = "tools")]
 pub(crate) fn delete(dir: &Path) -> Result<()> {
@@ -218,7 +218,7 @@ impl Owner {
         write_checked(&logs.join(OWNER_FILE), &text)
     }
 
-    /// Checks that the logs belong to this store, and records its present path.
+    /// Checks that the WALs belong to this store, and records its present path.
     fn claim(&self, logs: &Path) -> Result<()> {
         if self.check(logs)?.as_ref() == Some(&self.path) {
             return Ok(());
@@ -226,7 +226,7 @@ impl Owner {
         self.write(logs)
     }
 
-    /// Checks that the logs belong to no other store, and returns the recorded path. The operator can delete the
+    /// Checks that the WALs belong to no other store, and returns the recorded path. The operator can delete the
     /// file to give them to another store.
     fn check(&self, logs: &Path) -> Result<Option<PathBuf>> {
         let file = logs.join(OWNER_FILE);

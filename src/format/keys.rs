@@ -341,10 +341,10 @@ pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
     }
 }
 
-/// The name of [`filter_prefix`] in the tables. Another function needs another name.
+/// The name of [`filter_prefix`] in the SST files. Another function needs another name.
 pub(crate) const FILTER_PREFIX_NAME: &str = "raft-rocks.1";
 
-/// Returns the part of a key that the filter of a table records: that of a metadata record without
+/// Returns the part of a key that the filter of an SST file records: that of a metadata record without
 /// the name, and all of any other key.
 pub(crate) fn filter_prefix(key: &[u8]) -> &[u8] {
     let len = match parse(key) {

@@ -1,6 +1,6 @@
 //! Encodes the changes of an atomic write in the format of RocksDB's write batch. Pure.
 //!
-//! RocksDB copies these bytes to its write-ahead log, so the format is as stable as that of the log
+//! RocksDB copies these bytes to its WAL, so the format is as stable as that of the log
 //! (`db/write_batch.cc`):
 //!
 //! ```text
@@ -151,7 +151,7 @@ impl Default for BatchEncoder {
 }
 
 impl BatchEncoder {
-    /// Returns an empty batch with room for `bytes` bytes of records.
+    /// Returns an empty batch with capacity for `bytes` bytes of records.
     #[inline]
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         let mut bytes = Vec::with_capacity(HEADER_LEN + bytes);

@@ -247,7 +247,7 @@ impl EntryCache {
             self.chunks.pop_front();
             self.expired -= 1;
         }
-        // Otherwise each group that once had the whole budget would keep the room for its chunks.
+        // Otherwise each group that once had the whole budget would keep the capacity for its chunks.
         let kept = CHUNKS_KEPT.max(2 * self.chunks.len());
         if self.chunks.capacity() > 2 * kept {
             self.chunks.shrink_to(kept);

@@ -303,7 +303,7 @@ impl Drop for GroupCommit {
     }
 }
 
-/// Reserved room in the queue for one write. The drop returns unused room.
+/// Reserved capacity in the queue for one write. The drop returns unused capacity.
 pub(crate) struct Reserved<'a> {
     commits: &'a GroupCommit,
     db: &'a Db,
@@ -382,11 +382,11 @@ impl Reserved<'_> {
 /// The way in which a write enters the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Submission {
-    /// The caller waits for room.
+    /// The caller waits for capacity.
     Bounded,
     /// The caller has a limit of its own.
     Unbounded,
-    /// The caller waits for room, and will call [`GroupCommit::wait_written`].
+    /// The caller waits for capacity, and will call [`GroupCommit::wait_written`].
     CallerWrites,
 }
 

@@ -398,7 +398,7 @@ impl RaftLog {
         write: Write<'_>,
         submission: Submission,
     ) -> Result<(u64, impl FnOnce() -> Result<()>)> {
-        // An unbounded channel would allocate room for 31 results. The caller may drop the receiver.
+        // An unbounded channel would allocate capacity for 31 results. The caller may drop the receiver.
         let (sender, receiver) = mpsc::sync_channel(1);
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
         let outcome = move || {

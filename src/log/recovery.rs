@@ -61,8 +61,8 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
 
 /// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about corrupt
 /// and missing entries. It gets each index of the log with the term or the corruption found there, and
-/// returns the term to use, or `None` if the term is unknown. An entry in a corrupt table is intact if
-/// a newer table contains it.
+/// returns the term to use, or `None` if the term is unknown. An entry in a corrupt SST file is intact if
+/// a newer SST file contains it.
 ///
 /// # Errors
 /// As [`load`]; the errors of `term_of`.
@@ -330,7 +330,7 @@ impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
     }
 }
 
-/// Returns whether RocksDB cannot read a table.
+/// Returns whether RocksDB cannot read an SST file.
 fn is_unreadable(error: &Error) -> bool {
     let kind = CorruptionKind::Database;
     matches!(error, Error(Reason::Corruption { kind: found, .. }) if *found == kind)

@@ -1,6 +1,6 @@
 //! The thread that reads the store in the background, to find corruption while other nodes still have the data.
 //!
-//! A pass reads all tables, whose blocks RocksDB checks, and then the log and the snapshot file of each open group,
+//! A pass reads all SST files, whose blocks RocksDB checks, and then the log and the snapshot file of each open group,
 //! with the checks that a quick open leaves out.
 //!
 //! Invariants:
@@ -122,7 +122,7 @@ struct Position {
     family: String,
     #[prost(bytes = "vec", tag = "2")]
     key: Vec<u8>,
-    /// The next group, once the tables are read.
+    /// The next group, once the SST files are read.
     #[prost(uint64, optional, tag = "3")]
     group: Option<u64>,
     /// Its next entry.

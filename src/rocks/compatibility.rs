@@ -12,7 +12,7 @@ pub(super) use self::calls::*;
 /// The version of RocksDB whose headers this crate is built with.
 pub(super) const VERSION: &str = env!("RAFT_ROCKS_ROCKSDB_VERSION");
 
-/// Whether a checkpoint starts a new log without a sync of the old one.
+/// Whether a checkpoint starts a new WAL without a sync of the old one.
 pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 
 /// The option that keeps RocksDB from rewriting the SST files of the last level only to clear their
@@ -39,7 +39,7 @@ mod calls {
     /// Returns RocksDB's default options, with the changes for a writable open that have no setter.
     ///
     /// RocksDB's preallocation keeps the length of a file, so it takes space and makes no sync faster. With the strict
-    /// option, each part of a table waits until the disk has the previous one (`PosixWritableFile::RangeSync`). An
+    /// option, each part of an SST file waits until the disk has the previous one (`PosixWritableFile::RangeSync`). An
     /// error of that wait fails the flush or compaction, as one of its final sync does.
     pub(in crate::rocks) fn writable_defaults(_store: &Path) -> Result<Options> {
         let changed = Options::default()

@@ -50,7 +50,7 @@ pub(crate) struct Db {
     pub wal: Wal,
     pub tables: Tables,
     pub space: Space,
-    /// The logs that the open has deleted. Their space returns in the background, so that the open does not wait for it.
+    /// The WALs that the open has deleted. Their space returns in the background, so that the open does not wait for it.
     pub old_logs: Mutex<Vec<Deletion>>,
     stale_logs: StaleLogs,
     replaced_states: ReplacedTables,
@@ -60,7 +60,7 @@ pub(crate) struct Db {
 /// The locks of a store that owns its directory.
 #[derive(Default)]
 pub(super) struct Locks {
-    /// Protects logs in another directory from a copy of the store that was not recognised as one.
+    /// Protects WALs in another directory from a copy of the store that was not recognised as one.
     pub _logs: Option<Lock>,
     pub _store: Option<Lock>,
 }
@@ -88,7 +88,7 @@ impl Db {
         self.tables.write(&mut self.wal.lock(), batches)
     }
 
-    /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of their size in tables.
+    /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of their size in SST files.
     pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
@@ -105,7 +105,7 @@ impl Db {
         Ok(bytes)
     }
 
-    /// Returns the size that these entries have in tables, or will have. Reads them only without segments.
+    /// Returns the size that these entries have in SST files, or will have. Reads them only without segments.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
         let Some(segments) = &self.tables.segments else {
             let [low, high] = [indexes.start, indexes.end].map(|index| keys::entry(group, index));

@@ -1,7 +1,7 @@
-//! Replaces the tables of a column family, of which one is corrupt.
+//! Replaces the SST files of a column family, of which one is corrupt.
 //!
-//! A corrupt table must not just be dropped: overwritten and deleted records of older tables would
-//! return. Therefore all records are written to new tables first. Then the old tables are deleted from
+//! A corrupt SST file must not just be dropped: overwritten and deleted records of older SST files would
+//! return. Therefore all records are written to new SST files first. Then the old SST files are deleted from
 //! the oldest to the newest, so that a crash leaves no older record without its successor. RocksDB does
 //! this without reading them when a column family with FIFO compaction exceeds its size.
 
@@ -17,7 +17,7 @@ use crate::rocks::compatibility;
 use crate::rocks::open::manifest::Manifest;
 use crate::rocks::options::{database_error, database_options, rocks_options};
 
-/// The tables that a family had before its records were written again.
+/// The SST files that a family had before its records were written again.
 pub(crate) struct OldTables {
     family: &'static str,
     names: BTreeSet<String>,
@@ -37,7 +37,7 @@ impl OldTables {
         Ok(old)
     }
 
-    /// Returns names and sizes of the old tables that are left, or of the family's other tables.
+    /// Returns names and sizes of the old SST files that are left, or of the family's other SST files.
     pub(super) fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
         let mut files = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
         files.retain(|file| {
@@ -49,7 +49,7 @@ impl OldTables {
             .collect())
     }
 
-    /// Deletes these tables from the closed database at `path`. All their records are in newer tables.
+    /// Deletes these SST files from the closed database at `path`. All their records are in newer SST files.
     ///
     /// # Errors
     /// [`Reason::Corruption`], [`Reason::Rocks`]: some of them may be left. The store is sound except for
@@ -67,11 +67,11 @@ impl OldTables {
     }
 }
 
-/// Deletes old tables once their database is closed, if it was armed after the last flush.
+/// Deletes old SST files once their database is closed, if it was armed after the last flush.
 #[derive(Default)]
 pub(super) struct ReplacedTables {
     pub tables: OnceLock<OldTables>,
-    /// The directories of the database and of its logs.
+    /// The directories of the database and of its WALs.
     dirs: OnceLock<(PathBuf, PathBuf)>,
 }
 
@@ -91,7 +91,7 @@ impl Drop for ReplacedTables {
     }
 }
 
-/// Opens the database at `path`, with its logs in `logs`, so that [`delete_oldest`] can delete tables.
+/// Opens the database at `path`, with its WALs in `logs`, so that [`delete_oldest`] can delete SST files.
 pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
     let options = StoreOptions::default();
     let families = Manifest::current(path)?.state.family_names();
@@ -107,13 +107,13 @@ pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
         };
         ColumnFamilyDescriptor::new(name, rocks)
     });
-    // Otherwise a corrupt index or footer of a table prevents the open.
+    // Otherwise a corrupt index or footer of an SST file prevents the open.
     database.set_paranoid_checks(false);
     DB::open_cf_descriptors(&database, path, descriptors)
         .map_err(database_error(RocksOp::Open, path))
 }
 
-/// Deletes the oldest tables of a family until the others have at most `bytes_max` bytes.
+/// Deletes the oldest SST files of a family until the others have at most `bytes_max` bytes.
 pub(super) fn delete_oldest(rocks: &DB, family: &str, bytes_max: usize) -> Result<()> {
     let Some(family) = rocks.cf_handle(family) else {
         return Ok(());
@@ -121,7 +121,7 @@ pub(super) fn delete_oldest(rocks: &DB, family: &str, bytes_max: usize) -> Resul
     let limit = format!("{{max_table_files_size={bytes_max}}}");
     let limit = [
         ("compaction_options_fifo", &*limit),
-        // By default, FIFO compaction also deletes tables after 30 days.
+        // By default, FIFO compaction also deletes SST files after 30 days.
         ("ttl", "0"),
         ("disable_auto_compactions", "false"),
     ];

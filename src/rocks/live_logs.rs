@@ -7,12 +7,12 @@ use std::sync::OnceLock;
 use crate::error::{Error, Result, RocksOp};
 use crate::files::fs;
 
-/// Returns numbers and paths of the logs, oldest first.
+/// Returns numbers and paths of the WALs, oldest first.
 pub(crate) fn list(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
     fs::list_numbered(dir, ".log")
 }
 
-/// Returns the number of the first log that recovery reads.
+/// Returns the number of the first WAL that recovery reads.
 pub(super) fn min_log_number(rocks: &rocksdb::DB) -> Result<u64> {
     let property = rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
     let number = rocks.property_int_value(property);
@@ -29,14 +29,14 @@ pub(super) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
     cut().map_err(|e| Error::io("cut", path, e))
 }
 
-/// Empties the write-ahead logs of a database whose records are all in tables, once it is closed. A recycled log is
+/// Empties the WALs of a database whose records are all in SST files, once it is closed. A recycled WAL is
 /// full of old records, which the next open would have to read to tell them from new ones.
 ///
 /// Invariant: it is armed after the last write, when the MANIFEST durably says that recovery begins with the newest
-/// log. That log has no record then, and the MANIFEST has no length for it. A crash may undo any of the changes.
+/// WAL. That WAL has no record then, and the MANIFEST has no length for it. A crash may undo any of the changes.
 #[derive(Default)]
 pub(crate) struct StaleLogs {
-    /// The directory of the logs, and the number of the newest one.
+    /// The directory of the WALs, and the number of the newest one.
     newest: OnceLock<(PathBuf, u64)>,
 }
 

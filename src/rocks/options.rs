@@ -29,20 +29,20 @@ const FILTER_BITS: f64 = 10.0;
 /// The part of a memtable that its filter takes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
-/// Tables reach the disk in parts of this size. Otherwise a sync of the log waits behind that of a whole table.
+/// SST files reach the disk in parts of this size. Otherwise a sync of the WAL waits behind that of a whole SST file.
 const TABLE_PART_LEN: u64 = 128 << 10;
 
-/// The log in use, and one for a memtable that waits for its flush.
+/// The WAL in use, and one for a memtable that waits for its flush.
 const RECYCLED_LOGS_MAX: usize = 2;
 
-/// The number of tables in level 0 at which RocksDB delays writes by default.
+/// The number of SST files in level 0 at which RocksDB delays writes by default.
 pub(super) const NEW_TABLES_MAX: u64 = 20;
 
-/// The same for the store's families. Their tables must not delay writes while RocksDB is busy with
+/// The same for the store's families. Their SST files must not delay writes while RocksDB is busy with
 /// the application's compactions.
 pub(super) const NEW_RAFT_TABLES_MAX: u64 = 1000;
 
-/// Returns the options of a database whose write-ahead logs are in `logs`.
+/// Returns the options of a database whose WALs are in `logs`.
 pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_wal_dir(logs);
@@ -71,7 +71,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_max_open_files(next_open_files(options));
     // Each shard rounds its part of the open files up, and the default has 64 shards.
     rocks.set_table_cache_num_shard_bits(1);
-    // RocksDB would switch logs that have unsynced writes; `switch_wal` does it earlier.
+    // RocksDB would switch WALs that have unsynced writes; `switch_wal` does it earlier.
     rocks.set_write_buffer_size(options.memtable_capacity().saturating_mul(3) / 2);
     rocks.set_arena_block_size(ARENA_BLOCK_LEN_MAX.min(options.memtable_capacity() / 8));
     rocks.set_max_total_wal_size(u64::MAX);
@@ -147,16 +147,16 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
     rocks
 }
 
-/// Returns the options of a family of segments. RocksDB moves each new table to the last level without a copy, and
+/// Returns the options of a family of segments. RocksDB moves each new SST file to the last level without a copy, and
 /// leaves it there.
 fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_level_zero_file_num_compaction_trigger(1);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
     rocks.set_max_bytes_for_level_base(1 << 50);
-    // The margin of free disk space follows the largest table, so merges must not let one grow.
+    // The margin of free disk space follows the largest SST file, so merges must not let one grow.
     rocks.set_target_file_size_base(options.memtable_capacity().max(1 << 20) as u64);
-    // A flush within a segment would make its tables overlap.
+    // A flush within a segment would make its SST files overlap.
     rocks.set_write_buffer_size(options.memtable_capacity().saturating_mul(5) / 2);
     rocks
 }
@@ -225,7 +225,7 @@ pub(super) fn recover<'a>(
     families: impl IntoIterator<Item = &'a String>,
 ) -> Result<DB> {
     let mut families = family_options(options, &options.block_cache(), families);
-    // The WALs may be those of larger memtables, and a flush within a segment would make its tables overlap.
+    // The WALs may be those of larger memtables, and a flush within a segment would make its SST files overlap.
     for (_, family) in families.iter_mut().filter(|(name, _)| has_segments(name)) {
         family.set_write_buffer_size(options.memtable_capacity().saturating_mul(3).max(1 << 30));
     }

@@ -14,7 +14,7 @@ use crate::files::wal_dir;
 /// Files that never change after they get their final name.
 const IMMUTABLE: [&str; 3] = [".sst", ".blob", ".snap"];
 
-/// Copies a closed store durably. The logs of the copy are next to its tables.
+/// Copies a closed store durably. The WALs of the copy are next to its SST files.
 pub(super) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_whole(from)?;
     check_vacant(to, "dir")?;
@@ -55,7 +55,7 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Returns whether `name` is a lock file, an info log of RocksDB, a reserve, `lost+found`, or the
-/// file that names the directory of the logs.
+/// file that names the directory of the WALs.
 fn is_omitted(name: &str) -> bool {
     [
         LOCK_FILE,

@@ -20,9 +20,9 @@
 //!   belongs to the same one.
 //! - The proof assumes that no node has voted twice in a term. `raft-rocks-ctl repair --accept-loss`
 //!   can violate this.
-//! - A record is intact only if all newer tables that can contain its key are readable. RocksDB ensures
+//! - A record is intact only if all newer SST files that can contain its key are readable. RocksDB ensures
 //!   this: a read fails if it cannot read one of them.
-//! - Entries in a corrupt table can be replaced like others. The table stays corrupt until
+//! - Entries in a corrupt SST file can be replaced like others. The SST file stays corrupt until
 //!   [`replace_corrupt_sst_files`], so that an open still refuses the group.
 
 use std::collections::BTreeMap;
@@ -388,7 +388,7 @@ pub(super) fn discard_unneeded(
     Ok(false)
 }
 
-/// Writes the records of all groups to new tables if a table is corrupt. Returns whether one was.
+/// Writes the records of all groups to new SST files if an SST file is corrupt. Returns whether one was.
 pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
     let mut old = Vec::new();
     for family in COLUMN_FAMILIES {

@@ -30,8 +30,8 @@
 //!    return an error. The first one returns the cause, the others the journal's refusal.
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
 //! 7. Unacknowledged requests hold at most `bytes_max` bytes, unless there is only one; further
-//!    submitters wait for room. Unbounded requests are exempt: their caller has a limit of its own. They
-//!    take room from later requests. [`Waiters`] defines the order in which room is granted.
+//!    submitters wait for capacity. Unbounded requests are exempt: their caller has a limit of its own. They
+//!    take capacity from later requests. [`Waiters`] defines the order in which capacity is granted.
 //! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
@@ -70,7 +70,7 @@ pub(crate) trait Journal {
     /// Reports the backlog after each change of it, in order.
     fn backlog_is(&self, _backlog: Backlog) {}
 
-    /// Reports that a caller has to wait for room.
+    /// Reports that a caller has to wait for capacity.
     fn stalled(&self) {}
 }
 
@@ -167,7 +167,7 @@ struct State<J: Journal> {
     /// The ticket that the queue reaches if all callers that were just acknowledged submit again,
     /// as they usually do.
     expected_ticket: u64,
-    /// All accepted requests, plus the room reserved for submitters that are about to enqueue.
+    /// All accepted requests, plus the capacity reserved for submitters that are about to enqueue.
     backlog: Backlog,
     waiters: Waiters,
     last_ticket: u64,
@@ -394,7 +394,7 @@ impl<J: Journal> Queue<J> {
         self.room.notify_all();
     }
 
-    /// Queues a request with reserved room and returns its ticket. `done` gets the result, in the
+    /// Queues a request with reserved capacity and returns its ticket. `done` gets the result, in the
     /// order of tickets.
     ///
     /// # Errors
@@ -435,7 +435,7 @@ impl<J: Journal> Queue<J> {
         state.last_ticket
     }
 
-    /// Queues a request with reserved room.
+    /// Queues a request with reserved capacity.
     fn push(&self, state: &mut State<J>, request: Request<J>, done: OnDone<J::Error>) -> u64 {
         let ticket = self.next_ticket(state);
         let caller_writes = request.caller_writes;

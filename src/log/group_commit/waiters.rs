@@ -1,10 +1,10 @@
-//! The order in which requests get room in a full queue.
+//! The order in which requests get capacity in a full queue.
 
 /// The memory that a request holds until it is acknowledged.
 #[derive(Clone, Copy)]
 pub(crate) struct Size {
     pub bytes: usize,
-    /// Whether the request has to wait for room.
+    /// Whether the request has to wait for capacity.
     pub is_bounded: bool,
 }
 
@@ -17,13 +17,13 @@ pub(crate) struct Place {
     unbounded_before: u64,
 }
 
-/// The requests that wait for room.
+/// The requests that wait for capacity.
 ///
 /// Invariants:
-/// 1. Later requests cannot starve a waiting one. Bounded requests leave room for it, and unbounded ones do not
+/// 1. Later requests cannot starve a waiting one. Bounded requests leave capacity for it, and unbounded ones do not
 ///    count against it: they would also have been accepted after it.
 /// 2. A request holds no lock of a group while it is here: an earlier one may need it to use its capacity.
-/// 3. Only returned room lowers the bytes ahead of a request, so no other event has to wake it.
+/// 3. Only returned capacity lowers the bytes ahead of a request, so no other event has to wake it.
 #[derive(Default)]
 pub(crate) struct Waiters {
     /// In the order of arrival.

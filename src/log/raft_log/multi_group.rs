@@ -5,7 +5,7 @@
 //!    the last one is published. Their memories are locked in the same order.
 //! 2. Each part is validated against the state that the parts before it leave. No part has an effect, not
 //!    even on its snapshot file, unless all are valid.
-//! 3. All parts are one request of the group commit, and so one record of the write-ahead log.
+//! 3. All parts are one request of the group commit, and so one record of the WAL.
 //! 4. The snapshot files of a destroyed group are deleted only after the write is durable.
 
 use std::sync::Arc;

@@ -77,8 +77,8 @@ impl Db {
     }
 }
 
-/// Replaces hard links to the store's logs with copies: an open cuts off torn writes, and RocksDB
-/// overwrites recycled logs.
+/// Replaces hard links to the store's WALs with copies: an open cuts off torn writes, and RocksDB
+/// overwrites recycled WALs.
 fn unlink_logs(path: &Path) -> Result<()> {
     for (_, log) in live_logs::list(path)? {
         let copy = log.with_extension("copy");

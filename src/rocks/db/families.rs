@@ -49,9 +49,9 @@ pub(crate) struct Families {
 /// The state of the raft column family at one moment.
 #[derive(Clone, Copy)]
 pub(crate) struct TableStats {
-    /// The size of all tables.
+    /// The size of all SST files.
     pub bytes: u64,
-    /// The most tables that no compaction has read yet, in any family.
+    /// The most SST files that no compaction has read yet, in any family.
     pub new_tables: u64,
     /// Changes with each flush and compaction.
     pub version: u64,
@@ -237,7 +237,7 @@ impl Families {
         rows.status().ok().map(|()| bytes)
     }
 
-    /// Returns the size of the raft families' table files and that of the application's, with replaced ones that
+    /// Returns the size of the raft families' SST files and that of the application's, with replaced ones that
     /// a reader still holds.
     pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
         let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
@@ -249,7 +249,7 @@ impl Families {
         (sum(true), sum(false))
     }
 
-    /// Returns the size of the tables that RocksDB merges, which are all but those of the segments.
+    /// Returns the size of the SST files that RocksDB merges, which are all but those of the segments.
     pub(super) fn merged_table_bytes(&self) -> u64 {
         let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
         self.names()
@@ -259,7 +259,7 @@ impl Families {
             .sum()
     }
 
-    /// Returns whether RocksDB would have to merge some tables of a family to move them all to one level.
+    /// Returns whether RocksDB would have to merge some SST files of a family to move them all to one level.
     pub(super) fn do_tables_overlap(&self, family: &str) -> bool {
         let Ok(mut tables) = self.tables() else {
             return true;
@@ -269,7 +269,7 @@ impl Families {
         !tables.is_sorted_by(|a, b| a.end_key < b.start_key)
     }
 
-    /// Returns whether the file of a table of this family is missing.
+    /// Returns whether an SST file of this family is missing.
     pub(super) fn lacks_table(&self, family: &str) -> bool {
         let is_missing = |table: &LiveFile| matches!(self.path_of(table).try_exists(), Ok(false));
         self.tables()
@@ -278,7 +278,7 @@ impl Families {
             .any(|table| table.column_family_name == family && is_missing(table))
     }
 
-    /// Makes later reads of these tables return what the device holds. The block cache comes last,
+    /// Makes later reads of these SST files return what the device holds. The block cache comes last,
     /// because a read could fill it from an old page.
     pub(super) fn forget_tables(&self, tables: &[LiveFile]) {
         tables
@@ -296,7 +296,7 @@ impl Families {
         self.path().join(table.name.trim_start_matches('/'))
     }
 
-    /// Returns whether a backup on the same disk keeps a table by a hard link.
+    /// Returns whether a backup on the same disk keeps an SST file by a hard link.
     pub(super) fn is_linked(&self, table: &LiveFile) -> bool {
         self.path_of(table)
             .metadata()
@@ -307,7 +307,7 @@ impl Families {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
     }
 
-    /// Returns the highest key in the tables of a family.
+    /// Returns the highest key in the SST files of a family.
     pub(crate) fn last_table_key(&self, family: &str) -> Option<Vec<u8>> {
         let files = self.rocks.live_files().ok()?.into_iter();
         let files = files.filter(|file| file.column_family_name == family);

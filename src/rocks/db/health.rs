@@ -1,4 +1,4 @@
-//! Known corruption of tables. RocksDB refuses all writes once a compaction has met a corrupt block, so
+//! Known corruption of SST files. RocksDB refuses all writes once a compaction has met a corrupt block, so
 //! the store does not compact a column family in which a read has found one.
 
 pub(crate) mod scrub;
@@ -17,7 +17,7 @@ use crate::config::{
 };
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 
-/// A column family with a corrupt table.
+/// A column family with a corrupt SST file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TableCorruption {
     /// The column family.
@@ -65,7 +65,7 @@ impl Health {
         self.suspensions.iter().for_each(Suspensions::create_file);
     }
 
-    /// Returns whether the tables of a family must not be compacted: one is known to be corrupt, or a
+    /// Returns whether the SST files of a family must not be compacted: one is known to be corrupt, or a
     /// tool has opened the database. RocksDB does not refuse manual compactions by itself.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
         let suspensions = self.suspensions.as_ref();
@@ -89,7 +89,7 @@ impl Health {
     /// Converts the error of a read; corruption suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
-        // Only tools open a database that lacks a table, and RocksDB then reports an I/O error for its keys.
+        // Only tools open a database that lacks an SST file, and RocksDB then reports an I/O error for its keys.
         if self.is_for_tools() && self.families.lacks_table(family) {
             let key = self.families.path().display().to_string();
             return Error::corruption(CorruptionKind::Database, key, "all SST files", cause);
@@ -105,7 +105,7 @@ impl Health {
         error
     }
 
-    /// Counts a read that has failed because of corruption in a group or in a table, and reports the corruption if it is new.
+    /// Counts a read that has failed because of corruption in a group or in an SST file, and reports the corruption if it is new.
     pub(crate) fn found_corruption(
         &self,
         group: Option<u64>,
@@ -224,7 +224,7 @@ impl Health {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };
-        // A move out of level 0 reads and copies nothing, and no table can be dropped before it. A later table of
+        // A move out of level 0 reads and copies nothing, and no SST file can be dropped before it. A later SST file of
         // group 0 can overlap a corrupt one.
         let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
             && !self.families.do_tables_overlap(family);

@@ -1,4 +1,4 @@
-//! The entries of tables that prevent an open.
+//! The entries of SST files that prevent an open.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,7 +7,7 @@ use super::Db;
 use super::segments::span_of;
 use crate::error::Result;
 
-/// The most groups that are named for one table.
+/// The most groups that are named for one SST file.
 const GROUPS_MAX: usize = 8;
 
 impl Db {

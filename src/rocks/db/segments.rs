@@ -1,8 +1,8 @@
 //! Segments: the layout of entries that returns their space without a copy.
 //!
-//! A segment is the entries of one memtable, and later one table. Their keys begin with its number, so tables do not
+//! A segment is the entries of one memtable, and later one SST file. Their keys begin with its number, so SST files do not
 //! overlap and RocksDB never merges them. The keys of group 0 have no number; they ascend in a family of their own.
-//! Entries are usually deleted in the order in which they were written, so most tables can be dropped whole.
+//! Entries are usually deleted in the order in which they were written, so most SST files can be dropped whole.
 //!
 //! [`map`] knows which entries are live. This file translates writes to segments.
 
@@ -36,7 +36,7 @@ pub(crate) const POINT_DELETES_MAX: u64 = 8;
 /// 1. Only the holder of the [`Writer`](super::wal::Writer) changes the map, just before it writes the same changes
 ///    atomically with their entries. No reader needs those entries meanwhile, except those of a move.
 /// 2. A move holds `moving` during its write, and a reader from its lookup until it has an iterator. The iterator keeps
-///    its tables, also after a drop.
+///    its SST files, also after a drop.
 /// 3. A sealed segment gets no further entry. An entry that the map has in one is therefore still the same entry.
 pub(crate) struct Segments {
     pub(super) families: Arc<Families>,
@@ -59,7 +59,7 @@ pub(super) fn family_of(group: u64) -> &'static str {
     }
 }
 
-/// Returns the entries that a table can have, or `None` if it has other records.
+/// Returns the entries that an SST file can have, or `None` if it has other records.
 pub(in crate::rocks) fn span_of(table: &LiveFile) -> Option<Span> {
     let bounds = |number: fn(&[u8]) -> Option<u64>| {
         let (low, high) = (
@@ -165,7 +165,7 @@ impl Segments {
     }
 
     /// Adds the records of `edits` to `out`. Dead entries get tombstones in the newest segment, so that a short log never
-    /// reaches a table.
+    /// reaches an SST file.
     #[cold]
     fn store(
         &self,
@@ -211,7 +211,7 @@ impl Segments {
         let family = self.families.handle(family_of(group))?;
         let key = |index| keys::entry_in_segment(segment, group, index);
         if indexes.end.saturating_sub(indexes.start) > POINT_DELETES_MAX {
-            // With the next index as its end, the table would overlap the next one.
+            // With the next index as its end, the SST file would overlap the next one.
             let end = [&key(indexes.end - 1)[..], &[0]].concat();
             batch.delete_range_cf(&family, key(indexes.start), end);
         } else {

@@ -10,7 +10,7 @@ use crate::rocks::group_map::GroupMap;
 ///
 /// Invariants:
 /// 1. The families are flushed one after the other. RocksDB keeps a WAL until all have its writes
-///    in tables, so a crash in between loses nothing.
+///    in SST files, so a crash in between loses nothing.
 /// 2. `loaded` has the records that RocksDB would return. It changes with each write that RocksDB
 ///    has accepted, before that write is acknowledged.
 pub(super) struct States {

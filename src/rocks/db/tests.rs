@@ -308,7 +308,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Optional, 10));
 }
 
-/// Universal compaction copies all live records before it deletes a table.
+/// Universal compaction copies all live records before it deletes an SST file.
 #[test]
 fn only_the_own_database_is_rewritten_in_parts() {
     let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -366,7 +366,7 @@ fn change_entries(db: &Db, group: u64, first: u64, count: u64, record: Option<&[
     db.write(&[changes.finish()]).unwrap();
 }
 
-/// Returns a database whose only table of entries has those from 1 to 9 of a group.
+/// Returns a database whose only SST file of entries has those from 1 to 9 of a group.
 fn with_sealed_entries(dir: &std::path::Path, group: u64) -> Db {
     let db = Db::open(dir, &StoreOptions::default().with_reserve_bytes(0)).unwrap();
     change_entries(&db, group, 1, 9, Some(b"old"));

@@ -1,4 +1,4 @@
-//! Writes, syncs and switches of the write-ahead log.
+//! Writes, syncs and switches of RocksDB's write-ahead log (WAL).
 
 use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
@@ -34,21 +34,21 @@ const JOIN_CAPACITY_MAX: usize = 2 << 20;
 
 /// Counters since the store was opened.
 pub(crate) struct Counters {
-    /// Syncs of write-ahead logs.
+    /// Syncs of WALs.
     pub wal_syncs: u64,
-    /// Bytes written to write-ahead logs.
+    /// Bytes written to WALs.
     pub wal_bytes: u64,
     /// Syncs of the sync marker.
     pub sync_marker_syncs: u64,
-    /// Segments that were sealed, each with a new write-ahead log.
+    /// Segments that were sealed, each with a new WAL.
     pub segments_sealed: u64,
-    /// Tables whose last live entries were moved to a newer segment.
+    /// SST files whose last live entries were moved to a newer segment.
     pub segments_moved: u64,
-    /// Tables that were dropped because they had no live entry.
+    /// SST files that were dropped because they had no live entry.
     pub segments_dropped: u64,
 }
 
-/// The write-ahead log. Only this type writes and syncs.
+/// The WAL. Only this type writes and syncs.
 ///
 /// Invariants:
 /// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Writer::write`] alone.
@@ -56,11 +56,11 @@ pub(crate) struct Counters {
 /// 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
 ///    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
 ///    fsync although it dropped pages (PostgreSQL's "fsyncgate", 2018).
-/// 4. No write bypasses the write-ahead log, and no files are ingested. Sequence numbers in the
-///    live logs are therefore contiguous, which the checks at open verify.
-/// 5. In a store's own database, a log is synced before the next one gets a record, and the sync
+/// 4. No write bypasses the WAL, and no files are ingested. Sequence numbers in the
+///    live WALs are therefore contiguous, which the checks at open verify.
+/// 5. In a store's own database, a WAL is synced before the next one gets a record, and the sync
 ///    marker records a sync before its writes are acknowledged.
-/// 6. Some calls of RocksDB flush at any moment, and so start a log without a sync of the old one. Until that flush
+/// 6. Some calls of RocksDB flush at any moment, and so start a WAL without a sync of the old one. Until that flush
 ///    each write first syncs the earlier ones, which keeps invariant 5.
 pub(crate) struct Wal {
     families: Arc<Families>,
@@ -80,7 +80,7 @@ pub(crate) struct Wal {
     pub(super) own: Option<OwnWal>,
 }
 
-/// The state of a log whose files belong to the store.
+/// The state of a WAL whose files belong to the store.
 pub(super) struct OwnWal {
     pub dir: PathBuf,
     pub switch: WalSwitch,
@@ -114,7 +114,7 @@ impl Poison {
     }
 }
 
-/// The exclusive right to write, to switch the log, and to drop a table.
+/// The exclusive right to write, to switch the WAL, and to drop an SST file.
 pub(crate) struct Writer<'a> {
     wal: &'a Wal,
     buffer: MutexGuard<'a, Vec<u8>>,
@@ -202,7 +202,7 @@ impl Writer<'_> {
                 events.deleted_records |= deletes_records;
             });
         }
-        // A write fails after a compaction in the background has found a corrupt table.
+        // A write fails after a compaction in the background has found a corrupt SST file.
         written.map_err(|e| wal.fail(wal.families.failed(RocksOp::Write)(e)))
     }
 }
@@ -232,7 +232,7 @@ impl Wal {
         wal
     }
 
-    /// Returns the directory of the write-ahead logs of the store's own database.
+    /// Returns the directory of the WALs of the store's own database.
     pub(crate) fn logs_dir(&self) -> Option<&Path> {
         self.own.as_ref().map(|own| &*own.dir)
     }
@@ -341,7 +341,7 @@ impl Wal {
         }
     }
 
-    /// Seals the newest segment before it is full, and waits until all memtables are in tables. Does nothing in a
+    /// Seals the newest segment before it is full, and waits until all memtables are in SST files. Does nothing in a
     /// caller's database.
     pub(crate) fn seal(&self) -> Result<()> {
         let Some(own) = &self.own else { return Ok(()) };
@@ -376,8 +376,8 @@ impl Wal {
         }
     }
 
-    /// Starts a new write-ahead log and a new segment after syncing the old log; the caller has the [`Writer`].
-    /// Memtables are flushed in the background, so that RocksDB can recycle the old log.
+    /// Starts a new WAL and a new segment after syncing the old WAL; the caller has the [`Writer`].
+    /// Memtables are flushed in the background, so that RocksDB can recycle the old WAL.
     ///
     /// A family whose compactions have fallen behind is left out, and RocksDB may then switch by itself. The switch
     /// therefore stays due, so that each write syncs the earlier ones. With a memory budget, the write waits instead.
@@ -399,7 +399,7 @@ impl Wal {
         let schedule = Schedule::new(self.families.unsealed_keys(), unflushed, fill_time);
         let mut is_complete = true;
         for family in self.families.names() {
-            // Only the first flush starts a log, as the new one is empty.
+            // Only the first flush starts a WAL, as the new one is empty.
             is_complete &= !self.would_flush_wait(family)
                 && self
                     .compactions

@@ -7,21 +7,21 @@ use crate::config::StoreOptions;
 use crate::files::fs::free_bytes;
 use crate::rocks::live_logs;
 
-/// The header of a record in a log, and the size of the blocks that each need another one.
+/// The header of a record in a WAL, and the size of the blocks that each need another one.
 const HEADER_LEN: u64 = 11;
 const BLOCK_LEN: u64 = 32 << 10;
 
-/// A sync that changes the length of a file has to write its inode too, and a log is recycled only after two flushes.
-/// The newest log is therefore lengthened in steps, through a second descriptor.
+/// A sync that changes the length of a file has to write its inode too, and a WAL is recycled only after two flushes.
+/// The newest WAL is therefore lengthened in steps, through a second descriptor.
 ///
 /// Invariants:
 /// 1. A step writes no byte and never shortens a file, so it cannot race with RocksDB, and its failure is harmless.
-/// 2. Only logs that may be recycled are lengthened. Their readers expect other bytes after the last record.
+/// 2. Only WALs that may be recycled are lengthened. Their readers expect other bytes after the last record.
 #[derive(Default)]
 pub(super) struct WalLength {
-    /// 0 if logs are not lengthened.
+    /// 0 if WALs are not lengthened.
     step_max: u64,
-    /// The number of switches before the log that the other fields describe.
+    /// The number of switches before the WAL that the other fields describe.
     switches: u64,
     written: u64,
     allocated: u64,
@@ -41,7 +41,7 @@ impl WalLength {
         }
     }
 
-    /// Counts a record of `len` bytes that was written to the newest log in `dir`.
+    /// Counts a record of `len` bytes that was written to the newest WAL in `dir`.
     #[inline]
     pub(super) fn add(&mut self, dir: &Path, switches: u64, len: u64) {
         if switches != self.switches {

@@ -1,4 +1,4 @@
-//! The count of written bytes that decides on a new write-ahead log.
+//! The count of written bytes that decides on a new WAL.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -9,7 +9,7 @@ use rocksdb::WriteBatch;
 use crate::config::StoreOptions;
 use crate::memory::{MemoryBudget, MemoryShare};
 
-/// Decides when to start a new write-ahead log, before RocksDB does.
+/// Decides when to start a new WAL, before RocksDB does.
 pub(super) struct WalSwitch {
     bytes_max: u64,
     /// An upper bound of the bytes added to memtables since the last switch.
@@ -60,7 +60,7 @@ impl WalSwitch {
         self.bytes.load(Ordering::Relaxed) + next_bytes >= self.limit() / 8 * 5
     }
 
-    /// Returns whether a write of `next_bytes` belongs into a new log. The reserve covers two logs, so
+    /// Returns whether a write of `next_bytes` belongs into a new WAL. The reserve covers two WALs, so
     /// only an almost empty one takes a write that exceeds the limit.
     pub(super) fn is_due(&self, next_bytes: u64) -> bool {
         let (bytes, limit) = (self.bytes.load(Ordering::Relaxed), self.limit());

@@ -43,7 +43,7 @@ pub(super) const DATABASE: Rows = &[
     ("wal_filter", Unsafe(NULL, "a filter can drop synced writes during recovery")),
     ("avoid_flush_during_recovery", Unsafe(FALSE,
         "RocksDB then does not sync the recovered writes, so a power cut can lose acknowledged votes")),
-    // RocksDB 11.8 does not raise the number of the oldest needed log at an open then (db_impl_open.cc).
+    // RocksDB 11.8 does not raise the number of the oldest needed WAL at an open then (db_impl_open.cc).
     ("allow_2pc", Unsafe(FALSE,
         "RocksDB then replays old WALs at later opens, and refuses the database if one is recycled")),
     ("persist_stats_to_disk", Unsafe(FALSE, "the store does not support it")),
@@ -59,7 +59,7 @@ pub(super) const DATABASE: Rows = &[
       track_and_verify_wals", Doubtful(FALSE, EXPERIMENTAL)),
     ("allow_ingest_behind", Doubtful(FALSE, KEEPS_TOMBSTONES)),
     ("wal_compression", Doubtful(&["kNoCompression", "kZSTD"], UNTESTED)),
-    // Write-ahead logs and recovery.
+    // WALs and recovery.
     ("WAL_size_limit_MB WAL_ttl_seconds avoid_flush_during_shutdown
       background_close_inactive_wals manual_wal_flush max_manifest_file_size max_total_wal_size
       open_files_async recycle_log_file_num track_and_verify_wals_in_manifest wal_dir", Tested),

@@ -176,12 +176,12 @@ impl Planned {
         let wanted = wanted.filter(|name| !plan.families.contains(name));
         let families: Vec<String> = plan.families.iter().chain(wanted).cloned().collect();
         let mut rocks_options = writable_options(options, dir, logs)?;
-        // Makes errors of a log final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the log again
+        // Makes errors of a WAL final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again
         // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
         rocks_options.set_manual_wal_flush(true);
         if families.len() > plan.families.len() || plan.replays {
             // RocksDB appends edits to the MANIFEST, one per family, for new families and for
-            // tables made of logs. A MANIFEST that loses its last edits would miss some of them.
+            // SST files made of WALs. A MANIFEST that loses its last edits would miss some of them.
             // The second open writes a new MANIFEST, whose initial state is known to be complete.
             drop(recover(path, &rocks_options, options, &families)?);
         }
@@ -197,7 +197,7 @@ impl Planned {
             .marker
             .map_or_else(|| complete_creation(dir, &rocks), Ok)?;
         let marker = SyncMarker::open(dir, marker, options.sync_marker)?;
-        // The open has put all recovered writes into synced tables, and callers may act on them.
+        // The open has put all recovered writes into synced SST files, and callers may act on them.
         marker.record(plan.sequence)?;
         Ok(Recovered {
             rocks,
@@ -226,7 +226,7 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
     }
     // RocksDB deletes them only at the end of a successful open, which may need their space.
     if !plan.orphans.is_empty() {
-        // Otherwise a power cut could restore an earlier `CURRENT`, whose MANIFEST has other tables.
+        // Otherwise a power cut could restore an earlier `CURRENT`, whose MANIFEST has other SST files.
         sync_dir(&path)?;
         plan.orphans.iter().try_for_each(|file| remove_file(file))?;
         // Some file systems release the space only now.

@@ -72,7 +72,7 @@ pub(super) fn inspect(dir: &Path, wal_dir: &Path, assumed: Option<&str>) -> Resu
 fn read_database(path: &Path, wal_dir: &Path, manifest: Manifest) -> Result<Found> {
     let (mut tables, mut orphans) = (BTreeMap::new(), Vec::new());
     for (number, file) in list_numbered(path, ".sst")? {
-        // A power cut can still undo the edit that has deleted a table, so that is no orphan.
+        // A power cut can still undo the edit that has deleted an SST file, so that is no orphan.
         if manifest.state.added_tables.contains(&number) {
             tables.insert(number, sst_file::read(&file)?);
         } else {

@@ -128,16 +128,16 @@ pub(crate) fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &st
     Error::corruption(CorruptionKind::Database, key, expected, found)
 }
 
-/// The last edits, if their sync has failed and RocksDB has deleted their tables.
+/// The last edits, if their sync has failed and RocksDB has deleted their SST files.
 ///
-/// RocksDB means to keep such tables, but takes any change of an option for a successful write of the MANIFEST
+/// RocksDB means to keep such SST files, but takes any change of an option for a successful write of the MANIFEST
 /// (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the edits, so the inputs of the compaction,
-/// or the logs of the flush, still exist. Without them, a missing table is corruption.
+/// or the WALs of the flush, still exist. Without them, a missing SST file is corruption.
 pub(super) struct AbandonedTail {
     /// The offset at which the earlier edits end, and their state.
     pub start: usize,
     pub before: ManifestState,
-    /// The last sequence number in the missing tables.
+    /// The last sequence number in the missing SST files.
     pub last_sequence: u64,
 }
 
@@ -152,7 +152,7 @@ impl AbandonedTail {
         for (position, edit) in edits.iter().enumerate().rev() {
             let edit = ManifestState::of(std::slice::from_ref(edit))?;
             let drops_family = edit.flushed_logs_end().is_none();
-            // A move to another level deletes and adds the same table.
+            // A move to another level deletes and adds the same SST file.
             let created = &edit.added_tables - &edit.deleted_tables;
             if drops_family
                 || !created.is_disjoint(tables)
@@ -192,7 +192,7 @@ mod tests {
         let add = |table| vec![103, 0, table, 99, 1, b'a', 1, b'z', 4, 5, 1];
         let delete = |table| vec![6, 0, table];
         let kept = |tail: &[&Vec<u8>], tables: &[u64], logs: &[u64]| {
-            // The initial state has table 4, and recovery starts with log 5.
+            // The initial state has SST file 4, and recovery starts with WAL 5.
             let mut edits = vec![add(4), vec![3, 6, 10, 5]];
             edits.extend(tail.iter().copied().cloned());
             let edits = Vec::from_iter((1..).zip(edits).map(|(end, bytes)| Payload { bytes, end }));

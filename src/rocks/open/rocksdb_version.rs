@@ -6,8 +6,8 @@
 //!
 //! 1. The newest `OPTIONS` file names a newer version. RocksDB writes this file at the end of each
 //!    open.
-//! 2. A file has content that [`VERSION`] does not know, in a record with a valid checksum or in a
-//!    table's footer. An open that was interrupted before it wrote `OPTIONS` leaves only this.
+//! 2. A file has content that [`VERSION`] does not know, in a record with a valid checksum or in an
+//!    SST file's footer. An open that was interrupted before it wrote `OPTIONS` leaves only this.
 //!
 //! Neither makes an open fail. Only a failed check is explained by them.
 
@@ -21,7 +21,7 @@ use crate::rocks::foreign;
 
 /// Converts the error of a failed open to [`Reason::UnsupportedRocksDb`] if a newer RocksDB has
 /// written to the database at `path`, so that the error does not prove corruption.
-/// Its logs are in `logs`.
+/// Its WALs are in `logs`.
 pub(crate) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
     // RocksDB reports some features of later versions as unsupported, and others as corruption.
     let is_unsupported = matches!(&error, Error(Reason::Rocks { source, .. })

@@ -55,7 +55,7 @@ pub(super) enum Fault {
 }
 
 impl SstFile {
-    /// Describes how this file differs from the table that the MANIFEST lists under `number`.
+    /// Describes how this file differs from the SST file that the MANIFEST lists under `number`.
     pub(super) fn difference(&self, number: u64, listed: &LiveTable) -> Option<String> {
         let is_listed = |origin: Origin| {
             let is_same = |session| session & (u64::MAX >> 2) == origin.session;

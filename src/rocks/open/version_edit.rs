@@ -31,29 +31,29 @@ pub(crate) struct LiveTable {
 /// The state that the edits of a MANIFEST add up to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ManifestState {
-    /// The last sequence number that was written to a table.
+    /// The last sequence number that was written to an SST file.
     pub last_sequence: u64,
-    /// Its value when the flushes of all families had last completed. The logs must have all later writes: those of
-    /// one family may be in no table.
+    /// Its value when the flushes of all families had last completed. The WALs must have all later writes: those of
+    /// one family may be in no SST file.
     pub settled_sequence: u64,
     /// Whether the initial state is complete.
     pub is_complete: bool,
-    /// The number of the first log that recovery reads.
+    /// The number of the first WAL that recovery reads.
     pub min_log: u64,
-    /// The numbers of all tables that an edit has added, even if a later edit has deleted them.
+    /// The numbers of all SST files that an edit has added, even if a later edit has deleted them.
     pub added_tables: BTreeSet<u64>,
-    /// The numbers of all tables that an edit has deleted, or moved to another level.
+    /// The numbers of all SST files that an edit has deleted, or moved to another level.
     pub deleted_tables: BTreeSet<u64>,
-    /// The tables that no edit has deleted, by number.
+    /// The SST files that no edit has deleted, by number.
     pub live_tables: BTreeMap<u64, LiveTable>,
     /// The names of the column families but the default one, by id.
     pub families: BTreeMap<u64, String>,
     pub database_id: Option<Vec<u8>>,
-    /// The synced length of each log for which an edit has recorded one.
+    /// The synced length of each WAL for which an edit has recorded one.
     synced_logs: BTreeMap<u64, u64>,
-    /// RocksDB no longer tracks the logs below this number.
+    /// RocksDB no longer tracks the WALs below this number.
     first_tracked_log: u64,
-    /// For the id of each column family, the number of the first log whose writes are not in its tables. That of a
+    /// For the id of each column family, the number of the first WAL whose writes are not in its SST files. That of a
     /// family without later writes may be out of date.
     unflushed_logs: BTreeMap<u64, u64>,
 }
@@ -64,7 +64,7 @@ impl ManifestState {
         let mut input = Input(edit);
         let (mut family, mut log, mut is_dropped) = (0, 0, false);
         let (was_complete, min_log) = (self.is_complete, self.min_log);
-        // The family of an edit follows its tables.
+        // The family of an edit follows its SST files.
         let (mut added, mut name) = (Vec::new(), None);
         while !input.0.is_empty() {
             match input.number()? {
@@ -133,18 +133,18 @@ impl ManifestState {
         ["default".to_owned()].into_iter().chain(others).collect()
     }
 
-    /// Returns the number and the least length of each log that RocksDB demands.
+    /// Returns the number and the least length of each WAL that RocksDB demands.
     pub(crate) fn required_logs(&self) -> impl Iterator<Item = (&u64, &u64)> {
         self.synced_logs
             .range(self.min_log.max(self.first_tracked_log)..)
     }
 
-    /// Returns the number of the first log that no family has flushed; `None` if all families of the edits are dropped.
+    /// Returns the number of the first WAL that no family has flushed; `None` if all families of the edits are dropped.
     pub(crate) fn flushed_logs_end(&self) -> Option<u64> {
         self.unflushed_logs.values().copied().max()
     }
 
-    /// Returns whether the tables of one family may have later writes than those of another.
+    /// Returns whether the SST files of one family may have later writes than those of another.
     pub(crate) fn are_families_flushed_apart(&self) -> bool {
         let logs = self
             .unflushed_logs
@@ -172,10 +172,10 @@ mod tag {
     pub(super) const IN_ATOMIC_GROUP: u64 = 300;
     pub(super) const IGNORABLE: u64 = 1 << 13;
     pub(super) const DB_ID: u64 = IGNORABLE + 1;
-    /// Blobs and logs of versions before 6.16, whose values have no length.
+    /// Blobs and WALs of versions before 6.16, whose values have no length.
     pub(super) const BLOB_FILE_ADDITION_DEPRECATED: u64 = DB_ID + 1;
     pub(super) const WAL_DELETION_DEPRECATED: u64 = DB_ID + 4;
-    /// Its bytes begin with the number of the log.
+    /// Its bytes begin with the number of the WAL.
     pub(super) const WAL_ADDITION: u64 = DB_ID + 6;
     pub(super) const WAL_DELETION: u64 = DB_ID + 7;
     /// A field within [`WAL_ADDITION`].
@@ -235,7 +235,7 @@ impl<'a> Input<'a> {
     }
 
     /// Reads level, number and length; the smallest and largest key; their sequence numbers; then
-    /// fields of a tag and bytes each, up to the tag 1. Returns the number and the table.
+    /// fields of a tag and bytes each, up to the tag 1. Returns the number and the SST file.
     fn new_file(&mut self) -> Option<(u64, LiveTable)> {
         const UNIQUE_ID: u64 = 12;
         const END: u64 = 1;
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
     use crate::rocks::open::wal_scan;
 
-    /// A MANIFEST of RocksDB 11.8 with five families and three tables.
+    /// A MANIFEST of RocksDB 11.8 with five families and three SST files.
     const MANIFEST: &[u8] = include_bytes!("../../../tests/fixtures/format-6/db/MANIFEST-000022");
 
     fn edit(bytes: Vec<u8>) -> Payload {

@@ -1,8 +1,8 @@
-//! Scans a write-ahead log before RocksDB reads it. Pure.
+//! Scans a WAL before RocksDB reads it. Pure.
 //!
-//! RocksDB's checksum of a log record does not cover its length. Recovery treats a record that
+//! RocksDB's checksum of a WAL record does not cover its length. Recovery treats a record that
 //! reaches past the end of the file, or a header of zeros, as a torn write and silently drops the
-//! rest of the log. A record type of recycled logs within another log makes RocksDB 11.8 read the
+//! rest of the WAL. A record type of recycled WALs within another WAL makes RocksDB 11.8 read the
 //! same position forever (`db/log_reader.cc`). One flipped bit can cause either.
 //!
 //! No valid record follows a torn write. If the valid records end before the file does, this module
@@ -13,16 +13,16 @@
 //! recyclable  CRC-32C, masked: 4 | length: 2 | type: 1 | log number, its low bits: 4 | payload
 //! batch       sequence number: 8 | count: 4 | ...    one payload, or several concatenated ones
 //! ```
-//! The checksum covers the type, the log number and the payload. Records do not cross blocks of
+//! The checksum covers the type, the WAL number and the payload. Records do not cross blocks of
 //! 32 KiB: a longer batch is split into a first, middle and last fragment (`db/log_format.h`). Zeros
-//! fill the end of a block that has no room for a header.
+//! fill the end of a block that has no space for a header.
 //!
-//! RocksDB renames an old log to recycle it and overwrites it from the start. All records of such a
-//! log are recyclable ones. After them follow the remains of older logs, which begin within a record
-//! and include valid records of lower log numbers.
+//! RocksDB renames an old WAL to recycle it and overwrites it from the start. All records of such a
+//! WAL are recyclable ones. After them follow the remains of older WALs, which begin within a record
+//! and include valid records of lower WAL numbers.
 //!
 //! The scan cannot decide two cases; the sync marker does. A power cut may lose a page in the middle
-//! of an unsynced write, which looks like corruption. In a recycled log, a torn last write looks like one
+//! of an unsynced write, which looks like corruption. In a recycled WAL, a torn last write looks like one
 //! with a corrupt payload; both are dropped. A corrupt header differs from a torn one: the record is
 //! valid after one flipped bit or with another length.
 
@@ -41,11 +41,11 @@ enum Part {
     First,
     Middle,
     Last,
-    /// No batch: sizes of timestamps, or properties of the previous log.
+    /// No batch: sizes of timestamps, or properties of the previous WAL.
     Other,
 }
 
-/// The format of a log's records; recyclable ones contain the log's number.
+/// The format of a WAL's records; recyclable ones contain the WAL's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
     Plain,
@@ -61,7 +61,7 @@ impl Format {
     }
 }
 
-/// Decodes a type of `db/log_format.h`, except that of compressed logs, which no store writes.
+/// Decodes a type of `db/log_format.h`, except that of compressed WALs, which no store writes.
 fn type_of(kind: u8) -> Option<(Format, Part)> {
     use Format::{Plain, Recyclable};
     Some(match kind {
@@ -91,18 +91,18 @@ impl Record<'_> {
     }
 }
 
-/// The content of a position without a valid record of this log.
+/// The content of a position without a valid record of this WAL.
 enum Invalid {
     /// The end of a block, too short for a header.
     BlockEnd,
-    /// Zeros, a record that reaches past the end of the file, or remains of an older log: possibly a
+    /// Zeros, a record that reaches past the end of the file, or remains of an older WAL: possibly a
     /// torn write.
     End,
     /// Content that no interrupted write leaves.
     Corruption(&'static str),
 }
 
-/// Probable corruption of a log. An unsynced write that lost a page in a power cut looks the same; the
+/// Probable corruption of a WAL. An unsynced write that lost a page in a power cut looks the same; the
 /// sync marker decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Corruption {
@@ -111,12 +111,12 @@ pub(crate) struct Corruption {
     pub prefix: ValidPrefix,
 }
 
-/// The valid batches at the start of a log.
+/// The valid batches at the start of a WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ValidPrefix {
     /// The sequence numbers of the batches; `None` without a batch.
     pub sequences: Option<Range<u64>>,
-    /// The offset at which the last batch ends. A log that is cut off here is valid.
+    /// The offset at which the last batch ends. A WAL that is cut off here is valid.
     pub end: usize,
 }
 
@@ -132,7 +132,7 @@ pub(crate) const HANGS: (&str, &str) = (
 );
 
 /// Returns the offset that RocksDB (11.8, `ReadPhysicalRecord`) would read forever: a header of a
-/// recycled log in a log that begins without one. RocksDB reads valid records and skips the rest of
+/// recycled WAL in a WAL that begins without one. RocksDB reads valid records and skips the rest of
 /// a block after anything else. The records before `start` are known
 /// to be valid.
 pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
@@ -148,7 +148,7 @@ pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
     while offset < bytes.len() {
         let rest = log.rest_of_block(offset);
         if rest.first_chunk::<HEADER_LEN>().is_some_and(is_recycled) {
-            // The first record determines the type of the log.
+            // The first record determines the type of the WAL.
             return has_record.then_some(offset);
         }
         match log.record(rest) {
@@ -162,7 +162,7 @@ pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
     None
 }
 
-/// Returns whether the bytes begin with a valid record of log `number`, of any type.
+/// Returns whether the bytes begin with a valid record of WAL `number`, of any type.
 pub(crate) fn starts_with_record(bytes: &[u8], number: u64) -> bool {
     let log = Log { bytes, number };
     log.record(log.rest_of_block(0)).is_some() || is_foreign(log.rest_of_block(0))
@@ -227,7 +227,7 @@ pub(crate) fn payloads(bytes: &[u8]) -> (Vec<Payload>, Option<usize>) {
 }
 
 /// Returns whether the first invalid record after `start` has a valid checksum but an unknown type:
-/// another version of RocksDB wrote it. The records of log `number` before `start` are valid.
+/// another version of RocksDB wrote it. The records of WAL `number` before `start` are valid.
 pub(crate) fn has_foreign_record(bytes: &[u8], number: u64, start: usize) -> bool {
     let log = Log { bytes, number };
     let format = log.record(log.rest_of_block(0)).map(|first| first.format);
@@ -257,7 +257,7 @@ fn is_foreign(rest: &[u8]) -> bool {
     type_of(kind).is_none() && (is_valid(Format::Plain) || is_valid(Format::Recyclable))
 }
 
-/// Checks log `number` up to its end or a torn write.
+/// Checks WAL `number` up to its end or a torn write.
 pub(crate) fn check(log: &[u8], number: u64) -> Result<ValidPrefix, Corruption> {
     let mut batches = Batches::default();
     let scanned = scan(&Log { bytes: log, number }, &mut batches);
@@ -272,7 +272,7 @@ pub(crate) fn check(log: &[u8], number: u64) -> Result<ValidPrefix, Corruption> 
     }
 }
 
-/// Adds the records of a log to `batches`; the error is the offset of corruption and its kind.
+/// Adds the records of a WAL to `batches`; the error is the offset of corruption and its kind.
 fn scan(log: &Log<'_>, batches: &mut Batches) -> Result<(), (usize, &'static str)> {
     let mut format = None;
     let mut offset = 0;
@@ -298,7 +298,7 @@ fn next_block(offset: usize) -> usize {
     (offset / BLOCK_LEN + 1) * BLOCK_LEN
 }
 
-/// Joins the records of a log to batches.
+/// Joins the records of a WAL to batches.
 #[derive(Default)]
 struct Batches {
     prefix: ValidPrefix,
@@ -357,7 +357,7 @@ struct Log<'a> {
 }
 
 impl<'a> Log<'a> {
-    /// Returns the bytes from `offset` to the end of its block or of the log.
+    /// Returns the bytes from `offset` to the end of its block or of the WAL.
     fn rest_of_block(&self, offset: usize) -> &'a [u8] {
         self.bytes
             .get(offset..next_block(offset).min(self.bytes.len()))
@@ -402,7 +402,7 @@ impl<'a> Log<'a> {
     #[inline]
     fn record_of<'b>(&self, format: Option<Format>, rest: &'b [u8]) -> Option<Record<'b>> {
         // The format comes first, because old payloads can look like a plain header at every other byte. Only a checksum
-        // would refute each of those, whereas the log number refutes a recyclable one.
+        // would refute each of those, whereas the WAL number refutes a recyclable one.
         let (found, _) = type_of(*rest.get(HEADER_LEN - 1)?)?;
         if format.is_some_and(|format| format != found) {
             return None;
@@ -410,7 +410,7 @@ impl<'a> Log<'a> {
         self.record(rest)
     }
 
-    /// Returns the valid record of this log at the start of `rest`, the rest of a block.
+    /// Returns the valid record of this WAL at the start of `rest`, the rest of a block.
     fn record<'b>(&self, rest: &'b [u8]) -> Option<Record<'b>> {
         let ([c0, c1, c2, c3, l0, l1, kind], body) = rest.split_first_chunk::<HEADER_LEN>()?;
         let (format, part) = type_of(*kind)?;
@@ -426,7 +426,7 @@ impl<'a> Log<'a> {
         })
     }
 
-    /// Returns the payload of a record's body; `None` if it contains another log's number.
+    /// Returns the payload of a record's body; `None` if it contains another WAL's number.
     fn payload_of<'b>(&self, format: Format, body: &'b [u8]) -> Option<&'b [u8]> {
         match format {
             Format::Plain => Some(body),
@@ -448,7 +448,7 @@ impl<'a> Log<'a> {
         let (number, mut offset) = (Finder::new(&low_bits), end);
         while offset < self.bytes.len() {
             let mut rest = self.rest_of_block(offset);
-            // A new log is extended with zeros.
+            // A new WAL is extended with zeros.
             if rest != [0; BLOCK_LEN] {
                 while !rest.is_empty() {
                     if self.record_of(format, rest).is_some() {
@@ -456,7 +456,7 @@ impl<'a> Log<'a> {
                     }
                     let skipped = match format {
                         Some(Format::Plain) => 1,
-                        // The header of the next record would end with the log's number.
+                        // The header of the next record would end with the WAL's number.
                         Some(Format::Recyclable) => rest
                             .get(1 + HEADER_LEN..)
                             .and_then(|later| number.find(later))
@@ -509,7 +509,7 @@ impl<'a> Log<'a> {
     }
 }
 
-/// Returns the valid recyclable record at the start of `bytes`, whatever its log number is.
+/// Returns the valid recyclable record at the start of `bytes`, whatever its WAL number is.
 fn record_of_any_log(bytes: &[u8]) -> Option<Record<'_>> {
     let &[.., n0, n1, n2, n3] = bytes.first_chunk::<RECYCLABLE_HEADER_LEN>()?;
     let number = u32::from_le_bytes([n0, n1, n2, n3]).into();

@@ -10,7 +10,7 @@ use super::wal_scan::{self, Corruption, ValidPrefix};
 use crate::error::{CorruptionKind, Error, Result};
 use crate::rocks::live_logs::list;
 
-/// A write-ahead log and the result of its scan.
+/// A WAL and the result of its scan.
 pub(crate) struct Log {
     pub number: u64,
     pub path: PathBuf,
@@ -18,8 +18,8 @@ pub(crate) struct Log {
     scanned: std::result::Result<ValidPrefix, Corruption>,
 }
 
-/// Reads the logs from number `first` on, oldest first, before RocksDB does. Corruption is no error yet, because recovery may
-/// not need the log: a power cut can restore deleted logs, and the first records of a recycled log
+/// Reads the WALs from number `first` on, oldest first, before RocksDB does. Corruption is no error yet, because recovery may
+/// not need the WAL: a power cut can restore deleted WALs, and the first records of a recycled WAL
 /// under its old name.
 pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
     let mut logs = Vec::new();
@@ -52,7 +52,7 @@ pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
     Ok(logs)
 }
 
-/// Returns whether a log has a valid record of a type that RocksDB 11.8 does not write.
+/// Returns whether a WAL has a valid record of a type that RocksDB 11.8 does not write.
 pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
     for (number, path) in list(dir)? {
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
@@ -71,7 +71,7 @@ impl Log {
         }
     }
 
-    /// Returns whether the log never held a batch.
+    /// Returns whether the WAL never held a batch.
     pub(crate) fn is_blank(&self) -> bool {
         matches!(&self.scanned, Ok(prefix) if prefix.sequences.is_none())
     }
@@ -92,7 +92,7 @@ impl Log {
     }
 }
 
-/// The batches that recovery can read from several logs.
+/// The batches that recovery can read from several WALs.
 pub(crate) struct Recoverable {
     /// The last of their contiguous sequence numbers; `None` without a batch.
     pub last: Option<u64>,
@@ -100,19 +100,19 @@ pub(crate) struct Recoverable {
     pub corruption: Option<Error>,
 }
 
-/// Joins the logs of one recovery. The MANIFEST lists tables with all writes up to sequence number
+/// Joins the WALs of one recovery. The MANIFEST lists SST files with all writes up to sequence number
 /// `flushed`.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: a gap that no power cut leaves. Each log is synced before the next one
-/// gets a record, so only the last one can be torn. A log is deleted only after the MANIFEST has
-/// durably recorded the tables with its writes.
+/// [`Reason::Corruption`]: a gap that no power cut leaves. Each WAL is synced before the next one
+/// gets a record, so only the last one can be torn. A WAL is deleted only after the MANIFEST has
+/// durably recorded the SST files with its writes.
 pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Result<Recoverable> {
     let mut sequences: Option<Range<u64>> = None;
     let mut blank: Option<&Log> = None;
     let mut corruption = None;
     for log in logs {
-        // Only the newest log may be new, or torn within its first record.
+        // Only the newest WAL may be new, or torn within its first record.
         if log.is_blank() {
             blank = blank.or((log.len > 0).then_some(log));
             continue;
@@ -124,7 +124,7 @@ pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Res
             return Err(blank.corrupt(0, "a record", "none, but a later WAL"));
         }
         if let Some(next) = &log.prefix().sequences {
-            // The first log may overlap with the flushed sequence numbers.
+            // The first WAL may overlap with the flushed sequence numbers.
             let (start, expected, is_gap) = match &sequences {
                 Some(joined) => (joined.start, joined.end, next.start != joined.end),
                 None => (

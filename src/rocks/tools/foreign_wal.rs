@@ -17,7 +17,7 @@ use crate::rocks::open::wals::{self, Log, Recoverable};
 pub struct ForeignWal {
     dir: PathBuf,
     logs: Vec<Log>,
-    /// The tables contain all writes up to this sequence number.
+    /// The SST files contain all writes up to this sequence number.
     flushed: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Replaces the tables of corrupt families, as [`fifo`](crate::rocks::fifo) describes.
+//! Replaces the SST files of corrupt families, as [`fifo`](crate::rocks::fifo) describes.
 
 use std::path::Path;
 
@@ -10,12 +10,12 @@ use crate::rocks::db::Db;
 use crate::rocks::fifo::OldTables;
 use crate::rocks::options::database_error;
 
-/// Returns the present tables of a family.
+/// Returns the present SST files of a family.
 pub(crate) fn tables(db: &Db, family: &'static str) -> Result<OldTables> {
     OldTables::of(db.families.rocks(), family)
 }
 
-/// Closes the store and deletes its `old` tables. All their records were written again and synced.
+/// Closes the store and deletes its `old` SST files. All their records were written again and synced.
 ///
 /// # Errors
 /// As [`OldTables::delete`].
@@ -26,7 +26,7 @@ pub(crate) fn delete_tables(dir: &Path, db: Db, old: &[OldTables]) -> Result<()>
     old.iter().try_for_each(|old| old.delete(&path, &logs))
 }
 
-/// Writes all raft records to tables.
+/// Writes all raft records to SST files.
 fn flush(db: &Db) -> Result<()> {
     let rocks = db.families.rocks();
     let mut families = COLUMN_FAMILIES
@@ -48,7 +48,7 @@ mod tests {
     use crate::rocks::fifo::{delete_oldest, open_fifo};
     use crate::rocks::tools::salvage;
 
-    /// After a crash, some of the old tables are left.
+    /// After a crash, some of the old SST files are left.
     #[test]
     fn each_deleted_table_leaves_the_same_records() {
         let dir = tempfile::tempdir().unwrap();
@@ -64,7 +64,7 @@ mod tests {
             change(&mut changes);
             db.write(&[changes.finish()]).unwrap();
         };
-        // Each table overwrites some records of the earlier ones and deletes others.
+        // Each SST file overwrites some records of the earlier ones and deletes others.
         for round in 0..6 {
             write(&|changes| {
                 for key in round..10 {

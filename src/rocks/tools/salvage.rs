@@ -47,7 +47,7 @@ pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
     Err(Error::corruption(kind, key, expected, found))
 }
 
-/// Makes a store of the data that `view` reads: cuts the logs at the first corruption and gives the
+/// Makes a store of the data that `view` reads: cuts the WALs at the first corruption and gives the
 /// store a new identity. The caller holds the lock and has called [`check_acceptable`].
 pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
     let logs = wal_dir::find(dir)?;
@@ -57,14 +57,14 @@ pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
     renew_identity(dir)
 }
 
-/// Gives a closed store new ids and a sync marker for the present end of its log. After a crash in
+/// Gives a closed store new ids and a sync marker for the present end of its WAL. After a crash in
 /// between, their ids differ and an open refuses the store.
 pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     let path = dir.join(DATABASE_DIR);
     let families = Manifest::current(&path)?.state.family_names();
     let options = StoreOptions::default();
     let mut rocks_options = database_options(&options, &wal_dir::find(dir)?);
-    // The MANIFEST lists the former lengths of cut logs. This option deletes those entries.
+    // The MANIFEST lists the former lengths of cut WALs. This option deletes those entries.
     rocks_options.set_track_and_verify_wals_in_manifest(false);
     rocks_options.create_if_missing(false);
     // RocksDB generates a new id for a database that has none.

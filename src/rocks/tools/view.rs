@@ -53,10 +53,10 @@ pub(crate) struct View {
     /// `None` if RocksDB cannot read the database.
     pub db: Option<Db>,
     pub families: Vec<String>,
-    /// The parts of a refused store's logs that are not read: everything from the first corrupt or
+    /// The parts of a refused store's WALs that are not read: everything from the first corrupt or
     /// torn record on.
     pub cuts: Vec<Cut>,
-    /// Whether some families were flushed past the end of the logs without the cuts, so that the
+    /// Whether some families were flushed past the end of the WALs without the cuts, so that the
     /// families are of different times.
     pub is_inconsistent: bool,
 }
@@ -140,7 +140,7 @@ impl View {
             fs::metadata(replica.join(format!("{number:06}.log")))
                 .is_ok_and(|of| of.len() >= *synced)
         });
-        // If a log is missing, no later one continues the flushed data.
+        // If a WAL is missing, no later one continues the flushed data.
         let flushed = has_all_logs.then_some(state.settled_sequence);
         let (cuts, end) = consistent_prefix(replica, state.min_log, flushed)?;
         self.is_inconsistent = state.are_families_flushed_apart() && end <= state.last_sequence;
@@ -167,7 +167,7 @@ pub(super) fn same_name(file: &Path, dir: &Path) -> PathBuf {
     dir.join(file.file_name().unwrap_or_default())
 }
 
-/// Links the tables and copies all other files, except the write-ahead logs and RocksDB's info log.
+/// Links the SST files and copies all other files, except the WALs and RocksDB's info log.
 fn replicate(from: &Path, to: &Path) -> Result<()> {
     make(to)?;
     let from = fs::canonicalize(from).map_err(|e| Error::io("find", from, e))?;

@@ -1,4 +1,4 @@
-//! The longest valid prefix of a corrupt store's logs, and the cuts that leave it.
+//! The longest valid prefix of a corrupt store's WALs, and the cuts that leave it.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use crate::rocks::live_logs::list;
 use crate::rocks::open::plan::Cut;
 use crate::rocks::open::wal_scan;
 
-/// Finds the longest prefix of the logs from number `min_log` on that is valid, contiguous, and
+/// Finds the longest prefix of the WALs from number `min_log` on that is valid, contiguous, and
 /// continues the `flushed` sequence numbers; it is empty without `flushed`. Returns the cuts that
 /// leave this prefix, and the end of its sequence numbers or 0.
 pub(crate) fn consistent_prefix(
@@ -28,7 +28,7 @@ pub(crate) fn consistent_prefix(
         };
         let next = end.or(flushed.map(|flushed| flushed + 1));
         if let (Some(sequences), Some(next)) = (&prefix.sequences, next) {
-            // Only the first log may overlap with the flushed sequence numbers.
+            // Only the first WAL may overlap with the flushed sequence numbers.
             continues &= sequences.start == next || (end.is_none() && sequences.start < next);
         }
         let kept = if continues { prefix.end } else { 0 };

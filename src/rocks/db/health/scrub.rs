@@ -1,4 +1,4 @@
-//! Reads all tables, a part at a time, to find corruption before the data is needed.
+//! Reads all SST files, a part at a time, to find corruption before the data is needed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::rocks::db::families::scan_options;
 
-/// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every table of level 0.
+/// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every SST file of level 0.
 const LONG_SCRUB_BYTES_MIN: u64 = 16 << 20;
 
 /// The most records in the memtable that the scrub sorts in each of its passes.
@@ -29,7 +29,7 @@ pub struct ScrubPosition {
 }
 
 impl Health {
-    /// Reads all tables of one column family.
+    /// Reads all SST files of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
         let Some(mut rows) = self.scrub_rows(name, u64::MAX) else {
             return Ok(());
@@ -41,7 +41,7 @@ impl Health {
         rows.status().map_err(|e| self.read_failed(name, e))
     }
 
-    /// Reads about `bytes_max` bytes, and returns the next position. Each table leaves the caches
+    /// Reads about `bytes_max` bytes, and returns the next position. Each SST file leaves the caches
     /// when the position reaches its first key, so a pass verifies the contents of the device.
     pub(crate) fn scrub(
         &self,
@@ -51,7 +51,7 @@ impl Health {
         let mut files = self.families.tables()?;
         files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
         let families = files.iter().map(|file| file.column_family_name.clone());
-        // A corrupt family may have lost all of its tables since.
+        // A corrupt family may have lost all of its SST files since.
         let corrupt = self
             .corruption()
             .into_iter()

@@ -12,7 +12,7 @@ pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 /// The drift that an extent may have in addition to a sixteenth of its size; see [`Extent::can_take`].
 const DRIFT_BYTES_MAX: u64 = 4 << 10;
 
-/// The bytes that an entry takes in a table besides its record: lengths, the end of its key, a sequence number.
+/// The bytes that an entry takes in an SST file besides its record: lengths, the end of its key, a sequence number.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 16;
 
 /// The rest of the first key of an extent.
@@ -25,7 +25,7 @@ pub(crate) struct Extent {
     /// The index after the last entry.
     pub end: u64,
     pub segment: u64,
-    /// The size of the entries in a table.
+    /// The size of the entries in an SST file.
     pub bytes: u64,
     /// Whether appends may lengthen the extent without a new record of it.
     pub is_open: bool,
@@ -114,7 +114,7 @@ pub(crate) enum Edit {
     Dead(Extent),
 }
 
-/// The entries that lie between the first and the last key of a table.
+/// The entries that lie between the first and the last key of an SST file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Span {
     /// Those of all groups but 0 in these segments.

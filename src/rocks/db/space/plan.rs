@@ -17,7 +17,7 @@ pub(crate) enum Load {
     Refused,
 }
 
-/// The bytes of one or more tables.
+/// The bytes of one or more SST files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub live: u64,

@@ -1,4 +1,4 @@
-//! The thread that returns the space of deleted entries and merges small tables.
+//! The thread that returns the space of deleted entries and merges small SST files.
 //!
 //! It carries out the [plan](plan::next_step). Everything follows from the SST files and the segment
 //! map, so the thread needs no state that a restart would lose.
@@ -166,7 +166,7 @@ impl Target {
 struct Worker {
     db: Arc<Db>,
     is_rewriting: Arc<AtomicBool>,
-    /// The lowest number of tables in level 0 since the open.
+    /// The lowest number of SST files in level 0 since the open.
     new_tables_min: u64,
     /// The end of the last tick, and the bytes written until then.
     last_tick: (Instant, u64),
@@ -180,7 +180,7 @@ struct Worker {
     seals: Backoff,
     /// Paces the attempts that stop the writers to probe a quota.
     probes: Backoff,
-    /// Whether a corrupt table may have been dropped since the last look for corruption.
+    /// Whether a corrupt SST file may have been dropped since the last look for corruption.
     has_dropped: bool,
     rechecks: Backoff,
 }
@@ -305,7 +305,7 @@ impl Worker {
         self.db.families.hurry_flush();
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(TICK.as_micros() as u64);
-        // New tables have to leave level 0 first. RocksDB deletes files after it has reported the end
+        // New SST files have to leave level 0 first. RocksDB deletes files after it has reported the end
         // of their compaction. Those of the application may outlast the timeout.
         let _ = self.db.families.rocks.wait_for_compact(&wait);
         if self.reclaim(load) {
@@ -318,7 +318,7 @@ impl Worker {
         drop(self.db.space.measure());
     }
 
-    /// Carries out the plan for the tables that exist now. Returns whether a step had an effect.
+    /// Carries out the plan for the SST files that exist now. Returns whether a step had an effect.
     fn reclaim(&mut self, load: Load) -> bool {
         let reclaimed = self.try_reclaim(load);
         reclaimed
@@ -406,11 +406,11 @@ impl Worker {
         }
     }
 
-    /// Returns the tables that can be dropped or moved, and last the other ones of group 0.
+    /// Returns the SST files that can be dropped or moved, and last the other ones of group 0.
     fn entry_targets(&self) -> Result<Vec<Target>> {
         let (mut targets, mut zero) = (Vec::new(), Usage::default());
         for table in self.db.entry_tables()? {
-            // RocksDB drops no table from level 0, which it soon leaves unless compactions are deferred.
+            // RocksDB drops no SST file from level 0, which it soon leaves unless compactions are deferred.
             let (usage, is_settled) = (table.usage, table.file.level > 0);
             match table.span {
                 _ if is_settled && usage.live == 0 => {

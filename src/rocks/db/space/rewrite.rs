@@ -18,25 +18,25 @@ use crate::error::Result;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
 
-/// A table below this size is small: a sixteenth of RocksDB's target size.
+/// An SST file below this size is small: a sixteenth of RocksDB's target size.
 const SMALL_TABLE_BYTES: usize = 4 << 20;
 
 /// A segment below this size is small even if it has filled its memtable.
 const SMALL_SEGMENT_BYTES_MIN: u64 = 256 << 10;
 
-/// The number of adjacent small tables that are merged.
+/// The number of adjacent small SST files that are merged.
 const SMALL_TABLES_MIN: usize = 16;
 
-/// A range of tables to rewrite.
+/// A range of SST files to rewrite.
 pub(crate) struct Rewrite {
     family: String,
-    /// The first and the last key; `None` for all tables.
+    /// The first and the last key; `None` for all SST files.
     pub keys: Option<(Vec<u8>, Vec<u8>)>,
     live_bytes: u64,
 }
 
 impl Rewrite {
-    /// Returns the rewrite of all tables of a family, of which `live_bytes` are not deleted.
+    /// Returns the rewrite of all SST files of a family, of which `live_bytes` are not deleted.
     pub(crate) fn of_family(family: &str, live_bytes: u64) -> Rewrite {
         Rewrite {
             family: family.to_owned(),
@@ -50,7 +50,7 @@ pub(crate) fn size_of_tables<'a>(tables: impl IntoIterator<Item = &'a LiveFile>)
     tables.into_iter().map(|table| table.size as u64).sum()
 }
 
-/// Returns the merge of a run, unless it would include large tables. RocksDB reads whole tables, so
+/// Returns the merge of a run, unless it would include large SST files. RocksDB reads whole SST files, so
 /// the range grows until it cuts none.
 pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewrite> {
     let (first, last) = (run.first()?, run.last()?);
@@ -79,7 +79,7 @@ pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewri
 }
 
 impl Db {
-    /// Returns the runs of small tables in the store's own database. RocksDB moves a table that
+    /// Returns the runs of small SST files in the store's own database. RocksDB moves an SST file that
     /// overlaps no other to the last level as it is, and keeps it open forever.
     pub(crate) fn small_table_runs(&self) -> Result<Vec<Rewrite>> {
         if self.families.is_borrowed() {
@@ -183,7 +183,7 @@ impl Db {
         }
         rows.status()
             .map_err(|e| self.health.read_failed(family, e))?;
-        // The iterator keeps the old tables on the disk.
+        // The iterator keeps the old SST files on the disk.
         drop(rows);
         if self.health.is_compaction_suspended(family) {
             return Ok(());

@@ -1,8 +1,8 @@
 //! The steps that return the space of segments, next to running writes.
 //!
 //! Invariants:
-//! 1. A table is dropped under the lock of the writer, if the map has no entry between its keys, and after a sync of
-//!    the log and the marker. No crash can therefore restore a map that needs it.
+//! 1. An SST file is dropped under the lock of the writer, if the map has no entry between its keys, and after a sync of
+//!    the WAL and the marker. No crash can therefore restore a map that needs it.
 //! 2. A move writes only the entries that the map still has in their sealed segment, under the same lock.
 //! 3. No step overlaps a checkpoint. The reclaimer holds that lock.
 
@@ -26,7 +26,7 @@ use crate::rocks::db::tables::entries::read_extent;
 /// they would have to move again once those are compacted.
 const OWN_SEGMENT_DIVISOR: u64 = 16;
 
-/// A table of entries.
+/// An SST file of entries.
 pub(crate) struct EntryTable {
     pub(super) file: LiveFile,
     pub(super) span: Span,
@@ -41,7 +41,7 @@ pub(crate) struct Moved {
 }
 
 impl Db {
-    /// Returns the tables of the segments with their live bytes.
+    /// Returns the SST files of the segments with their live bytes.
     pub(crate) fn entry_tables(&self) -> Result<Vec<EntryTable>> {
         let Some(segments) = &self.tables.segments else {
             return Ok(Vec::new());
@@ -71,7 +71,7 @@ impl Db {
         self.wal.seal()
     }
 
-    /// Drops a table without reading it, unless it has live entries. Returns whether it is gone.
+    /// Drops an SST file without reading it, unless it has live entries. Returns whether it is gone.
     ///
     /// # Errors
     /// As [`Wal::sync`](super::Wal::sync), also if the MANIFEST cannot be written. The drop may have happened.
@@ -114,10 +114,10 @@ impl Db {
         Ok(is_gone)
     }
 
-    /// Writes the live entries of a table to the newest segment. Returns whether all have moved.
+    /// Writes the live entries of an SST file to the newest segment. Returns whether all have moved.
     ///
     /// # Errors
-    /// The disk lacks the space, or a live entry cannot be read; the table stays. Otherwise as [`Db::write`].
+    /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as [`Db::write`].
     pub(super) fn move_entries(&self, table: &EntryTable) -> Result<bool> {
         let (Some(segments), Span::Segments(span)) = (&self.tables.segments, &table.span) else {
             return Ok(false);

@@ -348,7 +348,7 @@ pub(in crate::rocks::db) fn read_extent(
     Ok(records)
 }
 
-/// Adds the entries that cannot be read to the error of a corrupt table.
+/// Adds the entries that cannot be read to the error of a corrupt SST file.
 fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
     if let Error(Reason::Corruption { expected, .. }) = &mut error {
         *expected = format!("{expected} with the entries {indexes:?} of group {group}");

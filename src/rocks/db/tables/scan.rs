@@ -45,7 +45,7 @@ impl Tables {
         self.scan_in(&self.families.log, scan_options(count), low, high, visit)
     }
 
-    /// Visits a range of the metadata records of one group. Reads only tables that have some.
+    /// Visits a range of the metadata records of one group. Reads only SST files that have some.
     pub(crate) fn scan_metadata(
         &self,
         keys: &Range<Vec<u8>>,
@@ -84,7 +84,7 @@ impl Tables {
     }
 
     /// Adds the groups that have entries or keys in the log's family, up to an error.
-    /// Reads a block of most tables for each.
+    /// Reads a block of most SST files for each.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
         if let Some(segments) = &self.segments {
             groups.extend(segments.map.lock().groups());

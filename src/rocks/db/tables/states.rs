@@ -1,7 +1,7 @@
 //! Reads and writes of the [states](Meta::STATES). Their type, [`States`], has the invariants.
 //!
 //! Every append replaces the last index of its group. Among the entries, that record costs more than an entry in the
-//! sorted memtable, and makes all tables overlap. The states therefore have a family whose memtable is an unsorted
+//! sorted memtable, and makes all SST files overlap. The states therefore have a family whose memtable is an unsorted
 //! vector. RocksDB copies and sorts that for each read, so an open store keeps the records in memory.
 
 use std::collections::BTreeSet;
@@ -27,7 +27,7 @@ impl Tables {
     }
 
     /// Returns a batch that replaces the whole family of the states by its records, so that no read needs an older
-    /// table. The caller holds the lock of the writer.
+    /// SST file. The caller holds the lock of the writer.
     pub(in crate::rocks::db) fn copy_states(&self, segments: &Segments) -> Result<BatchEncoder> {
         let (mut batch, family) = (
             WriteBatch::default(),
@@ -84,7 +84,7 @@ impl Tables {
         Ok(groups.into_iter().collect())
     }
 
-    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a corrupt table hides these.
+    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a corrupt SST file hides these.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = self.groups()?.into_iter().collect();
         match self.find_groups(&mut groups) {

@@ -1,4 +1,4 @@
-//! Tests of the scan, on logs that are written as RocksDB writes them.
+//! Tests of the scan, on WALs that are written as RocksDB writes them.
 
 use super::*;
 
@@ -7,7 +7,7 @@ const OLDER: u64 = 9;
 
 thread_local!(pub(super) static CHECKSUMS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
 
-/// Writes a log as RocksDB's `log::Writer` does.
+/// Writes a WAL as RocksDB's `log::Writer` does.
 struct Writer {
     bytes: Vec<u8>,
     format: Format,
@@ -82,7 +82,7 @@ fn written(format: Format, number: u64) -> Writer {
     log
 }
 
-/// Overwrites the start of an older log with `live`; `shift` moves the older log's records.
+/// Overwrites the start of an older WAL with `live`; `shift` moves the older WAL's records.
 fn over_stale(live: &[u8], shift: usize) -> Vec<u8> {
     let mut stale = Writer::new(Format::Recyclable, OLDER);
     stale.batch(shift);
@@ -173,7 +173,7 @@ fn check_refuses_every_flipped_bit_of_header() {
     }
 }
 
-/// In a recycled log, a torn last write looks like a corrupt one.
+/// In a recycled WAL, a torn last write looks like a corrupt one.
 #[test]
 fn check_refuses_corrupt_payload_except_last_of_recycled_log() {
     let log = written(Format::Recyclable, NUMBER);
@@ -298,7 +298,7 @@ fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_corruption() {
     bytes.resize(BLOCK_LEN, 9);
     bytes.extend(recycled);
     assert_eq!(hangs_rocksdb_at(&bytes, 0), Some(BLOCK_LEN));
-    // A log that begins with such a record is a recycled one.
+    // A WAL that begins with such a record is a recycled one.
     assert_eq!(hangs_rocksdb_at(&recycled, 0), None);
     let mut log = Writer::new(Format::Recyclable, NUMBER);
     log.batch(100);
