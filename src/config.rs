@@ -26,8 +26,8 @@ use crate::memory::{BlockCache, MemoryBudget};
 /// | `Interval(d)` | no acknowledged write is lost | the writes of the last `d`, and those made during the last sync, may be lost |
 /// | `Never` | no acknowledged write is lost | all writes since the last [`sync`](crate::RaftStore::sync) may be lost |
 ///
-/// Only the latest writes can be lost, and each as a whole. Under every policy a write-ahead log (WAL) is
-/// synced before the next one starts.
+/// Only the latest writes can be lost, and each as a whole. Under every policy a write-ahead log
+/// (WAL) is synced before the next one starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FsyncPolicy {
@@ -81,24 +81,27 @@ pub enum VerifyOnOpen {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CorruptionPolicy {
-    /// The open of a group verifies its whole log, and refuses a corrupt one. If raft-rs later reads a corrupt entry,
-    /// it gets an error, at which it panics.
+    /// The open of a group verifies its whole log, and refuses a corrupt one. If raft-rs later
+    /// reads a corrupt entry, it gets an error, at which it panics.
     #[default]
     Stop,
-    /// Groups [open quickly](VerifyOnOpen::Quick), and a thread [scrubs](StoreOptions::scrub_bytes_per_second) the store.
-    /// A leader that cannot read the entries for a follower goes on without sending them.
+    /// Groups [open quickly](VerifyOnOpen::Quick), and a thread
+    /// [scrubs](StoreOptions::scrub_bytes_per_second) the store. A leader that cannot read the
+    /// entries for a follower goes on without sending them.
     ///
-    /// **The application has to act.** It learns of corruption from [`StoreOptions::on_corruption`] or
-    /// [`RaftStore::health`](crate::RaftStore::health). It then transfers the leadership, and repairs or replaces the node.
+    /// **The application has to act.** It learns of corruption from [`StoreOptions::on_corruption`]
+    /// or [`RaftStore::health`](crate::RaftStore::health). It then transfers the leadership, and
+    /// repairs or replaces the node.
     Continue,
 }
 
-/// Corruption that a read of an open store has found; see [`StoreOptions::on_corruption`] and [`Health`](crate::Health).
+/// Corruption that a read of an open store has found; see [`StoreOptions::on_corruption`] and
+/// [`Health`](crate::Health).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CorruptionReport {
-    /// The group whose entries or snapshot cannot be read. `None` for an SST file, which can hold the data of any group
-    /// or of the application.
+    /// The group whose entries or snapshot cannot be read. `None` for an SST file, which can hold
+    /// the data of any group or of the application.
     pub group: Option<u64>,
     /// The column family of a corrupt SST file, or `None` for the corruption of a group.
     pub family: Option<String>,
@@ -180,21 +183,22 @@ pub struct StoreOptions {
     /// each column family, before the failed read returns. Setting it does not change the
     /// [`corruption_policy`](Self::corruption_policy). Default: `None`.
     ///
-    /// The callback runs on the reading thread, which may be raft's. It must not block, call the store, or own a handle
-    /// of it.
+    /// The callback runs on the reading thread, which may be raft's. It must not block, call the
+    /// store, or own a handle of it.
     pub on_corruption: Option<CorruptionCallback>,
 
-    /// The rate of the scrub, a thread that repeatedly reads all SST files, and then the log and the snapshot of each
-    /// open group. Default: `None`, which is 1 MiB/s under [`CorruptionPolicy::Continue`], and no scrub otherwise.
+    /// The rate of the scrub, a thread that repeatedly reads all SST files, and then the log and
+    /// the snapshot of each open group. Default: `None`, which is 1 MiB/s under
+    /// [`CorruptionPolicy::Continue`], and no scrub otherwise.
     ///
     /// The scrub runs at full speed after another read has found corruption, and [on
     /// request](crate::RaftStore::request_scrub). With `Some(0)` it runs only in these two cases.
     pub scrub_bytes_per_second: Option<u64>,
 
-    /// Memory for the latest entries of all groups together, in bytes. The oldest writes are evicted first,
-    /// so busy groups get the memory of idle ones. Entries that are not acknowledged yet stay in any case, up to
-    /// [`write_queue_bytes`](Self::write_queue_bytes). Default: `None`, which is half of
-    /// [`memtable_bytes`](Self::memtable_bytes). 0 disables the cache.
+    /// Memory for the latest entries of all groups together, in bytes. The oldest writes are
+    /// evicted first, so busy groups get the memory of idle ones. Entries that are not acknowledged
+    /// yet stay in any case, up to [`write_queue_bytes`](Self::write_queue_bytes). Default: `None`,
+    /// which is half of [`memtable_bytes`](Self::memtable_bytes). 0 disables the cache.
     pub entry_cache_bytes: Option<usize>,
 
     /// Memory for blocks of the SST files of all column families together, in bytes. It serves
@@ -210,17 +214,18 @@ pub struct StoreOptions {
     pub open_files_max: Option<usize>,
 
     /// Size of the unacknowledged writes of all groups, in uncompressed bytes, at which
-    /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block. Default: 64 MiB.
-    /// Minimum: 64 KiB.
+    /// [`submit`](crate::Batch::submit) and [`write_unsynced`](crate::Batch::write_unsynced) block.
+    /// Default: 64 MiB. Minimum: 64 KiB.
     ///
-    /// Waiting writes enter the queue in order, and are checked against the log after their wait. A write that is
-    /// larger than the queue enters it when the earlier ones are acknowledged. Writes of
-    /// [`submit_unbounded`](crate::Batch::submit_unbounded) count towards the limit, but never wait.
+    /// Waiting writes enter the queue in order, and are checked against the log after their wait. A
+    /// write that is larger than the queue enters it when the earlier ones are acknowledged. Writes
+    /// of [`submit_unbounded`](crate::Batch::submit_unbounded) count towards the limit, but never
+    /// wait.
     pub write_queue_bytes: usize,
 
-    /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new WAL
-    /// starts. They may grow by another half. Memory, the fixed part of the disk space and the time of
-    /// a restart after a crash grow with this size. Minimum: 64 KiB.
+    /// Size of RocksDB's memtables, in bytes, at which all are flushed and a new WAL starts. They
+    /// may grow by another half. Memory, the fixed part of the disk space and the time of a restart
+    /// after a crash grow with this size. Minimum: 64 KiB.
     ///
     /// Default: `None`, which is 16 MiB, or 64 MiB with [`column_families`](Self::column_families),
     /// because each flush adds to the work of their compactions.
@@ -230,8 +235,8 @@ pub struct StoreOptions {
     /// also writes less for short logs.
     pub memtable_bytes: Option<usize>,
 
-    /// Memory for memtables and the block cache that this store shares with others of the process, for
-    /// instance one per disk. Default: `None`, which shares nothing.
+    /// Memory for memtables and the block cache that this store shares with others of the process,
+    /// for instance one per disk. Default: `None`, which shares nothing.
     pub memory: Option<MemoryBudget>,
 
     /// The size in bytes from which an entry's data is compressed with LZ4. Data that would not
@@ -262,12 +267,14 @@ pub struct StoreOptions {
     /// Default: none.
     pub column_families: Vec<String>,
 
-    /// A directory on another device for the WAL, so that flushes, compactions and snapshots do not delay syncs. The
-    /// store creates a subdirectory in it, so several stores can share it. It must not be the directory of another
-    /// database. Default: `None`, which keeps the WAL next to the SST files.
+    /// A directory on another device for the WAL, so that flushes, compactions and snapshots do not
+    /// delay syncs. The store creates a subdirectory in it, so several stores can share it. It must
+    /// not be the directory of another database. Default: `None`, which keeps the WAL next to the
+    /// SST files.
     ///
-    /// The first open with a new directory moves the WAL there, and later opens must name the same directory. To move
-    /// the WAL back, name the directory `db` of the store. `raft-rocks-ctl` finds the WAL without this option.
+    /// The first open with a new directory moves the WAL there, and later opens must name the same
+    /// directory. To move the WAL back, name the directory `db` of the store. `raft-rocks-ctl`
+    /// finds the WAL without this option.
     pub wal_dir: Option<PathBuf>,
 
     /// Whether old WALs are overwritten, which spares each sync the file system's
@@ -290,10 +297,11 @@ pub struct StoreOptions {
     /// write. For example, a write of 64 MiB needs a reserve of 136 MiB.
     pub reserve_bytes: Option<u64>,
 
-    /// Names of RocksDB options that [`open_with_db`](crate::RaftStore::open_with_db) accepts although they are
-    /// unknown or have a doubtful value, such as `wal_recovery_mode`. The name `OPTIONS` accepts a
-    /// database without this file, whose options are then unchecked. The guarantees of the store may not
-    /// hold with them. Values that are known to lose data stay refused. Default: none.
+    /// Names of RocksDB options that [`open_with_db`](crate::RaftStore::open_with_db) accepts
+    /// although they are unknown or have a doubtful value, such as `wal_recovery_mode`. The name
+    /// `OPTIONS` accepts a database without this file, whose options are then unchecked. The
+    /// guarantees of the store may not hold with them. Values that are known to lose data stay
+    /// refused. Default: none.
     pub accepted_db_options: Vec<String>,
 }
 
@@ -325,7 +333,8 @@ impl Default for StoreOptions {
     }
 }
 
-/// The column family of the format record, the snapshots and the metadata in a store that owns its database.
+/// The column family of the format record, the snapshots and the metadata in a store that owns its
+/// database.
 pub(crate) const RAFT_COLUMN_FAMILY: &str = "default";
 
 /// The column family of the small records that writes replace, in a store that owns its database.
@@ -337,8 +346,8 @@ pub(crate) const GROUP_ZERO_COLUMN_FAMILY: &str = "raft-rocks-entries";
 /// The column family of the entries of all other groups.
 pub(crate) const SEGMENT_COLUMN_FAMILY: &str = "raft-rocks-segments";
 
-/// The column families that a store reserves in its own database: those of snapshots and metadata, of the
-/// small states, of the entries of group 0, and of the entries of all other groups.
+/// The column families that a store reserves in its own database: those of snapshots and metadata,
+/// of the small states, of the entries of group 0, and of the entries of all other groups.
 pub const COLUMN_FAMILIES: [&str; 4] = [
     RAFT_COLUMN_FAMILY,
     STATE_COLUMN_FAMILY,
@@ -575,7 +584,8 @@ mod tests {
         }
     }
 
-    /// A new field does not compile until `testing/testkit/src/model/settings.rs` draws or excuses it.
+    /// A new field does not compile until `testing/testkit/src/model/settings.rs` draws or excuses
+    /// it.
     #[test]
     fn model_draws_every_field() {
         let raft_rocks_testkit::drawn_fields!(StoreOptions) = StoreOptions::default();

@@ -1,9 +1,9 @@
 //! Durable log storage for [raft-rs](raft) on RocksDB.
 //!
 //! raft-rs leaves it to the application to store the log, votes and snapshots. Raft is safe only if
-//! no node loses an acknowledged entry or vote. [`RaftMachineStorage`] implements
-//! [`raft::Storage`] and writes each [`raft::Ready`] atomically, with a sync if Raft needs one.
-//! [`RaftStore`] keeps the logs of many groups in one database, and [`StoreBatch`] changes several at once.
+//! no node loses an acknowledged entry or vote. [`RaftMachineStorage`] implements [`raft::Storage`]
+//! and writes each [`raft::Ready`] atomically, with a sync if Raft needs one. [`RaftStore`] keeps
+//! the logs of many groups in one database, and [`StoreBatch`] changes several at once.
 //!
 //! [`DurableNode`] runs a `RawNode` on this storage for your [`StateMachine`]. To keep your own
 //! loop instead, read the [obligations](#obligations-of-the-caller) and [Coming from MemStorage].
@@ -78,27 +78,28 @@
 //!    `LightReady`: a node that forgets it may be elected by outdated voters. Sync the commit of a
 //!    change that you apply, or a restarted node may wait for voters that were removed.
 //! 4. **Configurations.** Record the result of `apply_conf_change` together with the applied index:
-//!    with [`Batch::set_applied_and_conf_state`], or in a snapshot. The store refuses an applied index that passes a
-//!    configuration change without a configuration ([`ErrorKind::InvalidInput`]).
-//! 5. **Applied index.** Set `Config::applied` to [`applied_index`](RaftMachineStorage::applied_index),
-//!    and never record an index whose data a crash could lose:
+//!    with [`Batch::set_applied_and_conf_state`], or in a snapshot. The store refuses an applied
+//!    index that passes a configuration change without a configuration
+//!    ([`ErrorKind::InvalidInput`]).
+//! 5. **Applied index.** Set `Config::applied` to
+//!    [`applied_index`](RaftMachineStorage::applied_index), and never record an index whose data a
+//!    crash could lose:
 //!    - Data in this store: write data and index in one
 //!      [`batch`](RaftMachineStorage::batch).
-//!    - Data elsewhere: sync the data together with its index, and then record
-//!      index and configuration here. After a restart the data can be ahead, and raft-rs returns these
+//!    - Data elsewhere: sync the data together with its index, and then record index and
+//!      configuration here. After a restart the data can be ahead, and raft-rs returns these
 //!      entries again: skip their commands, but apply their configuration changes.
-//!    - Data in memory: only
-//!      [`create_snapshot`](RaftMachineStorage::create_snapshot) may record index and configuration.
-//!      Start the node at the index of the stored snapshot.
+//!    - Data in memory: only [`create_snapshot`](RaftMachineStorage::create_snapshot) may record
+//!      index and configuration. Start the node at the index of the stored snapshot.
 //! 6. **Snapshots.** Create a snapshot with the index of its data and the configuration *at that
 //!    index*. After a Ready with a snapshot, restore the state machine from it before applying
 //!    later entries. At start, restore the stored snapshot if its index equals the applied index,
 //!    because a crash may have prevented the restore. After adding a node, create a new snapshot or
-//!    have a [`SnapshotProducer`]: raft-rs ignores one whose configuration lacks the receiver, so the
-//!    store does not return it.
+//!    have a [`SnapshotProducer`]: raft-rs ignores one whose configuration lacks the receiver, so
+//!    the store does not return it.
 //! 7. **Identity.** A node id belongs to one directory. If the directory is lost, corrupt or
-//!    restored from a copy, votes are lost too, and the node needs a new id. Only the initial members of a
-//!    group call [`bootstrap`](RaftMachineStorage::bootstrap). Restart a node with
+//!    restored from a copy, votes are lost too, and the node needs a new id. Only the initial
+//!    members of a group call [`bootstrap`](RaftMachineStorage::bootstrap). Restart a node with
 //!    [`open`](RaftMachineStorage::open), which does not take a lost directory for a new one.
 //!
 //! # Asynchronous writes and reads
@@ -112,9 +113,9 @@
 //!
 //! # Long logs
 //!
-//! By default an open reads and verifies all entries. With [`CorruptionPolicy::Continue`] it verifies only those that
-//! are not applied, and a thread reads the others in the background. [`RaftStore::health`] and
-//! [`StoreOptions::on_corruption`] report the corruption that it finds.
+//! By default an open reads and verifies all entries. With [`CorruptionPolicy::Continue`] it
+//! verifies only those that are not applied, and a thread reads the others in the background.
+//! [`RaftStore::health`] and [`StoreOptions::on_corruption`] report the corruption that it finds.
 //!
 //! # Guarantees
 //!
@@ -130,7 +131,8 @@
 //! - `metrics`: reports to the recorder of the [`metrics`](https://docs.rs/metrics) crate;
 //!   [Metrics] explains the metrics.
 //! - `docs`: adds the [book] to this documentation, as the module `docs`.
-//! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and forks].
+//! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and
+//!   forks].
 //! - `tools`: reads, repairs and restores stores that [`RaftStore::open`] refuses, for
 //!   `raft-rocks-ctl`.
 //!
@@ -198,8 +200,8 @@ pub use storage::stats::Stats;
 pub use storage::store_batch::StoreBatch;
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
 
-/// Types for the other crates of this project, which depend on an exact version of this one. They can change in any
-/// release, and so can the hidden methods.
+/// Types for the other crates of this project, which depend on an exact version of this one. They
+/// can change in any release, and so can the hidden methods.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::config::STATE_COLUMN_FAMILY;

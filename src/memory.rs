@@ -1,8 +1,9 @@
 //! Memory that several stores of a process share.
 //!
 //! RocksDB's own budget, the `WriteBufferManager`, begins a new WAL when it is exceeded, without a
-//! sync of the old one. A power cut could then leave a torn WAL before an intact one, which the next open
-//! refuses. Each store therefore gets an equal share of the memtables, and begins its new WALs itself.
+//! sync of the old one. A power cut could then leave a torn WAL before an intact one, which the
+//! next open refuses. Each store therefore gets an equal share of the memtables, and begins its new
+//! WALs itself.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -62,9 +63,10 @@ impl MemoryBudget {
 
     /// Creates a budget in bytes.
     ///
-    /// Each of `n` open stores begins a new memtable after `memtable_bytes / n`, but at least 64 KiB, or earlier
-    /// if [`StoreOptions::memtable_bytes`](crate::StoreOptions::memtable_bytes) is lower. The old ones need
-    /// memory until they are flushed, usually for less than a second. A store without writes keeps its memtable.
+    /// Each of `n` open stores begins a new memtable after `memtable_bytes / n`, but at least
+    /// 64 KiB, or earlier if [`StoreOptions::memtable_bytes`](crate::StoreOptions::memtable_bytes)
+    /// is lower. The old ones need memory until they are flushed, usually for less than a second. A
+    /// store without writes keeps its memtable.
     pub fn new(memtable_bytes: u64, block_cache_bytes: usize) -> Self {
         MemoryBudget {
             shared: Arc::new(Shared {
@@ -76,8 +78,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the memory in use, and updates its metrics. Writes update them too, but reads do not. With several
-    /// budgets in a process, the metrics show the one that was updated last.
+    /// Returns the memory in use, and updates its metrics. Writes update them too, but reads do
+    /// not. With several budgets in a process, the metrics show the one that was updated last.
     pub fn usage(&self) -> MemoryUsage {
         let stores = self.shared.stores.lock();
         let sizes = stores.iter().filter_map(Weak::upgrade);

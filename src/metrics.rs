@@ -177,7 +177,8 @@ pub fn describe() {
 
 static METADATA: Metadata<'_> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
 
-/// Returns the recorder's handle of a metric. `counter!` and the like would hash its name at each call.
+/// Returns the recorder's handle of a metric. `counter!` and the like would hash its name at each
+/// call.
 macro_rules! handle {
     ($register:ident, $metric:ident) => {{
         static KEY: Key = Key::from_static_name($metric.name);

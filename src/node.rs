@@ -73,7 +73,8 @@ pub struct DurableNode<M: StateMachine> {
     applied_bytes: u64,
     /// The value of `applied_bytes` at which the node next checks the free disk space.
     next_space_check: u64,
-    /// A Ready that the store has refused for lack of space. raft-rs takes no input until its write.
+    /// A Ready that the store has refused for lack of space. raft-rs takes no input until its
+    /// write.
     refused_ready: Option<Ready>,
     /// The cause of the stop (invariant 4).
     failure: Option<String>,
@@ -104,7 +105,8 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, and was ignored.
-    /// - [`ErrorKind::Failed`]: the store is poisoned, or a compaction has failed and stopped the node.
+    /// - [`ErrorKind::Failed`]: the store is poisoned, or a compaction has failed and stopped the
+    ///   node.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped; replace it under a new id.
     pub fn step(&mut self, mut message: Message) -> Result<()> {

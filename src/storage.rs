@@ -75,7 +75,8 @@ struct Group {
     /// Whether `producer` is set.
     has_producer: AtomicBool,
     producing: Arc<AtomicBool>,
-    /// The nodes that have lacked a snapshot without a producer, with the index of the stored one at that warning.
+    /// The nodes that have lacked a snapshot without a producer, with the index of the stored one
+    /// at that warning.
     warned: Mutex<BTreeMap<u64, u64>>,
 }
 
@@ -159,15 +160,17 @@ impl RaftStore {
         self.inner.commits.barrier(batch::Sync::Force)
     }
 
-    /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be
-    /// opened again. The memtables are written to SST files first, so that the next open has nothing to replay. The store
-    /// skips that step if disk space is scarce, during a rewrite of SST files, or after [`open_with_db`](Self::open_with_db).
+    /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be opened
+    /// again. The memtables are written to SST files first, so that the next open has nothing to
+    /// replay. The store skips that step if disk space is scarce, during a rewrite of SST files, or
+    /// after [`open_with_db`](Self::open_with_db).
     ///
-    /// Dropping the last handle syncs and closes the store too, but writes no SST files and cannot return an error.
+    /// Dropping the last handle syncs and closes the store too, but writes no SST files and cannot
+    /// return an error.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist. All writes are synced, and the store is
-    ///   closed when the last of them is dropped.
+    /// - [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist. All writes are
+    ///   synced, and the store is closed when the last of them is dropped.
     /// - [`ErrorKind::Failed`]: a write or sync has failed, or the files of the store were deleted.
     pub fn close(self) -> Result<()> {
         // The sync counts as a write.
@@ -219,8 +222,8 @@ impl RaftStore {
         self.inner.db.families.rocks()
     }
 
-    /// Syncs, seals the newest segment, and waits until all memtables are in SST files. Does nothing after
-    /// [`open_with_db`](Self::open_with_db). For tests; feature `tools`.
+    /// Syncs, seals the newest segment, and waits until all memtables are in SST files. Does
+    /// nothing after [`open_with_db`](Self::open_with_db). For tests; feature `tools`.
     ///
     /// # Errors
     /// As [`sync`](Self::sync).
@@ -263,17 +266,19 @@ impl fmt::Debug for RaftStore {
 /// configurations are durable when the call returns. A write of the commit or applied index alone
 /// is not synced, because a restarted node learns them again.
 ///
-/// A new configuration must be one that raft-rs can start with: it has a voter, its ids are distinct and not 0, and its
-/// joint parts fit together. Otherwise the write fails with [`ErrorKind::InvalidInput`]. Only the configuration of a
-/// received snapshot is not checked, because raft-rs has accepted it.
+/// A new configuration must be one that raft-rs can start with: it has a voter, its ids are
+/// distinct and not 0, and its joint parts fit together. Otherwise the write fails with
+/// [`ErrorKind::InvalidInput`]. Only the configuration of a received snapshot is not checked,
+/// because raft-rs has accepted it.
 ///
-/// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`], after which its
-/// outcome is unknown and the store is poisoned. It returns [`ErrorKind::OutOfDate`] if the group was destroyed.
+/// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`],
+/// after which its outcome is unknown and the store is poisoned. It returns
+/// [`ErrorKind::OutOfDate`] if the group was destroyed.
 ///
 /// Entries and snapshots that the disk has [no space for](RaftStore::check_space) first wait until
 /// the store has reclaimed what it can, for at most five seconds. They then get
-/// [`ErrorKind::StorageFull`], and nothing was written. Compact the logs in a write without entries,
-/// or free disk space, and repeat the write.
+/// [`ErrorKind::StorageFull`], and nothing was written. Compact the logs in a write without
+/// entries, or free disk space, and repeat the write.
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.
@@ -379,8 +384,8 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// Nothing was written after these errors:
-    /// - [`ErrorKind::InvalidInput`]: the entries leave a gap, their terms decrease, they would change a committed
-    ///   entry, or the log already contains them and later ones.
+    /// - [`ErrorKind::InvalidInput`]: the entries leave a gap, their terms decrease, they would
+    ///   change a committed entry, or the log already contains them and later ones.
     /// - [`ErrorKind::OutOfDate`]: the entries start before the log.
     pub fn append(&self, entries: &[Entry]) -> Result<()> {
         self.batch().append(entries).write()
@@ -392,8 +397,8 @@ impl RaftMachineStorage {
     /// store its snapshot and entries first, because the commit index may refer to them.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the term would decrease, the vote of the term would change, or the commit index is
-    /// past the log. Nothing was written.
+    /// [`ErrorKind::InvalidInput`]: the term would decrease, the vote of the term would change, or
+    /// the commit index is past the log. Nothing was written.
     pub fn set_hard_state(&self, hard_state: &HardState) -> Result<()> {
         self.batch().set_hard_state(hard_state).write()
     }
@@ -404,7 +409,8 @@ impl RaftMachineStorage {
     /// the application has rejected, pass the unchanged configuration.
     ///
     /// A machine in memory calls only [`create_snapshot`](Self::create_snapshot), and applies the
-    /// later changes again after a restart. `MemStorage`'s `set_conf_state` has no counterpart here:
+    /// later changes again after a restart. `MemStorage`'s `set_conf_state` has no counterpart
+    /// here:
     ///
     /// ```compile_fail,E0599
     /// let _ = raft_rocks::RaftMachineStorage::set_conf_state;
@@ -435,36 +441,41 @@ impl RaftMachineStorage {
     /// # Errors
     /// Nothing was written after these errors:
     /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
-    /// - [`ErrorKind::InvalidInput`]: the index is past the log, or it passes a configuration change, which needs
-    ///   [`set_applied_and_conf_state`](Self::set_applied_and_conf_state).
+    /// - [`ErrorKind::InvalidInput`]: the index is past the log, or it passes a configuration
+    ///   change, which needs [`set_applied_and_conf_state`](Self::set_applied_and_conf_state).
     pub fn set_applied(&self, index: u64) -> Result<()> {
         self.batch().set_applied(index).write()
     }
 
-    /// Creates a group: stores a snapshot at index 1 and term 1 with the first configuration and `data`, the
-    /// initial state of the state machine. The first entry of the log will have index 2.
+    /// Creates a group: stores a snapshot at index 1 and term 1 with the first configuration and
+    /// `data`, the initial state of the state machine. The first entry of the log will have
+    /// index 2.
     ///
-    /// Only the initial members call it, each once and with the same arguments. A node that joins later starts on an
-    /// empty group, and learns the configuration from a snapshot of the leader. That snapshot must name the
-    /// new node: create one after each added node, or [register a producer](Self::set_snapshot_producer).
+    /// Only the initial members call it, each once and with the same arguments. A node that joins
+    /// later starts on an empty group, and learns the configuration from a snapshot of the leader.
+    /// That snapshot must name the new node: create one after each added node, or [register a
+    /// producer](Self::set_snapshot_producer).
     ///
     /// # Errors
     /// Nothing was written after these errors:
     /// - [`ErrorKind::AlreadyExists`]: the group has a configuration or a log.
-    /// - [`ErrorKind::InvalidInput`]: the configuration is joint, has no voter, has the id 0, or has an id twice.
+    /// - [`ErrorKind::InvalidInput`]: the configuration is joint, has no voter, has the id 0, or
+    ///   has an id twice.
     /// - [`ErrorKind::Io`]: the file for large `data` could not be written.
     pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
         self.batch().bootstrap(conf_state, data).write()
     }
 
-    /// Gives an empty group its first configuration at index 0, as `MemStorage` does. Every initial member needs
-    /// the same one.
+    /// Gives an empty group its first configuration at index 0, as `MemStorage` does. Every initial
+    /// member needs the same one.
     ///
-    /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not in the log. A
-    /// new node that gets the log from index 1 therefore knows only the later changes, can take itself for the only
-    /// voter, and commits other entries than the group. [`write_ready`](Self::write_ready) refuses that log on a node
-    /// without a configuration ([`ErrorKind::InvalidInput`]), but [`append`](Self::append) cannot. If a group began this way, create a snapshot and
-    /// [`compact`](Self::compact) at least entry 1 on every member before you add a node.
+    /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not
+    /// in the log. A new node that gets the log from index 1 therefore knows only the later
+    /// changes, can take itself for the only voter, and commits other entries than the group.
+    /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
+    /// ([`ErrorKind::InvalidInput`]), but [`append`](Self::append) cannot. If a group began this
+    /// way, create a snapshot and [`compact`](Self::compact) at least entry 1 on every member
+    /// before you add a node.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
@@ -490,8 +501,8 @@ impl RaftMachineStorage {
     /// call also records `index` as applied and committed, together with this configuration.
     ///
     /// Pass the last result of `apply_conf_change`, because [`conf_state`](Self::conf_state) can be
-    /// older. The store logs a warning if `index` passes a configuration change and the members stay
-    /// the same. It cannot refuse that call, because a rejected change looks the same.
+    /// older. The store logs a warning if `index` passes a configuration change and the members
+    /// stay the same. It cannot refuse that call, because a rejected change looks the same.
     ///
     /// # Errors
     /// Nothing was written after these errors:
@@ -513,7 +524,8 @@ impl RaftMachineStorage {
         log.write_beside(Write::creating(snapshot))
     }
 
-    /// Ends the warnings of [`create_snapshot`](Self::create_snapshot), for the drivers of this project.
+    /// Ends the warnings of [`create_snapshot`](Self::create_snapshot), for the drivers of this
+    /// project.
     #[doc(hidden)]
     pub fn trust_conf_states(&self) {
         self.group
@@ -538,7 +550,8 @@ impl RaftMachineStorage {
     /// to [`Batch::staged_snapshot`], with the metadata of the received snapshot.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`]: the file could not be created. [`ErrorKind::Failed`]: the store is poisoned.
+    /// [`ErrorKind::Io`]: the file could not be created. [`ErrorKind::Failed`]: the store is
+    /// poisoned.
     pub fn stage_snapshot(
         &self,
         index: u64,
@@ -553,8 +566,9 @@ impl RaftMachineStorage {
     /// Stores a staged file as [`create_snapshot`](Self::create_snapshot) stores data.
     ///
     /// # Errors
-    /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file was staged for
-    /// another store or group, or with another term than the log's. A refused file is deleted.
+    /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file
+    /// was staged for another store or group, or with another term than the log's. A refused file
+    /// is deleted.
     pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
         self.group.log.check_staged(&staged)?;
         let snapshot = IncomingSnapshot::staged(staged);
@@ -573,9 +587,10 @@ impl RaftMachineStorage {
     /// # Errors
     /// Nothing was written after these errors:
     /// - [`ErrorKind::OutOfDate`]: the commit index is past the snapshot.
-    /// - [`ErrorKind::InvalidInput`]: the snapshot is empty, its term contradicts the committed entries, or the log
-    ///   contains its last entry and later ones.
-    /// - [`ErrorKind::NotFound`]: the snapshot is a reference, whose file needs [`Batch::staged_snapshot`].
+    /// - [`ErrorKind::InvalidInput`]: the snapshot is empty, its term contradicts the committed
+    ///   entries, or the log contains its last entry and later ones.
+    /// - [`ErrorKind::NotFound`]: the snapshot is a reference, whose file needs
+    ///   [`Batch::staged_snapshot`].
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         if self.is_stored(snapshot) {
             // The empty write fails on a poisoned store or a destroyed group.
@@ -684,14 +699,15 @@ impl RaftMachineStorage {
     /// Returns the term at `index`, from memory. The term before the first entry is known too.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: `index` is below `log_range().start - 1`. [`ErrorKind::InvalidInput`]: it
-    /// is past the log.
+    /// [`ErrorKind::OutOfDate`]: `index` is below `log_range().start - 1`.
+    /// [`ErrorKind::InvalidInput`]: it is past the log.
     pub fn term_at(&self, index: u64) -> Result<u64> {
         self.group.log.state(|state| state.term(index))
     }
 
     /// Returns whether the entries from `index` on are all in memory, or there are none. Otherwise
-    /// `RawNode::ready` may wait for the disk when it reads them. A write of any group can evict them later.
+    /// `RawNode::ready` may wait for the disk when it reads them. A write of any group can evict
+    /// them later.
     #[doc(hidden)]
     pub fn is_cached_from(&self, index: u64) -> bool {
         self.group.log.is_cached_from(index)
@@ -706,9 +722,9 @@ impl RaftMachineStorage {
     /// its data if you keep it for long.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: the range starts before the log. [`ErrorKind::InvalidInput`]: it ends past
-    /// the log, or before its own start. [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: an entry cannot
-    /// be read.
+    /// [`ErrorKind::OutOfDate`]: the range starts before the log. [`ErrorKind::InvalidInput`]: it
+    /// ends past the log, or before its own start. [`ErrorKind::Corruption`],
+    /// [`ErrorKind::Failed`]: an entry cannot be read.
     pub fn read_entries(
         &self,
         range: Range<u64>,
@@ -724,8 +740,8 @@ impl RaftMachineStorage {
         log.fetch(range.start, range.end, max_size.into())
     }
 
-    /// Waits for the submitted writes of this group and syncs them, under every fsync policy. Returns at once if
-    /// they are durable. Other groups continue meanwhile.
+    /// Waits for the submitted writes of this group and syncs them, under every fsync policy.
+    /// Returns at once if they are durable. Other groups continue meanwhile.
     ///
     /// A starting node assumes that everything it reads is durable. Submitted writes, however, are
     /// readable before their sync, and even after they have failed. `RawNode::new` therefore calls
@@ -733,8 +749,8 @@ impl RaftMachineStorage {
     /// not block, call it on another thread first.
     ///
     /// # Errors
-    /// - [`ErrorKind::Failed`]: a write or sync of any group has failed. Drop all handles of the store, and open it
-    ///   again.
+    /// - [`ErrorKind::Failed`]: a write or sync of any group has failed. Drop all handles of the
+    ///   store, and open it again.
     /// - [`ErrorKind::OutOfDate`]: the group was destroyed.
     /// - [`ErrorKind::InvalidInput`]: the caller is a callback of the store.
     pub fn wait_until_durable(&self) -> Result<()> {
@@ -836,7 +852,8 @@ mod tests {
         RaftStore::start(db, snapshots, options).unwrap()
     }
 
-    /// The open took the group for destroyed and deleted the file, which its records on the disk may still name.
+    /// The open took the group for destroyed and deleted the file, which its records on the disk
+    /// may still name.
     #[test]
     fn failed_destruction_keeps_the_snapshot_file() {
         let dir = tempfile::tempdir().unwrap();

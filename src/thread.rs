@@ -13,7 +13,8 @@ pub(crate) fn spawn(
     started.map_err(|source| Error(Reason::Thread { name, source }))
 }
 
-/// Waits for the end of a thread, unless it is the calling one: a callback may drop the last handle of its store.
+/// Waits for the end of a thread, unless it is the calling one: a callback may drop the last handle
+/// of its store.
 pub(crate) fn join(handle: JoinHandle<()>) {
     let thread = handle.thread().clone();
     if thread.id() != current().id() && handle.join().is_err() {

@@ -1,6 +1,6 @@
 //! Offline access to stores, even to those that [`RaftStore::open`](crate::RaftStore::open)
-//! refuses: inspection, repair, and restoring of backups. `raft-rocks-ctl` uses this module. Feature
-//! `tools`.
+//! refuses: inspection, repair, and restoring of backups. `raft-rocks-ctl` uses this module.
+//! Feature `tools`.
 //!
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
 //! Only the next open checks these changes: read [Store operations] first.
@@ -72,12 +72,13 @@ pub struct WalCut {
 }
 
 impl View {
-    /// Reads the store in `dir`. `snapshots` is the directory of its snapshot files if it is not the
-    /// default one; `scratch` is an empty directory for copies of WALs.
+    /// Reads the store in `dir`. `snapshots` is the directory of its snapshot files if it is not
+    /// the default one; `scratch` is an empty directory for copies of WALs.
     ///
     /// # Errors
-    /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store.
-    /// [`ErrorKind::Io`]: its files cannot be read. Corruption of the store is no error: [`refusal`](View::refusal) returns it.
+    /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`],
+    /// [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Io`]: its files cannot be read.
+    /// Corruption of the store is no error: [`refusal`](View::refusal) returns it.
     pub fn open(dir: &Path, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
         require_store(dir)?;
         let lock = Lock::shared(&dir.join(LOCK_FILE))?;
@@ -236,7 +237,8 @@ impl View {
         metadata::scan(self.db()?, group, b"", |_, _| {})
     }
 
-    /// Reads all SST files of a column family, including the deleted records that a compaction would read.
+    /// Reads all SST files of a column family, including the deleted records that a compaction
+    /// would read.
     ///
     /// # Errors
     /// As [`View::groups`].
@@ -291,8 +293,9 @@ impl Locked {
     /// Locks the store in `dir`.
     ///
     /// # Errors
-    /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store,
-    /// and no lock file was created. [`ErrorKind::Io`].
+    /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`],
+    /// [`ErrorKind::InvalidInput`]: there is no store, and no lock file was created.
+    /// [`ErrorKind::Io`].
     pub fn take(dir: &Path) -> Result<Locked> {
         require_store(dir)?;
         let dir = &canonical(dir)?;
@@ -316,8 +319,9 @@ impl Locked {
         View::unlocked(&self.dir, snapshots, scratch, None)
     }
 
-    /// Copies all files except lock files, reserves and RocksDB's info log to `dir`, which must not exist.
-    /// WALs outside of the store are placed next to the copied SST files. Uses hard links for immutable files if possible: SST files and snapshots.
+    /// Copies all files except lock files, reserves and RocksDB's info log to `dir`, which must not
+    /// exist. WALs outside of the store are placed next to the copied SST files. Uses hard links
+    /// for immutable files if possible: SST files and snapshots.
     ///
     /// # Errors
     /// [`ErrorKind::Io`]: `dir` may hold a partial copy.
@@ -334,13 +338,14 @@ impl Locked {
         write_current(&self.dir.join(DATABASE_DIR), manifest)
     }
 
-    /// Reduces the store to the data that `view` reads: cuts the WALs at the first corruption, and writes
-    /// a new sync marker and a new store id. Later checks cannot detect the lost writes any more.
+    /// Reduces the store to the data that `view` reads: cuts the WALs at the first corruption, and
+    /// writes a new sync marker and a new store id. Later checks cannot detect the lost writes any
+    /// more.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: RocksDB cannot read the database, or its column families are of
-    /// different times; nothing was changed. [`ErrorKind::Failed`], [`ErrorKind::Io`]: some changes may be
-    /// complete; the next open either refuses the store or accepts the reduced one.
+    /// different times; nothing was changed. [`ErrorKind::Failed`], [`ErrorKind::Io`]: some changes
+    /// may be complete; the next open either refuses the store or accepts the reduced one.
     pub fn accept_loss(&self, view: &View) -> Result<()> {
         salvage::check_acceptable(&self.dir, &view.view)?;
         if let Current::Known { manifest, .. } = view.current() {
@@ -399,8 +404,9 @@ impl Editor {
     /// sound. Another node of the group can supply them.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: something else is corrupt too, such as a state record, so that the group
-    /// cannot be healed this way. [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
+    /// [`ErrorKind::Corruption`]: something else is corrupt too, such as a state record, so that
+    /// the group cannot be healed this way. [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading
+    /// failed.
     pub fn corrupt_entries(&self, group: u64) -> Result<Vec<CorruptEntries>> {
         healing::corrupt_entries(&self.db, &self.snapshots, group)
     }
@@ -422,9 +428,9 @@ impl Editor {
         Ok(last.last_index > 0)
     }
 
-    /// Returns entries for another corrupt node, as `EntrySupplier::read`
-    /// does for an open store. They end before the first one that is corrupt or missing, so there may be
-    /// none. A corrupt anchor has the term 0.
+    /// Returns entries for another corrupt node, as `EntrySupplier::read` does for an open store.
+    /// They end before the first one that is corrupt or missing, so there may be none. A corrupt
+    /// anchor has the term 0.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group has no readable state.
@@ -438,9 +444,9 @@ impl Editor {
         healing::supply(&self.db, group, indexes, anchor, bytes_max)
     }
 
-    /// Replaces the corrupt entries of a group in one atomic and synced write. The group then passes
-    /// the checks of an open. All entries are checked like in [`CorruptEntries::accept`], and must
-    /// come from the same cluster.
+    /// Replaces the corrupt entries of a group in one atomic and synced write. The group then
+    /// passes the checks of an open. All entries are checked like in [`CorruptEntries::accept`],
+    /// and must come from the same cluster.
     ///
     /// # Errors
     /// [`HealError`]: nothing was written. After [`HealError::Store`] with [`ErrorKind::Failed`],
@@ -460,19 +466,19 @@ impl Editor {
     /// [`heal`](Self::heal) the unreadable entries first.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No record is
-    /// lost.
+    /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No
+    /// record is lost.
     pub fn replace_corrupt_sst_files(self) -> Result<bool> {
         healing::replace_corrupt_sst_files(&self.dir, self.db)
     }
 
     /// Deletes the corrupt entries of a group if its state machine has applied them durably, and a
-    /// corrupt snapshot that is older than the machine's data. Returns whether there were any. Needs no
-    /// other node.
+    /// corrupt snapshot that is older than the machine's data. Returns whether there were any.
+    /// Needs no other node.
     ///
-    /// `is_machine_in_store` says that each write of the applied index contains the machine's data, and
-    /// that the application makes a new snapshot when a follower needs one. Otherwise only entries that
-    /// the snapshot covers are deleted.
+    /// `is_machine_in_store` says that each write of the applied index contains the machine's data,
+    /// and that the application makes a new snapshot when a follower needs one. Otherwise only
+    /// entries that the snapshot covers are deleted.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: corrupt data is needed, or something else is corrupt; nothing was
@@ -527,19 +533,20 @@ pub fn options(dir: &Path) -> Result<crate::StoreOptions> {
 /// Returns the directory of a store's WALs.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy of the one that they belong to.
-/// [`ErrorKind::Corruption`], [`ErrorKind::Io`].
+/// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy of the one that they
+/// belong to. [`ErrorKind::Corruption`], [`ErrorKind::Io`].
 pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
 
-/// Returns whether a closed store had a [corrupt SST file](crate::RaftStore::health) when it was last open.
+/// Returns whether a closed store had a [corrupt SST file](crate::RaftStore::health) when it was
+/// last open.
 pub fn had_corruption(dir: &Path) -> bool {
     dir.join(CORRUPTION_FILE).exists()
 }
 
-/// Removes the files of a store from the page cache as far as the system allows, so that the next open
-/// reads the disk. This process must not have the store open: it would lose RocksDB's lock.
+/// Removes the files of a store from the page cache as far as the system allows, so that the next
+/// open reads the disk. This process must not have the store open: it would lose RocksDB's lock.
 pub fn forget_cached_pages(dir: &Path) {
     let inner = [
         dir.to_path_buf(),
@@ -555,8 +562,9 @@ pub fn forget_cached_pages(dir: &Path) {
 /// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Locked`]: the store is open.
-/// Nothing was deleted after these. [`ErrorKind::Io`]: some files may be deleted.
+/// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Locked`]:
+/// the store is open. Nothing was deleted after these. [`ErrorKind::Io`]: some files may be
+/// deleted.
 pub fn delete(dir: &Path) -> Result<()> {
     let lock = Lock::shared(&dir.join(LOCK_FILE))?;
     match classify(dir) {
@@ -566,7 +574,8 @@ pub fn delete(dir: &Path) -> Result<()> {
         _ => require_store(dir)?,
     }
     wal_dir::delete(dir)?;
-    // The sync marker goes last, so that the remains after a crash are recognised as those of a store.
+    // The sync marker goes last, so that the remains after a crash are recognised as those of a
+    // store.
     remove_dir(&dir.join(DATABASE_DIR))?;
     remove_dir(&default_snapshot_dir(dir))?;
     remove_file(&dir.join(RESERVE_FILE))?;
@@ -575,12 +584,12 @@ pub fn delete(dir: &Path) -> Result<()> {
     remove_dir(dir)
 }
 
-/// Creates a store in `dir`, which must be missing or empty and can be a mount point. `fill` writes it to
-/// another path; an incomplete store never opens.
+/// Creates a store in `dir`, which must be missing or empty and can be a mount point. `fill` writes
+/// it to another path; an incomplete store never opens.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Locked`], [`ErrorKind::Io`]. The error of `fill`,
-/// whose files are deleted.
+/// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Locked`], [`ErrorKind::Io`]. The
+/// error of `fill`, whose files are deleted.
 pub fn create<E: From<Error>>(
     dir: &Path,
     fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
@@ -601,14 +610,15 @@ pub fn describe(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Restores a [backup](crate::RaftStore::backup) to `dir`, which must be missing or empty. The store
-/// gets a **new store id**, because it lacks the writes since the backup. Use it to create a new cluster
-/// after the loss of the old one. In the old cluster, its node might vote twice.
+/// Restores a [backup](crate::RaftStore::backup) to `dir`, which must be missing or empty. The
+/// store gets a **new store id**, because it lacks the writes since the backup. Use it to create a
+/// new cluster after the loss of the old one. In the old cluster, its node might vote twice.
 ///
 /// # Errors
 /// `dir` was not created after these errors:
 /// - [`ErrorKind::Corruption`]: the backup is corrupt.
-/// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not empty or lies inside it.
+/// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not
+///   empty or lies inside it.
 /// - [`ErrorKind::Locked`]: `backup` is an open store.
 /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
 pub fn restore(backup: &Path, dir: &Path) -> Result<()> {

@@ -34,7 +34,8 @@ pub(crate) fn was_opened(dir: &Path) -> bool {
     dirs.iter().all(|dir| dir.join(LOCK_FILE).is_file())
 }
 
-/// Returns the one path of an existing file that depends neither on the working directory nor on symbolic links.
+/// Returns the one path of an existing file that depends neither on the working directory nor on
+/// symbolic links.
 pub(crate) fn canonical(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).map_err(|e| Error::io("find", path, e))
 }
@@ -155,7 +156,8 @@ fn make_dir_with_mode(path: &Path, mode: u32) -> Result<()> {
     }
 }
 
-/// Returns numbers and paths of the files whose names consist of a number and `suffix`, in the order of the numbers.
+/// Returns numbers and paths of the files whose names consist of a number and `suffix`, in the
+/// order of the numbers.
 pub(crate) fn list_numbered(dir: &Path, suffix: &str) -> Result<Vec<(u64, PathBuf)>> {
     let number = |file: &Path| -> Option<u64> {
         file.file_name()?
@@ -210,8 +212,8 @@ pub(crate) fn check_whole(dir: &Path) -> Result<()> {
 
 /// Fills a missing or empty directory whole or not at all: `fill` writes to another path.
 ///
-/// An existing directory may be a mount point, and has its owner and mode, so it is never replaced. The
-/// contents move into it one by one, and [`check_whole`] refuses it until the last has moved.
+/// An existing directory may be a mount point, and has its owner and mode, so it is never replaced.
+/// The contents move into it one by one, and [`check_whole`] refuses it until the last has moved.
 pub(crate) fn create_whole<E: From<Error>>(
     dir: &Path,
     field: &'static str,
@@ -248,8 +250,8 @@ fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(|e| Error::io("rename", from, e))
 }
 
-/// Creates or replaces a file atomically and durably. `suffix` ends the name of the file until it is
-/// complete.
+/// Creates or replaces a file atomically and durably. `suffix` ends the name of the file until it
+/// is complete.
 pub(crate) fn write_whole(path: &Path, suffix: &str, bytes: &[u8]) -> Result<()> {
     let tmp = with_suffix(path, suffix);
     fs::write(&tmp, bytes)
@@ -278,8 +280,9 @@ pub(crate) fn create_empty(path: &Path) -> Result<()> {
     sync_parent(path)
 }
 
-/// Makes the next reads of a directory's SST files and snapshot files come from the disk, as far as the system allows.
-/// Opens no other file: a close of RocksDB's `LOCK` would release its lock (fcntl(2)).
+/// Makes the next reads of a directory's SST files and snapshot files come from the disk, as far as
+/// the system allows. Opens no other file: a close of RocksDB's `LOCK` would release its lock
+/// (fcntl(2)).
 pub(crate) fn forget_cached_pages(dir: &Path) {
     let has_data = |end: &std::ffi::OsStr| end == "sst" || end == "blob" || end == "snap";
     let files = list(dir).into_iter().flatten();

@@ -20,8 +20,9 @@ pub(crate) static LOG_ACTIVITY: LogActivity = LogActivity::new();
 
 /// The syncs of WALs, to which large files give way.
 ///
-/// A sync that waits behind a part of a large file delays the appends after it. If the next part followed at once, a
-/// slow disk would serve one append per part, and the backlog would grow until the end of the file.
+/// A sync that waits behind a part of a large file delays the appends after it. If the next part
+/// followed at once, a slow disk would serve one append per part, and the backlog would grow until
+/// the end of the file.
 #[derive(Debug)]
 pub(crate) struct LogActivity {
     syncs: Mutex<Syncs>,
@@ -72,7 +73,8 @@ impl LogActivity {
         }
     }
 
-    /// Returns how long to wait before the next look, or `None` if the WALs are idle or the deadline has come.
+    /// Returns how long to wait before the next look, or `None` if the WALs are idle or the
+    /// deadline has come.
     fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
         let syncs = self.syncs.lock();
         let busy_until = match syncs.running {
@@ -84,14 +86,15 @@ impl LogActivity {
     }
 }
 
-/// A file that is synced part by part. After a single sync at the end, each sync of the WAL would wait
-/// until the disk has the whole file.
+/// A file that is synced part by part. After a single sync at the end, each sync of the WAL would
+/// wait until the disk has the whole file.
 ///
 /// Invariants:
 /// 1. At most [`PART_LEN`] bytes are unsynced.
-/// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may succeed although
-///    the kernel has dropped pages.
-/// 3. A part waits for busy WALs, but no longer than the previous part took. The pauses thus take at most half of the time.
+/// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may
+///    succeed although the kernel has dropped pages.
+/// 3. A part waits for busy WALs, but no longer than the previous part took. The pauses thus take
+///    at most half of the time.
 #[derive(Debug)]
 pub(crate) struct IncrementalFile {
     file: File,

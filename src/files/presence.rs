@@ -1,6 +1,7 @@
 //! Notices that the files of an open store were deleted, moved or replaced.
 //!
-//! Writes and syncs of a deleted file succeed, so no write fails when its vote can no longer survive a restart.
+//! Writes and syncs of a deleted file succeed, so no write fails when its vote can no longer
+//! survive a restart.
 //!
 //! Invariants:
 //! 1. The store or RocksDB keeps each watched file open, so no other file can get its inode.
@@ -36,7 +37,8 @@ impl Presence {
         self.files.extend(id_of(&path).ok().map(|id| (path, id)));
     }
 
-    /// Returns whether the path of the newest WAL led to another file at the last call. RocksDB uses each name once.
+    /// Returns whether the path of the newest WAL led to another file at the last call. RocksDB
+    /// uses each name once.
     pub(crate) fn is_replaced(&self, wal: &Path) -> bool {
         let Ok(id) = id_of(wal) else { return false };
         let last = self.wal.lock().replace((wal.to_owned(), id));

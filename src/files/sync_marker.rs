@@ -11,7 +11,8 @@
 //!    power cut cannot tear both.
 //! 3. Sequence numbers and counters never fall.
 //! 4. The file always has a valid slot: it is written under another name, synced and renamed.
-//! 5. A failed sync is final: [`SyncMarker::check`] and [`SyncMarker::record`] report it from then on.
+//! 5. A failed sync is final: [`SyncMarker::check`] and [`SyncMarker::record`] report it from then
+//!    on.
 //!
 //! Under [`SyncMarkerPolicy::Background`] a thread syncs the file [`SYNC_INTERVAL`] after the first
 //! write to a slot. It holds the lock meanwhile, so that one acknowledgement per interval waits for
@@ -48,8 +49,8 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 /// Reads a store's sync marker; `None` if there is no file.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: neither slot is valid. [`Reason::UnsupportedFormat`]: a newer version wrote
-/// the file. [`Reason::Io`]: the file cannot be read.
+/// [`Reason::Corruption`]: neither slot is valid. [`Reason::UnsupportedFormat`]: a newer version
+/// wrote the file. [`Reason::Io`]: the file cannot be read.
 pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
     let path = path(dir);
     let bytes = match fs::read(&path) {
@@ -104,7 +105,8 @@ struct Shared {
     state: Mutex<State>,
     /// Signals that the file is dirty or the marker is being closed.
     changed: Condvar,
-    /// The error of the failed sync. It is outside of the state, so that writes can check it during a sync.
+    /// The error of the failed sync. It is outside of the state, so that writes can check it during
+    /// a sync.
     failure: OnceLock<io::Error>,
     syncs: AtomicU64,
 }

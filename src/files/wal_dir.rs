@@ -1,17 +1,18 @@
 //! The directory of the WALs: that of the database, or one on another device.
 //!
 //! The file `wal-dir` in the store's directory names the latter: a subdirectory of
-//! [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir) that belongs to this store alone. A device that
-//! is missing, empty or that of another store has no such subdirectory.
+//! [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir) that belongs to this store alone. A
+//! device that is missing, empty or that of another store has no such subdirectory.
 //!
 //! Invariants:
-//! 1. The file alone decides which WALs count. It changes atomically, and only while the WALs hold no
-//!    writes, so that a crash before or after the change loses nothing.
-//! 2. Each move makes a directory with a new random name, so that nothing that remains of an earlier one is
-//!    mistaken for the present WALs.
-//! 3. The WALs name their store by the identity of its directory ([`Owner`]). A copy of the store cannot use
-//!    them: it would take the last writes from the original.
-//! 4. Both files end with a checksum, so that corruption is not mistaken for a missing device or a copy.
+//! 1. The file alone decides which WALs count. It changes atomically, and only while the WALs hold
+//!    no writes, so that a crash before or after the change loses nothing.
+//! 2. Each move makes a directory with a new random name, so that nothing that remains of an
+//!    earlier one is mistaken for the present WALs.
+//! 3. The WALs name their store by the identity of its directory ([`Owner`]). A copy of the store
+//!    cannot use them: it would take the last writes from the original.
+//! 4. Both files end with a checksum, so that corruption is not mistaken for a missing device or a
+//!    copy.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -37,8 +38,8 @@ const PREFIX: &str = "raft-rocks-";
 /// Returns the directory of the store's WALs.
 ///
 /// # Errors
-/// [`Reason::WalDirMissing`]; [`Reason::InvalidArgument`]: they belong to another store, of which this is a copy.
-/// [`Reason::Corruption`], [`Reason::Io`].
+/// [`Reason::WalDirMissing`]; [`Reason::InvalidArgument`]: they belong to another store, of which
+/// this is a copy. [`Reason::Corruption`], [`Reason::Io`].
 pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     let Some(path) = outside(dir)? else {
         return Ok(dir.join(DATABASE_DIR));
@@ -79,7 +80,8 @@ pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     Ok(Some(path))
 }
 
-/// Returns whether `wanted` holds the WALs that are outside of the store's directory, or is their own subdirectory.
+/// Returns whether `wanted` holds the WALs that are outside of the store's directory, or is their
+/// own subdirectory.
 pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
     let Some(path) = outside(dir)? else {
         return Ok(false);
@@ -167,8 +169,8 @@ pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     }
 }
 
-/// Deletes the WALs outside of the store's directory, if they are known to belong to this store. Afterwards
-/// the store is corrupt.
+/// Deletes the WALs outside of the store's directory, if they are known to belong to this store.
+/// Afterwards the store is corrupt.
 #[cfg(feature = "tools")]
 pub(crate) fn delete(dir: &Path) -> Result<()> {
     let logs = match outside(dir) {
@@ -191,7 +193,8 @@ pub(crate) fn delete(dir: &Path) -> Result<()> {
 struct Owner {
     /// The inode and the time of its creation, where the file system has one.
     id: String,
-    /// Distinguishes snapshots of a file system, which keep the id. Not stored: it can change at a reboot.
+    /// Distinguishes snapshots of a file system, which keep the id. Not stored: it can change at a
+    /// reboot.
     device: u64,
     path: PathBuf,
 }
@@ -226,8 +229,8 @@ impl Owner {
         self.write(logs)
     }
 
-    /// Checks that the WALs belong to no other store, and returns the recorded path. The operator can delete the
-    /// file to give them to another store.
+    /// Checks that the WALs belong to no other store, and returns the recorded path. The operator
+    /// can delete the file to give them to another store.
     fn check(&self, logs: &Path) -> Result<Option<PathBuf>> {
         let file = logs.join(OWNER_FILE);
         let expected = "the store of these WALs; delete the file if no other store uses them";

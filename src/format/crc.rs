@@ -1,7 +1,8 @@
 //! CRC-32C of records. Pure.
 //!
-//! The crate `crc32c` spends about a hundred instructions on each call, more than on the bytes of most records. Short
-//! inputs therefore use the processor's instruction in place, if the build enables it.
+//! The crate `crc32c` spends about a hundred instructions on each call, more than on the bytes of
+//! most records. Short inputs therefore use the processor's instruction in place, if the build
+//! enables it.
 
 /// Extends the checksum `crc` with `bytes`. The checksum of an empty input is 0.
 #[inline(always)]

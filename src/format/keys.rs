@@ -11,8 +11,8 @@
 //! /group/<id: 8 bytes, big-endian>/raft/entry/<index: 8 bytes, big-endian>
 //! ```
 //!
-//! In a store's own database, the entries of groups other than 0 are stored with the number of their segment before
-//! these keys, and the segment map has a record for each extent:
+//! In a store's own database, the entries of groups other than 0 are stored with the number of
+//! their segment before these keys, and the segment map has a record for each extent:
 //!
 //! ```text
 //! <segment: 8 bytes, big-endian>/group/<id>/raft/entry/<index>
@@ -96,7 +96,8 @@ impl Meta {
     }
 }
 
-/// The length of the longest key without a name, in bytes: that of an entry in a group other than 0.
+/// The length of the longest key without a name, in bytes: that of an entry in a group other
+/// than 0.
 pub const KEY_LEN_MAX: usize = GROUP.len() + 8 + ENTRY.len() + INDEX_LEN;
 const _: () = assert!(KEY_LEN_MAX == 35);
 
@@ -224,7 +225,8 @@ pub(crate) fn group_zero_index_of(key: &[u8]) -> Option<u64> {
         .map(|index| u64::from_be_bytes(*index))
 }
 
-/// Returns the first index of a group whose key is not below `bound`, or `u64::MAX` if there is none.
+/// Returns the first index of a group whose key is not below `bound`, or `u64::MAX` if there is
+/// none.
 #[cfg(any(test, feature = "tools"))]
 pub(crate) fn first_index_from(group: u64, bound: &[u8]) -> u64 {
     let prefix = [&group_floor(group), ENTRY].concat();
@@ -344,8 +346,8 @@ pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
 /// The name of [`filter_prefix`] in the SST files. Another function needs another name.
 pub(crate) const FILTER_PREFIX_NAME: &str = "raft-rocks.1";
 
-/// Returns the part of a key that the filter of an SST file records: that of a metadata record without
-/// the name, and all of any other key.
+/// Returns the part of a key that the filter of an SST file records: that of a metadata record
+/// without the name, and all of any other key.
 pub(crate) fn filter_prefix(key: &[u8]) -> &[u8] {
     let len = match parse(key) {
         Some(Key::Metadata(_, name)) => key.len() - name.len(),

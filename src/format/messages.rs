@@ -1,7 +1,8 @@
 //! The encoding of raft-rs's messages.
 //!
-//! prost decodes them under both codecs: protobuf 2 is not maintained, and does not limit its recursion
-//! (RUSTSEC-2024-0437). Unknown fields are dropped, so they never reach raft-rs's own calls of protobuf.
+//! prost decodes them under both codecs: protobuf 2 is not maintained, and does not limit its
+//! recursion (RUSTSEC-2024-0437). Unknown fields are dropped, so they never reach raft-rs's own
+//! calls of protobuf.
 //!
 //! Each codec encodes through its own trait: later revisions of raft-rs implement no other.
 
@@ -62,8 +63,8 @@ mod codec {
     }
 }
 
-/// Declares the fields of a message in `eraftpb.proto`, and implements [`RaftMessage`] for raft-rs's type
-/// of the same name. An expression after `=>` converts a field and can fail.
+/// Declares the fields of a message in `eraftpb.proto`, and implements [`RaftMessage`] for
+/// raft-rs's type of the same name. An expression after `=>` converts a field and can fail.
 macro_rules! message {
     ($name:ident {
         $(#[$prost:meta] $field:ident: $type:ident $(<$item:ident>)? $(=> $convert:expr)?,)*
@@ -205,7 +206,8 @@ mod tests {
         })*};
     }
 
-    /// Returns messages of one field: a number, or bytes that are also a message and a list of numbers.
+    /// Returns messages of one field: a number, or bytes that are also a message and a list of
+    /// numbers.
     fn single_fields() -> impl Iterator<Item = (u32, Vec<u8>)> {
         (1..32).flat_map(|tag| {
             let (mut number, mut nested) = (Vec::new(), Vec::new());

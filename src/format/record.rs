@@ -241,7 +241,8 @@ pub struct StoreFormat {
     pub owns_database: bool,
 }
 
-/// The payload of a record of the segment map: consecutive entries of a group, from the index in its key on.
+/// The payload of a record of the segment map: consecutive entries of a group, from the index in
+/// its key on.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ExtentRecord {
     /// The index after the last entry.

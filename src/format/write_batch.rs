@@ -108,7 +108,8 @@ pub(crate) struct EntryChange {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryOp {
-    /// Puts with this [`PutKey::key_end`], in a write that keeps the last index equal to the end of the log.
+    /// Puts with this [`PutKey::key_end`], in a write that keeps the last index equal to the end of
+    /// the log.
     Append {
         key_end: u8,
     },
@@ -209,7 +210,8 @@ impl BatchEncoder {
         self.bytes.len()
     }
 
-    /// Lists a change for [`EncodedBatch::entries`]. Its puts are the records from position `start` on.
+    /// Lists a change for [`EncodedBatch::entries`]. Its puts are the records from position `start`
+    /// on.
     #[inline]
     pub(crate) fn list_entries(
         &mut self,
@@ -314,7 +316,8 @@ impl EncodedBatch {
         &self.bytes
     }
 
-    /// Returns the changed states in order: group, kind and the new record, or `None` for a deletion.
+    /// Returns the changed states in order: group, kind and the new record, or `None` for a
+    /// deletion.
     pub(crate) fn states(&self) -> impl Iterator<Item = (u64, Meta, Option<&[u8]>)> {
         self.states.iter().map(|change| {
             let record = change.place.clone().and_then(|place| self.bytes.get(place));
@@ -363,7 +366,8 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     joined.finish()
 }
 
-/// The batch that the writer passes to RocksDB: those of several writes, with records inserted between theirs.
+/// The batch that the writer passes to RocksDB: those of several writes, with records inserted
+/// between theirs.
 pub(crate) struct Joined<'a> {
     bytes: &'a mut Vec<u8>,
     /// A prefix of the first batch, which stands in for `bytes` until a change makes a copy
@@ -425,7 +429,8 @@ impl<'a> Joined<'a> {
         rest.1 = end;
     }
 
-    /// Adds the records up to the end of `change`, with its puts in this segment. Visits the length of each value.
+    /// Adds the records up to the end of `change`, with its puts in this segment. Visits the length
+    /// of each value.
     #[inline]
     pub(crate) fn add_through(
         &mut self,

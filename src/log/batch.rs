@@ -1,7 +1,7 @@
 //! The atomic writes of a group: snapshots, entries, states and compaction.
 //!
-//! [`stage`] validates and encodes a write against a copy of the group's state, and writes nothing. It
-//! returns the changes to commit and the state after them, or refuses the whole write.
+//! [`stage`] validates and encodes a write against a copy of the group's state, and writes nothing.
+//! It returns the changes to commit and the state after them, or refuses the whole write.
 //!
 //! Numbered rules are those of the storage contract in docs/internals/testing.md.
 //!
@@ -115,7 +115,8 @@ impl IncomingSnapshot {
     }
 }
 
-/// The contents of one write; empty by default. It is small, because each append moves it several times.
+/// The contents of one write; empty by default. It is small, because each append moves it several
+/// times.
 #[derive(Default)]
 pub(crate) struct Write<'a> {
     /// Whether raft has made the snapshot and the entries.
@@ -171,8 +172,8 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Returns the size of the encoded write without compression. It leaves out the few small records that depend on
-    /// the group's state, so that it is known before the group is locked.
+    /// Returns the size of the encoded write without compression. It leaves out the few small
+    /// records that depend on the group's state, so that it is known before the group is locked.
     #[inline]
     pub(crate) fn estimated_len(&self) -> usize {
         let of_run = |run: &Cow<'_, [Entry]>| entries_len(run);
@@ -227,8 +228,8 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Returns whether readers may see the write before it is durable. Metadata and keys of the application are not
-    /// kept in memory, and raft acknowledges no compaction.
+    /// Returns whether readers may see the write before it is durable. Metadata and keys of the
+    /// application are not kept in memory, and raft acknowledges no compaction.
     #[inline]
     pub(crate) fn may_be_visible_early(&self) -> bool {
         let Some(Rest {
@@ -251,8 +252,8 @@ impl<'a> Write<'a> {
         !has_entries && self.hard_state.is_none() && self.commit.is_none()
     }
 
-    /// Makes the snapshot files permanent before the commit: even after a failed write, the record on disk may
-    /// name them. A write that is dropped before this call deletes them.
+    /// Makes the snapshot files permanent before the commit: even after a failed write, the record
+    /// on disk may name them. A write that is dropped before this call deletes them.
     #[inline]
     pub(crate) fn keep_files(self) {
         let Some(rest) = self.rest else { return };
@@ -298,7 +299,8 @@ pub(crate) struct Compact {
     pub has_producer: bool,
 }
 
-/// The first index of each run of appended entries, and the positions of its records in the changes.
+/// The first index of each run of appended entries, and the positions of its records in the
+/// changes.
 type Appended = SmallVec<[(u64, Places); 1]>;
 
 /// A validated and encoded write.
@@ -314,7 +316,8 @@ pub(crate) struct Staged {
 
 /// The change of a group once a write is committed.
 pub(crate) enum Effect {
-    /// That of an [`extension`]: the positions of the new entries in the changes, and the new commit index.
+    /// That of an [`extension`]: the positions of the new entries in the changes, and the new
+    /// commit index.
     Extend(Places, u64),
     Replace(Box<Replacement>),
 }
@@ -343,7 +346,8 @@ impl Staged {
         }
     }
 
-    /// Returns the state after the write. `published` is the group's state in memory, which an extension continues.
+    /// Returns the state after the write. `published` is the group's state in memory, which an
+    /// extension continues.
     pub(crate) fn next(&self, published: &GroupState) -> GroupState {
         match &self.effect {
             Effect::Extend(_, commit) => {
@@ -423,9 +427,9 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
     })
 }
 
-/// Refuses to delete entries without a conflict (Raft paper, figures 2 and 13). `installed` is the index
-/// and term of the write's snapshot. A `Ready` is exempt: raft has compared it with its own log, which
-/// can be ahead of the stored one.
+/// Refuses to delete entries without a conflict (Raft paper, figures 2 and 13). `installed` is the
+/// index and term of the write's snapshot. A `Ready` is exempt: raft has compared it with its own
+/// log, which can be ahead of the stored one.
 fn check_keeps_acknowledged(
     old: &GroupState,
     next: &GroupState,
@@ -470,8 +474,8 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
     }
 }
 
-/// Refuses a configuration with which a node could not restart, or would never be elected (`confchange::restore` of
-/// raft-rs 0.7).
+/// Refuses a configuration with which a node could not restart, or would never be elected
+/// (`confchange::restore` of raft-rs 0.7).
 pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
     let are_distinct = |roles: &[&Vec<u64>]| {
         let mut taken = BTreeSet::from([raft::INVALID_ID]);
@@ -604,7 +608,8 @@ impl Draft<'_> {
             let (index, term) = (record.index, record.term);
             return Err(Error(Reason::InvalidSnapshot { index, term }));
         }
-        // Tombstones that all began at index 0 would overlap, and RocksDB keeps a fragment for each pair of those.
+        // Tombstones that all began at index 0 would overlap, and RocksDB keeps a fragment for each
+        // pair of those.
         self.delete_entries(self.next.first_index()..self.highest + 1, POINT_DELETES_MAX)?;
         let next = &mut self.next;
         next.terms = crate::log::term_index::TermIndex::new(record.index, record.term);
@@ -750,9 +755,10 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Commits all configuration changes but the last: a leader appends one only after it has applied the
-    /// previous one (`Raft::step_leader` of raft-rs 0.7). That commit may have been in a `LightReady` alone,
-    /// and a node that restarts without it could be elected by outdated voters (rule 16).
+    /// Commits all configuration changes but the last: a leader appends one only after it has
+    /// applied the previous one (`Raft::step_leader` of raft-rs 0.7). That commit may have been in
+    /// a `LightReady` alone, and a node that restarts without it could be elected by outdated
+    /// voters (rule 16).
     fn commit_earlier_changes(&mut self) -> Result<()> {
         match self.next.unapplied_changes[..] {
             [.., previous, _] => self.raise_commit(previous),
@@ -760,7 +766,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Sets the applied index together with the result of the configuration changes up to it (rule 14).
+    /// Sets the applied index together with the result of the configuration changes up to it (rule
+    /// 14).
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
         self.next.unapplied_changes.retain(|index| *index > applied);
         if *self.next.conf_state != *conf_state {

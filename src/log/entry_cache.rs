@@ -73,8 +73,8 @@ impl Chunk {
 /// Invariants:
 /// 1. The cache is empty, or its entries are contiguous and end at the last index of the log.
 /// 2. No chunk is empty.
-/// 3. The budget counts all chunks but the first `expired`. These stay only as long as they have pinned
-///    entries, which may not be on disk yet; the write queue limits their size.
+/// 3. The budget counts all chunks but the first `expired`. These stay only as long as they have
+///    pinned entries, which may not be on disk yet; the write queue limits their size.
 pub(crate) struct EntryCache {
     /// Each chunk with its position in the budget.
     chunks: VecDeque<(Chunk, u64)>,
@@ -247,7 +247,8 @@ impl EntryCache {
             self.chunks.pop_front();
             self.expired -= 1;
         }
-        // Otherwise each group that once had the whole budget would keep the capacity for its chunks.
+        // Otherwise each group that once had the whole budget would keep the capacity for its
+        // chunks.
         let kept = CHUNKS_KEPT.max(2 * self.chunks.len());
         if self.chunks.capacity() > 2 * kept {
             self.chunks.shrink_to(kept);

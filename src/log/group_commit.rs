@@ -232,8 +232,8 @@ impl GroupCommit {
     /// This is the first step of every write, before it locks a group.
     ///
     /// # Errors
-    /// [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing was
-    /// or will be written.
+    /// [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing
+    /// was or will be written.
     #[inline]
     pub(crate) fn reserve<'a>(
         &'a self,
@@ -344,8 +344,8 @@ impl Reserved<'_> {
     /// # Errors
     /// - [`Reason::Rocks`]: the write or its sync failed. Whether the changes are on disk is
     ///   unknown; the store is poisoned.
-    /// - [`Reason::Poisoned`]: another write or sync failed. Nothing was written if it failed before
-    ///   this call; otherwise the outcome is unknown.
+    /// - [`Reason::Poisoned`]: another write or sync failed. Nothing was written if it failed
+    ///   before this call; otherwise the outcome is unknown.
     pub(crate) fn commit(
         self,
         changes: Option<Arc<EncodedBatch>>,

@@ -24,8 +24,8 @@ pub(crate) struct GroupState {
     pub hard_state: HardState,
     pub conf_state: Arc<ConfState>,
     pub applied: u64,
-    /// The indexes of the configuration changes in `(applied, last_index]`, in ascending order. They are not
-    /// stored, because each open reads these entries.
+    /// The indexes of the configuration changes in `(applied, last_index]`, in ascending order.
+    /// They are not stored, because each open reads these entries.
     pub unapplied_changes: Vec<u64>,
     pub snapshot: Option<Arc<SnapshotRecord>>,
 }

@@ -7,11 +7,13 @@
 //!    submitted or unsynced write changes `memory` at once, but does not count as persisted. Its
 //!    entries are pinned in the cache until it is acknowledged, because they may not be on disk.
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
-//!    read is repeated with `writer` locked before it reports corruption, because a truncation reaches
-//!    the disk before it reaches `memory`.
-//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock `writer`.
-//! 5. Every write takes the same steps: it reserves queue capacity, locks its groups, is staged, enters the queue and is
-//!    published. No write waits for capacity with a locked group, so a full queue delays no unbounded submission.
+//!    read is repeated with `writer` locked before it reports corruption, because a truncation
+//!    reaches the disk before it reaches `memory`.
+//! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock
+//!    `writer`.
+//! 5. Every write takes the same steps: it reserves queue capacity, locks its groups, is staged,
+//!    enters the queue and is published. No write waits for capacity with a locked group, so a full
+//!    queue delays no unbounded submission.
 
 pub(crate) mod corruption;
 pub(crate) mod multi_group;
@@ -60,7 +62,8 @@ pub(crate) struct RaftLog {
     corruption: RwLock<KnownCorruption>,
 }
 
-/// The corruption that reads have found in a group. The first read marks the group on the disk before it returns.
+/// The corruption that reads have found in a group. The first read marks the group on the disk
+/// before it returns.
 #[derive(Default)]
 struct KnownCorruption {
     cause: Option<String>,
@@ -90,7 +93,8 @@ struct Memory {
 /// The submitted writes that are not acknowledged yet, by their numbers.
 #[derive(Default)]
 struct Pending {
-    /// The writes that replace a snapshot file, in order. It is deleted when the write has been acknowledged.
+    /// The writes that replace a snapshot file, in order. It is deleted when the write has been
+    /// acknowledged.
     replaced: VecDeque<(u64, SnapshotFile)>,
     /// The writes with the first index that each of them changed. Later writes remove
     /// those with the same or a higher index, so both values increase and the first is the lowest.
@@ -105,7 +109,8 @@ impl Pending {
         self.changed.front().map_or(u64::MAX, |changed| changed.1)
     }
 
-    /// Adds a write that changes the log from `changed_from` on; `u64::MAX` if it changes no entry. Returns its number.
+    /// Adds a write that changes the log from `changed_from` on; `u64::MAX` if it changes no entry.
+    /// Returns its number.
     #[inline]
     fn push(&mut self, changed_from: u64) -> u64 {
         while self
@@ -246,7 +251,8 @@ impl RaftLog {
         let depth = if is_quick { Depth::Quick } else { Depth::Full };
         let state = recovery::load(&db, &snapshots, group, depth);
         let state = state.map_err(|e| e.located(group, None))?;
-        // After a failed write, RocksDB may show a state that is not on the disk, such as that of a destroyed group.
+        // After a failed write, RocksDB may show a state that is not on the disk, such as that of a
+        // destroyed group.
         if db.wal.check_poison().is_ok() {
             snapshots.remove_of_group(group, file_of(&state));
             if was_corrupt {
@@ -306,7 +312,8 @@ impl RaftLog {
     /// Waits until everything that the group shows is durable and acknowledged.
     ///
     /// # Errors
-    /// As [`GroupCommit::barrier`], also if the store was poisoned by another group; [`Reason::GroupDestroyed`].
+    /// As [`GroupCommit::barrier`], also if the store was poisoned by another group;
+    /// [`Reason::GroupDestroyed`].
     pub(crate) fn wait_until_durable(&self) -> Result<()> {
         self.commits.check_thread()?;
         // A blocking write on another thread is published only after its sync.
@@ -363,8 +370,8 @@ impl RaftLog {
         self.enqueue(write, submission, on_durable).map(drop)
     }
 
-    /// Publishes one write in memory, and waits until it is acknowledged. Other writers of the group
-    /// need not wait for its sync.
+    /// Publishes one write in memory, and waits until it is acknowledged. Other writers of the
+    /// group need not wait for its sync.
     ///
     /// # Errors
     /// As [`RaftLog::write`].
@@ -398,7 +405,8 @@ impl RaftLog {
         write: Write<'_>,
         submission: Submission,
     ) -> Result<(u64, impl FnOnce() -> Result<()>)> {
-        // An unbounded channel would allocate capacity for 31 results. The caller may drop the receiver.
+        // An unbounded channel would allocate capacity for 31 results. The caller may drop the
+        // receiver.
         let (sender, receiver) = mpsc::sync_channel(1);
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
         let outcome = move || {
@@ -556,8 +564,8 @@ impl RaftLog {
         SnapshotWriter::create(&self.shared.snapshots, id, conf_state)
     }
 
-    /// Warns if `conf_state` is the stored configuration although a change lies before `applied`. The
-    /// write is not refused, because a change that raft-rs has rejected looks the same.
+    /// Warns if `conf_state` is the stored configuration although a change lies before `applied`.
+    /// The write is not refused, because a change that raft-rs has rejected looks the same.
     pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &record::ConfState) {
         let passed = self.state(|state| {
             let first = state.unapplied_changes.first().copied();

@@ -29,7 +29,8 @@ pub(crate) enum Depth {
     Quick,
 }
 
-/// The terms of a log, and the indexes of the configuration changes among the entries that were read.
+/// The terms of a log, and the indexes of the configuration changes among the entries that were
+/// read.
 struct Scanned {
     terms: TermIndex,
     changes: Vec<u64>,
@@ -43,7 +44,8 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     let state = load_with(db, group, |before, last, applied| {
         let known = match depth {
             Depth::Full => {
-                // Unlike the scan, this caches the first block, which short logs of many groups share.
+                // Unlike the scan, this caches the first block, which short logs of many groups
+                // share.
                 read_entry(db, group, before.last() + 1)?;
                 before
             }
@@ -59,10 +61,10 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     Ok(state)
 }
 
-/// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about corrupt
-/// and missing entries. It gets each index of the log with the term or the corruption found there, and
-/// returns the term to use, or `None` if the term is unknown. An entry in a corrupt SST file is intact if
-/// a newer SST file contains it.
+/// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about
+/// corrupt and missing entries. It gets each index of the log with the term or the corruption found
+/// there, and returns the term to use, or `None` if the term is unknown. An entry in a corrupt SST
+/// file is intact if a newer SST file contains it.
 ///
 /// # Errors
 /// As [`load`]; the errors of `term_of`.
@@ -83,7 +85,8 @@ pub(crate) fn load_despite_corruption(
     })
 }
 
-/// `read_terms` gets the terms of the empty log before the first entry, the last index and the applied index.
+/// `read_terms` gets the terms of the empty log before the first entry, the last index and the
+/// applied index.
 fn load_with(
     db: &Db,
     group: u64,
@@ -247,8 +250,9 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
     Ok(())
 }
 
-/// Reads all entries after the `known` ones, and checks that their indexes are contiguous, their terms never decrease, and
-/// the last index ends the log. `term_of` is that of [`load_despite_corruption`].
+/// Reads all entries after the `known` ones, and checks that their indexes are contiguous, their
+/// terms never decrease, and the last index ends the log. `term_of` is that of
+/// [`load_despite_corruption`].
 fn scan_log(
     db: &Db,
     group: u64,

@@ -1,14 +1,17 @@
-//! The thread that reads the store in the background, to find corruption while other nodes still have the data.
+//! The thread that reads the store in the background, to find corruption while other nodes still
+//! have the data.
 //!
-//! A pass reads all SST files, whose blocks RocksDB checks, and then the log and the snapshot file of each open group,
-//! with the checks that a quick open leaves out.
+//! A pass reads all SST files, whose blocks RocksDB checks, and then the log and the snapshot file
+//! of each open group, with the checks that a quick open leaves out.
 //!
 //! Invariants:
-//! 1. Corruption is confirmed only by a second read, from the disk instead of the page cache: the first may have met a
-//!    fault of the memory.
-//! 2. Corruption that any read has found starts a pass without pauses, which confirms it or clears it.
+//! 1. Corruption is confirmed only by a second read, from the disk instead of the page cache: the
+//!    first may have met a fault of the memory.
+//! 2. Corruption that any read has found starts a pass without pauses, which confirms it or clears
+//!    it.
 //! 3. The position survives a restart, so that a node that restarts often still reads all its data.
-//! 4. A pass leaves later appends to the next one, so it ends even if they are faster than its reads.
+//! 4. A pass leaves later appends to the next one, so it ends even if they are faster than its
+//!    reads.
 //! 5. A pass evicts each file from the caches before it reads the file.
 
 use std::fs;
@@ -56,10 +59,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct ScrubStatus {
     /// The number of passes that have reached the end of the store.
     pub passes: u64,
-    /// The description of corruption that a second read from the disk has confirmed, while any corruption lasts.
+    /// The description of corruption that a second read from the disk has confirmed, while any
+    /// corruption lasts.
     pub corruption: Option<String>,
-    /// The description of a read that has failed twice without proving corruption, as one of a bad sector does. The
-    /// scrub leaves out the rest of that group, or of the SST files. It lasts until a pass has no such failure.
+    /// The description of a read that has failed twice without proving corruption, as one of a bad
+    /// sector does. The scrub leaves out the rest of that group, or of the SST files. It lasts
+    /// until a pass has no such failure.
     pub failure: Option<String>,
 }
 
@@ -164,7 +169,8 @@ fn after_family(family: String) -> ScrubPosition {
     }
 }
 
-/// Returns the bytes that this thread has read from files, or 0 if the system does not count them (`proc_pid_io(5)`).
+/// Returns the bytes that this thread has read from files, or 0 if the system does not count them
+/// (`proc_pid_io(5)`).
 fn bytes_read() -> u64 {
     let counts = fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
     counts
@@ -181,7 +187,8 @@ struct Worker {
     position: Position,
     /// The check of the group at the position, once it has begun.
     check: Option<LogCheck>,
-    /// The position of this pass's last failed read. The second read of a snapshot file takes many steps.
+    /// The position of this pass's last failed read. The second read of a snapshot file takes many
+    /// steps.
     suspect: Option<Position>,
     /// Whether this pass has left out a part after a failure.
     has_failed: bool,
@@ -307,8 +314,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the position is that of the
-    /// failed read.
+    /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the
+    /// position is that of the failed read.
     fn read(&mut self) -> Result<bool> {
         let mut bytes = 0;
         while let Some(group) = self.position.group {
@@ -344,7 +351,8 @@ impl Worker {
             .health
             .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
         self.awaits_group_until = None;
-        // A pass without pauses overtakes the writes, and clears corruption only if it leaves out nothing.
+        // A pass without pauses overtakes the writes, and clears corruption only if it leaves out
+        // nothing.
         self.position = Position::in_tables(match next {
             Some(next) if !self.is_urgent => Some(self.skip_new_keys(next)),
             next => next,
@@ -352,7 +360,8 @@ impl Worker {
         Ok(true)
     }
 
-    /// Moves a position past the keys that were appended since the pass has reached their log or family.
+    /// Moves a position past the keys that were appended since the pass has reached their log or
+    /// family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
         let group = match keys::parse(&next.key) {
             Some(Key::Entry(group, _)) if next.family == self.db.families.raft_family() => {

@@ -45,8 +45,8 @@ impl<M: StateMachine> DurableNode<M> {
         unless_full(self.make_space(write, 0))
     }
 
-    /// Checks that `bytes` fit after the unwritten log, and compacts the log until they do. Followers
-    /// may still need the applied entries, so these go in several steps.
+    /// Checks that `bytes` fit after the unwritten log, and compacts the log until they do.
+    /// Followers may still need the applied entries, so these go in several steps.
     pub(super) fn make_space(&mut self, write: BulkWrite, bytes: usize) -> Result<()> {
         let unwritten = &self.raw.raft.raft_log.unstable;
         let entries = unwritten.entries_size + ENTRY_OVERHEAD_BYTES * unwritten.entries.len();

@@ -27,8 +27,8 @@ pub(crate) fn log_once(database: &Path) {
     });
 }
 
-/// Returns what the linked RocksDB states in its info log (`DumpSupportInfo`); it has no call for this.
-/// `None` if the application has moved or disabled the log.
+/// Returns what the linked RocksDB states in its info log (`DumpSupportInfo`); it has no call for
+/// this. `None` if the application has moved or disabled the log.
 fn has_fast_crc(database: &Path) -> Option<bool> {
     let mut header = Vec::new();
     let log = File::open(database.join("LOG")).ok()?;

@@ -1,9 +1,9 @@
-//! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and 0.23 and 0.24
-//! (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
+//! The differences between the supported versions of the crate `rocksdb`: 0.25 (RocksDB 11.8), and
+//! 0.23 and 0.24 (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
 //!
-//! 0.23 and 0.24 accept no options as text, cannot suspend deletions, and their checkpoints always flush.
-//! `foreign/table.rs` lists the options that only one version of RocksDB has. `scripts/rocksdb-version`
-//! runs the tests with a version.
+//! 0.23 and 0.24 accept no options as text, cannot suspend deletions, and their checkpoints always
+//! flush. `foreign/table.rs` lists the options that only one version of RocksDB has.
+//! `scripts/rocksdb-version` runs the tests with a version.
 //!
 //! For the fork `rust-rocksdb`, whose writes borrow their batch, `build.rs` sets `rust_rocksdb`.
 
@@ -20,8 +20,9 @@ pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 /// (`ComputeBottommostFilesMarkedForCompaction`).
 const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
-/// Ends a block before an entry that does not fit, unless 99 % of it is empty (`FlushBlockBySizePolicy`; 100 would
-/// disable the rule). Otherwise each read of a small entry can include a large one, in a block too large for the cache.
+/// Ends a block before an entry that does not fit, unless 99 % of it is empty
+/// (`FlushBlockBySizePolicy`; 100 would disable the rule). Otherwise each read of a small entry can
+/// include a large one, in a block too large for the cache.
 const SEPARATE_LARGE_ENTRIES: (&str, &str) =
     ("block_based_table_factory", "{block_size_deviation=99}");
 
@@ -38,16 +39,18 @@ mod calls {
 
     /// Returns RocksDB's default options, with the changes for a writable open that have no setter.
     ///
-    /// RocksDB's preallocation keeps the length of a file, so it takes space and makes no sync faster. With the strict
-    /// option, each part of an SST file waits until the disk has the previous one (`PosixWritableFile::RangeSync`). An
-    /// error of that wait fails the flush or compaction, as one of its final sync does.
+    /// RocksDB's preallocation keeps the length of a file, so it takes space and makes no sync
+    /// faster. With the strict option, each part of an SST file waits until the disk has the
+    /// previous one (`PosixWritableFile::RangeSync`). An error of that wait fails the flush or
+    /// compaction, as one of its final sync does.
     pub(in crate::rocks) fn writable_defaults(_store: &Path) -> Result<Options> {
         let changed = Options::default()
             .get_options_from_string("allow_fallocate=false;strict_bytes_per_sync=true");
         changed.map_err(Error::rocks(RocksOp::Open))
     }
 
-    /// Returns the options for a family of segments, with an insertion hint for each prefix of this length.
+    /// Returns the options for a family of segments, with an insertion hint for each prefix of this
+    /// length.
     pub(in crate::rocks) fn for_segments(
         options: &mut Options,
         hint: Option<usize>,
@@ -99,8 +102,8 @@ mod calls {
     const WITHOUT_PREALLOCATION: &str = "[Version]\nrocksdb_version=10.4.2\noptions_file_version=1.1\n\
         [DBOptions]\nallow_fallocate=false\n[CFOptions \"default\"]\n";
 
-    /// Switches preallocation off, because it would take space that nothing has promised. Only a file can set
-    /// this option. The open has freed space for it in the store's directory.
+    /// Switches preallocation off, because it would take space that nothing has promised. Only a
+    /// file can set this option. The open has freed space for it in the store's directory.
     pub(in crate::rocks) fn writable_defaults(store: &Path) -> Result<Options> {
         let dir = store.join("options.tmp");
         let file = dir.join("OPTIONS-000001");

@@ -43,14 +43,16 @@ pub type Database = rocksdb::DB;
 
 /// The database that all groups of a store share. Each part uses only parts before it.
 ///
-/// Invariant: no handle of a part outlives this value, so RocksDB has closed before the last three fields are dropped.
+/// Invariant: no handle of a part outlives this value, so RocksDB has closed before the last three
+/// fields are dropped.
 pub(crate) struct Db {
     pub families: Arc<Families>,
     pub health: Arc<Health>,
     pub wal: Wal,
     pub tables: Tables,
     pub space: Space,
-    /// The WALs that the open has deleted. Their space returns in the background, so that the open does not wait for it.
+    /// The WALs that the open has deleted. Their space returns in the background, so that the open
+    /// does not wait for it.
     pub old_logs: Mutex<Vec<Deletion>>,
     stale_logs: StaleLogs,
     replaced_states: ReplacedTables,
@@ -88,7 +90,8 @@ impl Db {
         self.tables.write(&mut self.wal.lock(), batches)
     }
 
-    /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of their size in SST files.
+    /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of
+    /// their size in SST files.
     pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
@@ -105,7 +108,8 @@ impl Db {
         Ok(bytes)
     }
 
-    /// Returns the size that these entries have in SST files, or will have. Reads them only without segments.
+    /// Returns the size that these entries have in SST files, or will have. Reads them only without
+    /// segments.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
         let Some(segments) = &self.tables.segments else {
             let [low, high] = [indexes.start, indexes.end].map(|index| keys::entry(group, index));

@@ -1,9 +1,10 @@
 //! Replaces the SST files of a column family, of which one is corrupt.
 //!
-//! A corrupt SST file must not just be dropped: overwritten and deleted records of older SST files would
-//! return. Therefore all records are written to new SST files first. Then the old SST files are deleted from
-//! the oldest to the newest, so that a crash leaves no older record without its successor. RocksDB does
-//! this without reading them when a column family with FIFO compaction exceeds its size.
+//! A corrupt SST file must not just be dropped: overwritten and deleted records of older SST files
+//! would return. Therefore all records are written to new SST files first. Then the old SST files
+//! are deleted from the oldest to the newest, so that a crash leaves no older record without its
+//! successor. RocksDB does this without reading them when a column family with FIFO compaction
+//! exceeds its size.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,8 @@ impl OldTables {
         Ok(old)
     }
 
-    /// Returns names and sizes of the old SST files that are left, or of the family's other SST files.
+    /// Returns names and sizes of the old SST files that are left, or of the family's other SST
+    /// files.
     pub(super) fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
         let mut files = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
         files.retain(|file| {
@@ -49,11 +51,12 @@ impl OldTables {
             .collect())
     }
 
-    /// Deletes these SST files from the closed database at `path`. All their records are in newer SST files.
+    /// Deletes these SST files from the closed database at `path`. All their records are in newer
+    /// SST files.
     ///
     /// # Errors
-    /// [`Reason::Corruption`], [`Reason::Rocks`]: some of them may be left. The store is sound except for
-    /// the corrupt one.
+    /// [`Reason::Corruption`], [`Reason::Rocks`]: some of them may be left. The store is sound
+    /// except for the corrupt one.
     pub(super) fn delete(&self, path: &Path, logs: &Path) -> Result<()> {
         let rocks = open_fifo(path, logs, self.family)?;
         let new = self.sizes(&rocks, false)?;
@@ -91,7 +94,8 @@ impl Drop for ReplacedTables {
     }
 }
 
-/// Opens the database at `path`, with its WALs in `logs`, so that [`delete_oldest`] can delete SST files.
+/// Opens the database at `path`, with its WALs in `logs`, so that [`delete_oldest`] can delete SST
+/// files.
 pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
     let options = StoreOptions::default();
     let families = Manifest::current(path)?.state.family_names();

@@ -1,10 +1,10 @@
-//! Spreads the flush of a segment over time, so that a sync of the WAL finds little of it on its way
-//! to the disk.
+//! Spreads the flush of a segment over time, so that a sync of the WAL finds little of it on its
+//! way to the disk.
 //!
 //! RocksDB's rate limiter cannot do this. The crate `rocksdb` cannot change its rate, and its
-//! auto-tuning leaves even a constant backlog of flushes near the lowest rate. The flush has to call
-//! the store instead, and its only call for each key is that of the prefix extractor, to build a
-//! filter. The extractor of this module accepts no key, so SST files get no filter, and it has no
+//! auto-tuning leaves even a constant backlog of flushes near the lowest rate. The flush has to
+//! call the store instead, and its only call for each key is that of the prefix extractor, to build
+//! a filter. The extractor of this module accepts no key, so SST files get no filter, and it has no
 //! effect on their contents. If RocksDB stops calling it, flushes run at full speed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -67,8 +67,8 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Returns the schedule of memtables that have received these keys and bytes within `fill_time`.
-    /// It takes half of that time, so it keeps up with any load.
+    /// Returns the schedule of memtables that have received these keys and bytes within
+    /// `fill_time`. It takes half of that time, so it keeps up with any load.
     pub(super) fn new(keys: u64, bytes: u64, fill_time: Duration) -> Schedule {
         let longest = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN);
         let keys = u32::try_from(keys).unwrap_or(u32::MAX);
@@ -93,8 +93,8 @@ impl Iterator for Schedule {
 /// The pace of one store's flushes.
 ///
 /// Invariants:
-/// 1. No pause lasts beyond the end of its schedule or a call of [`hurry`](Self::hurry). A flush that
-///    is behind its schedule, as on a slow disk, never pauses.
+/// 1. No pause lasts beyond the end of its schedule or a call of [`hurry`](Self::hurry). A flush
+///    that is behind its schedule, as on a slow disk, never pauses.
 /// 2. Only the writers of SST files pause. Reads and writes do not call the extractor, because
 ///    neither memtables nor SST files have filters, and iterators seek in total order.
 pub(crate) struct FlushPace(&'static Slot);

@@ -4,11 +4,12 @@
 //! change RocksDB writes them to a new `OPTIONS` file.
 //!
 //! Invariants:
-//! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by name.
+//! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by
+//!    name.
 //! 2. The caller cannot accept a value of the class [`Class::Unsafe`], the breach of a
 //!    requirement that RocksDB documents, or a combination that is known to hide writes.
-//! 3. An option with restricted values does not pass by being absent: RocksDB omits a filter without
-//!    a name, and the file may be truncated.
+//! 3. An option with restricted values does not pass by being absent: RocksDB omits a filter
+//!    without a name, and the file may be truncated.
 
 mod table;
 
@@ -96,8 +97,8 @@ fn check_requirement(field: &'static str, header: &str, section: &Section<'_>) -
     Ok(())
 }
 
-/// Refuses the checks that only the skip list implements. With any other memtable, RocksDB 11.8 discards the status
-/// "not supported" and treats the memtable as empty (`MemTable::GetFromTable`).
+/// Refuses the checks that only the skip list implements. With any other memtable, RocksDB 11.8
+/// discards the status "not supported" and treats the memtable as empty (`MemTable::GetFromTable`).
 fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
     let checks = [
         "paranoid_memory_checks",
@@ -179,8 +180,9 @@ impl<'a> Doubts<'a> {
     }
 }
 
-/// Deletes a range without records. The `OPTIONS` file does not show a row cache, with which the first
-/// compaction of a log would fail and poison the store. Returns whether the database is writable.
+/// Deletes a range without records. The `OPTIONS` file does not show a row cache, with which the
+/// first compaction of a log would fail and poison the store. Returns whether the database is
+/// writable.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`]: RocksDB has refused the batch before writing it. [`Reason::Rocks`].

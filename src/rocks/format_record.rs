@@ -27,7 +27,8 @@ pub(super) fn generate(owns_database: bool) -> Result<Vec<u8>> {
 /// Decodes the record.
 ///
 /// # Errors
-/// [`Reason::UnsupportedFormat`], [`Reason::OutdatedFormat`]; [`Reason::Corruption`]: the record is corrupt.
+/// [`Reason::UnsupportedFormat`], [`Reason::OutdatedFormat`]; [`Reason::Corruption`]: the record is
+/// corrupt.
 pub(super) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
         .map_err(|corruption| corruption.at(CorruptionKind::FormatRecord, "/format"))?;

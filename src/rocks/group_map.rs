@@ -5,7 +5,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 pub(crate) type GroupMap<T> = HashMap<u64, T, BuildHasherDefault<IdHasher>>;
 
-/// Fibonacci hashing of group ids. Each append looks one up, and the standard hash takes longer than a tree.
+/// Fibonacci hashing of group ids. Each append looks one up, and the standard hash takes longer
+/// than a tree.
 #[derive(Default)]
 pub(crate) struct IdHasher(u64);
 

@@ -29,11 +29,12 @@ pub(super) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
     cut().map_err(|e| Error::io("cut", path, e))
 }
 
-/// Empties the WALs of a database whose records are all in SST files, once it is closed. A recycled WAL is
-/// full of old records, which the next open would have to read to tell them from new ones.
+/// Empties the WALs of a database whose records are all in SST files, once it is closed. A recycled
+/// WAL is full of old records, which the next open would have to read to tell them from new ones.
 ///
-/// Invariant: it is armed after the last write, when the MANIFEST durably says that recovery begins with the newest
-/// WAL. That WAL has no record then, and the MANIFEST has no length for it. A crash may undo any of the changes.
+/// Invariant: it is armed after the last write, when the MANIFEST durably says that recovery begins
+/// with the newest WAL. That WAL has no record then, and the MANIFEST has no length for it. A crash
+/// may undo any of the changes.
 #[derive(Default)]
 pub(crate) struct StaleLogs {
     /// The directory of the WALs, and the number of the newest one.

@@ -19,8 +19,9 @@ use crate::rocks::resources::{Resources, next_open_files};
 /// Reads cover many entries, so blocks larger than RocksDB's default of 4 KiB need fewer lookups.
 pub(super) const BLOCK_LEN: usize = 16 << 10;
 
-/// Memtables allocate blocks of this size. With RocksDB's default of 1 MiB, glibc returned a third of each flushed memtable
-/// to the kernel, and the next one paid a page fault for each of these pages.
+/// Memtables allocate blocks of this size. With RocksDB's default of 1 MiB, glibc returned a third
+/// of each flushed memtable to the kernel, and the next one paid a page fault for each of these
+/// pages.
 const ARENA_BLOCK_LEN_MAX: usize = 64 << 10;
 
 /// Bits per key in the filter of a file: one of a hundred lookups of an absent key reads the file.
@@ -29,7 +30,8 @@ const FILTER_BITS: f64 = 10.0;
 /// The part of a memtable that its filter takes.
 const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
-/// SST files reach the disk in parts of this size. Otherwise a sync of the WAL waits behind that of a whole SST file.
+/// SST files reach the disk in parts of this size. Otherwise a sync of the WAL waits behind that of
+/// a whole SST file.
 const TABLE_PART_LEN: u64 = 128 << 10;
 
 /// The WAL in use, and one for a memtable that waits for its flush.
@@ -38,8 +40,8 @@ const RECYCLED_LOGS_MAX: usize = 2;
 /// The number of SST files in level 0 at which RocksDB delays writes by default.
 pub(super) const NEW_TABLES_MAX: u64 = 20;
 
-/// The same for the store's families. Their SST files must not delay writes while RocksDB is busy with
-/// the application's compactions.
+/// The same for the store's families. Their SST files must not delay writes while RocksDB is busy
+/// with the application's compactions.
 pub(super) const NEW_RAFT_TABLES_MAX: u64 = 1000;
 
 /// Returns the options of a database whose WALs are in `logs`.
@@ -100,8 +102,8 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     // for its MANIFEST.
     rocks.set_max_file_opening_threads(1);
     rocks.set_manifest_preallocation_size(64 << 10);
-    // Each flush adds to the MANIFEST, by default up to 1 GiB. RocksDB 11 raises this limit to six times
-    // the size of the live state.
+    // Each flush adds to the MANIFEST, by default up to 1 GiB. RocksDB 11 raises this limit to six
+    // times the size of the live state.
     rocks.set_max_manifest_file_size((options.memtable_capacity() / 16).max(16 << 10));
     // Bounds RocksDB's info log and keeps periodic statistics out of it.
     rocks.set_keep_log_file_num(4);
@@ -147,8 +149,8 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
     rocks
 }
 
-/// Returns the options of a family of segments. RocksDB moves each new SST file to the last level without a copy, and
-/// leaves it there.
+/// Returns the options of a family of segments. RocksDB moves each new SST file to the last level
+/// without a copy, and leaves it there.
 fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_level_zero_file_num_compaction_trigger(1);
@@ -161,7 +163,8 @@ fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     rocks
 }
 
-/// Returns the options of the snapshots and the metadata. Filters spare the reads for groups that have none.
+/// Returns the options of the snapshots and the metadata. Filters spare the reads for groups that
+/// have none.
 fn record_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     let prefixes = SliceTransform::create(keys::FILTER_PREFIX_NAME, keys::filter_prefix, None);
@@ -225,7 +228,8 @@ pub(super) fn recover<'a>(
     families: impl IntoIterator<Item = &'a String>,
 ) -> Result<DB> {
     let mut families = family_options(options, &options.block_cache(), families);
-    // The WALs may be those of larger memtables, and a flush within a segment would make its SST files overlap.
+    // The WALs may be those of larger memtables, and a flush within a segment would make its SST
+    // files overlap.
     for (_, family) in families.iter_mut().filter(|(name, _)| has_segments(name)) {
         family.set_write_buffer_size(options.memtable_capacity().saturating_mul(3).max(1 << 30));
     }

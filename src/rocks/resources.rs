@@ -46,7 +46,8 @@ impl Resources {
         let compactions = 1 + 2 * options.column_families.len().min(8);
         let stores = STORES.fetch_add(1, Ordering::Relaxed) + 1;
         let automatic = COMPACTIONS.fetch_add(compactions, Ordering::Relaxed) + compactions;
-        // Each store can also run a manual compaction, and the application may have its own database.
+        // Each store can also run a manual compaction, and the application may have its own
+        // database.
         grow_pools(stores + 1, automatic + stores + 2);
         set_jobs(rocks, 1, compactions);
         rocks.set_max_open_files(open_files(options, stores));

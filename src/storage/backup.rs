@@ -25,23 +25,26 @@ impl RaftStore {
     /// node id, can refuse to start on a restored store.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: the format record is corrupt. [`ErrorKind::Failed`]: reading failed.
+    /// [`ErrorKind::Corruption`]: the format record is corrupt. [`ErrorKind::Failed`]: reading
+    /// failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
         self.inner.db.tables.store_id()
     }
 
-    /// Copies the open store to `dir`, which must be missing or empty: the database with the application's
-    /// column families, the sync marker and the snapshot files. The copy has every write
-    /// acknowledged before the call, and the state of all groups at one moment. On the same file
-    /// system, SST files and snapshot files are hard links: move the copy to another disk to protect
-    /// it from a failure of this one. The call first waits for a running rewrite of SST files.
+    /// Copies the open store to `dir`, which must be missing or empty: the database with the
+    /// application's column families, the sync marker and the snapshot files. The copy has every
+    /// write acknowledged before the call, and the state of all groups at one moment. On the same
+    /// file system, SST files and snapshot files are hard links: move the copy to another disk to
+    /// protect it from a failure of this one. The call first waits for a running rewrite of SST
+    /// files.
     ///
-    /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole cluster is lost, restore it
-    /// with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`, and create a new cluster with its data.
+    /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole
+    /// cluster is lost, restore it with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`,
+    /// and create a new cluster with its data.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: the database is not the store's own ([`open_with_db`](RaftStore::open_with_db)), or `dir`
-    ///   is not empty.
+    /// - [`ErrorKind::InvalidInput`]: the database is not the store's own
+    ///   ([`open_with_db`](RaftStore::open_with_db)), or `dir` is not empty.
     /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space of the log.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
@@ -51,8 +54,8 @@ impl RaftStore {
         create_whole(dir, "backup", |partial| self.copy_to(partial))
     }
 
-    /// Waits for the space of a backup in the empty directory `dir`. The WALs may still grow, so each
-    /// gets its promise when it is copied.
+    /// Waits for the space of a backup in the empty directory `dir`. The WALs may still grow, so
+    /// each gets its promise when it is copied.
     fn promise_space(&self, dir: &Path) -> Result<impl Sized> {
         // Two mounts of the same disk allow no links between them either.
         let unless_linked = |file: PathBuf, bytes: u64| {
@@ -93,7 +96,8 @@ impl RaftStore {
     }
 }
 
-/// Refuses a backup. It has the id of its store but lacks the later votes, so no other check would stop its node.
+/// Refuses a backup. It has the id of its store but lacks the later votes, so no other check would
+/// stop its node.
 pub(super) fn check_restored(dir: &Path) -> Result<()> {
     let mark = dir.join(BACKUP_FILE);
     if mark.try_exists().map_err(|e| Error::io("find", &mark, e))? {

@@ -18,10 +18,10 @@ use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
 use crate::rocks::db::tables::application::ApplicationPut;
 
-/// One atomic write of several parts. Nothing is checked or written before
-/// [`write`](Batch::write). The parts take effect in this order, independent of the order of the
-/// calls: initial configuration, snapshot, truncation, entries, hard state, commit, configuration, applied
-/// index, compaction. [`StoreBatch`](crate::StoreBatch) writes the batches of several groups at once.
+/// One atomic write of several parts. Nothing is checked or written before [`write`](Batch::write).
+/// The parts take effect in this order, independent of the order of the calls: initial
+/// configuration, snapshot, truncation, entries, hard state, commit, configuration, applied index,
+/// compaction. [`StoreBatch`](crate::StoreBatch) writes the batches of several groups at once.
 /// Entries, keys and metadata accumulate. For any other part, a second call replaces the first.
 ///
 /// A snapshot or new entries delete all later entries of the log. Unless they conflict with the
@@ -61,9 +61,10 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Adds the snapshot, the entries and the hard state of a `Ready`. After `take_entries`, add the taken
-    /// ones with [`append`](Batch::append). A configuration change among the entries proves that the previous
-    /// one is committed, so the write raises the stored commit index to that one.
+    /// Adds the snapshot, the entries and the hard state of a `Ready`. After `take_entries`, add
+    /// the taken ones with [`append`](Batch::append). A configuration change among the entries
+    /// proves that the previous one is committed, so the write raises the stored commit index to
+    /// that one.
     ///
     /// If you take the entries and do not add them, the write usually fails with
     /// [`ErrorKind::InvalidInput`]. Do not rely on this check: it can miss the mistake if the
@@ -89,8 +90,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Gives an empty group its first configuration, as
-    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does. Read the warning there
-    /// if the group may grow.
+    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
+    /// Read the warning there if the group may grow.
     pub fn initialize_with_conf_state(mut self, conf_state: impl Into<ConfState>) -> Self {
         self.write.rest().initialize = Some(Box::new((&conf_state.into()).into()));
         self
@@ -111,8 +112,9 @@ impl<'a> Batch<'a> {
     }
 
     /// Removes the entries from `index` on; does nothing if the log ends before it. A `Ready` needs
-    /// no truncation, because new entries replace the old ones. Raft never writes another entry with
-    /// the index and term of a removed one; if you do, concurrent reads can return the old one.
+    /// no truncation, because new entries replace the old ones. Raft never writes another entry
+    /// with the index and term of a removed one; if you do, concurrent reads can return the old
+    /// one.
     ///
     /// The write fails with [`ErrorKind::OutOfDate`] if `index` lies before the log, and with
     /// [`ErrorKind::InvalidInput`] if it would remove a committed entry.
@@ -151,18 +153,19 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Records the applied index. The write fails with [`ErrorKind::InvalidInput`] if the index passes a
-    /// configuration change that no [`set_applied_and_conf_state`](Batch::set_applied_and_conf_state) covers.
+    /// Records the applied index. The write fails with [`ErrorKind::InvalidInput`] if the index
+    /// passes a configuration change that no
+    /// [`set_applied_and_conf_state`](Batch::set_applied_and_conf_state) covers.
     pub fn set_applied(mut self, index: u64) -> Self {
         self.write.rest().applied = Some(index);
         self
     }
 
-    /// Removes the entries before `to`, which becomes the first index; does nothing when they are gone
-    /// already. The term at `to - 1` stays readable.
+    /// Removes the entries before `to`, which becomes the first index; does nothing when they are
+    /// gone already. The term at `to - 1` stays readable.
     ///
-    /// The write fails with [`ErrorKind::InvalidInput`] if `to` is past `applied + 1`, or `to - 1` past
-    /// the stored snapshot and no producer is registered.
+    /// The write fails with [`ErrorKind::InvalidInput`] if `to` is past `applied + 1`, or `to - 1`
+    /// past the stored snapshot and no producer is registered.
     pub fn compact(mut self, to: u64) -> Self {
         let has_producer = self.has_producer.load(Ordering::Acquire);
         self.write.rest().compact = Some(Compact { to, has_producer });
@@ -170,7 +173,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Puts a [metadata record](crate::RaftMachineStorage::metadata) of the group, and creates the
-    /// group if it is new. Add [`must_sync`](Batch::must_sync) unless the log can restore the record.
+    /// group if it is new. Add [`must_sync`](Batch::must_sync) unless the log can restore the
+    /// record.
     pub fn put_metadata(mut self, name: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         self.write
             .rest()
@@ -227,9 +231,9 @@ impl<'a> Batch<'a> {
     /// compaction, keys of the application, or metadata of an existing group.
     ///
     /// # Errors
-    /// Each part has the errors of the method of [`RaftMachineStorage`](crate::RaftMachineStorage) with the same name,
-    /// and nothing is written after them. After [`ErrorKind::Failed`], the outcome is unknown until the store is opened
-    /// again, so acknowledge nothing.
+    /// Each part has the errors of the method of [`RaftMachineStorage`](crate::RaftMachineStorage)
+    /// with the same name, and nothing is written after them. After [`ErrorKind::Failed`], the
+    /// outcome is unknown until the store is opened again, so acknowledge nothing.
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
         // Metadata may create its group, which must not be visible before it is durable.
@@ -254,8 +258,9 @@ impl<'a> Batch<'a> {
     /// memtable, for the switch to a new WAL.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the batch has an initial configuration, a snapshot, a truncation, entries, a hard
-    /// state or [`must_sync`](Batch::must_sync). Otherwise as [`write`](Batch::write).
+    /// [`ErrorKind::InvalidInput`]: the batch has an initial configuration, a snapshot, a
+    /// truncation, entries, a hard state or [`must_sync`](Batch::must_sync). Otherwise as
+    /// [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
         let (write, rest) = (&self.write, self.write.rest.as_deref());
         let promised = self.snapshot.is_some()
@@ -275,32 +280,33 @@ impl<'a> Batch<'a> {
     /// at once; `on_durable` runs when they are as durable as after [`write`](Batch::write).
     ///
     /// Callbacks run in the order of submission on a thread of the store. They must not block or
-    /// call the store: notify another thread instead. The panic of a callback does not stop the store.
-    /// After a failed write or sync, every later
-    /// callback gets an error. A batch that needs no sync is still acknowledged after all earlier
-    /// ones.
+    /// call the store: notify another thread instead. The panic of a callback does not stop the
+    /// store. After a failed write or sync, every later callback gets an error. A batch that needs
+    /// no sync is still acknowledged after all earlier ones.
     ///
     /// Blocks while unacknowledged writes fill [`StoreOptions::write_queue_bytes`];
-    /// [`RaftStore::stats`] returns their size. Writes of the group on other threads may pass this one meanwhile.
+    /// [`RaftStore::stats`] returns their size. Writes of the group on other threads may pass this
+    /// one meanwhile.
     ///
     /// [`StoreOptions::write_queue_bytes`]: crate::StoreOptions::write_queue_bytes
     /// [`RaftStore::stats`]: crate::RaftStore::stats
     ///
     /// # Errors
-    /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
-    /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
+    /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is
+    /// not called. If this write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(mut self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
         self.prepare()?;
         self.log.submit(self.write, Submission::Bounded, on_durable)
     }
 
-    /// Submits like [`submit`](Batch::submit), but also when the queue is full. The caller has to limit its
-    /// unacknowledged writes, which stay in memory. Use it on a thread that sends heartbeats: other writers of the
-    /// store can fill the queue at any time.
+    /// Submits like [`submit`](Batch::submit), but also when the queue is full. The caller has to
+    /// limit its unacknowledged writes, which stay in memory. Use it on a thread that sends
+    /// heartbeats: other writers of the store can fill the queue at any time.
     ///
     /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
-    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. It also waits for disk space before it
-    /// refuses entries, which [`check_space`](crate::RaftStore::check_space) does not.
+    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. It also waits for
+    /// disk space before it refuses entries, which [`check_space`](crate::RaftStore::check_space)
+    /// does not.
     ///
     /// # Errors
     /// As [`submit`](Batch::submit).
@@ -339,7 +345,8 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Adds the snapshot at index 1. The initial configuration makes the write fail unless the group is empty.
+    /// Adds the snapshot at index 1. The initial configuration makes the write fail unless the
+    /// group is empty.
     fn prepare_bootstrap(&mut self, data: &[u8]) -> Result<()> {
         let first = self.write.rest().initialize.as_deref();
         let first = first.cloned().unwrap_or_default();

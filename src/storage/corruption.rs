@@ -12,8 +12,9 @@ use crate::rocks::db::health::scrub::ScrubPosition;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Health {
-    /// The error that every write gets if the store is poisoned. A failed write or sync poisons it. So does the
-    /// deletion, move or replacement of its directory, which a thread notices within a second.
+    /// The error that every write gets if the store is poisoned. A failed write or sync poisons it.
+    /// So does the deletion, move or replacement of its directory, which a thread notices within a
+    /// second.
     pub failure: Option<Error>,
 
     /// The error of entries for which the disk [lacks space](RaftStore::check_space). The check
@@ -21,15 +22,17 @@ pub struct Health {
     /// returns to `None` when they fit, without a reopen.
     pub storage_full: Option<Error>,
 
-    /// The first corruption that a read or the scrub has found in each column family, and then in each open group.
+    /// The first corruption that a read or the scrub has found in each column family, and then in
+    /// each open group.
     ///
-    /// A corrupt family accepts writes, but is not compacted, because RocksDB would then refuse all writes. A corrupt
-    /// group accepts writes, but as a leader it cannot send the corrupt data. The next open verifies such a group in
-    /// full, and refuses it.
+    /// A corrupt family accepts writes, but is not compacted, because RocksDB would then refuse all
+    /// writes. A corrupt group accepts writes, but as a leader it cannot send the corrupt data. The
+    /// next open verifies such a group in full, and refuses it.
     ///
-    /// A report lasts until the scrub or an open has read the whole family or group without corruption, for example after
-    /// the corrupt entry was compacted. After [`RaftStore::open_with_db`], that of a family lasts until the application opens
-    /// the database again.
+    /// A report lasts until the scrub or an open has read the whole family or group without
+    /// corruption, for example after the corrupt entry was compacted. After
+    /// [`RaftStore::open_with_db`], that of a family lasts until the application opens the database
+    /// again.
     pub corruption: Vec<CorruptionReport>,
 
     /// The description of corruption that the scrub has confirmed with a second read from the disk.
@@ -41,7 +44,8 @@ pub struct Health {
     /// The next pass without such a failure clears the field.
     pub scrub_failure: Option<String>,
 
-    /// The number of times that the [scrub](crate::StoreOptions::scrub_bytes_per_second) has reached the end of the store.
+    /// The number of times that the [scrub](crate::StoreOptions::scrub_bytes_per_second) has
+    /// reached the end of the store.
     pub scrub_passes: u64,
 }
 
@@ -89,9 +93,10 @@ impl RaftStore {
         }
     }
 
-    /// Reads about `bytes_max` bytes of the SST files of all column families from a position on, and
-    /// returns the next one, or `None` at the end. RocksDB compares each block with its checksum. The
-    /// [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at intervals.
+    /// Reads about `bytes_max` bytes of the SST files of all column families from a position on,
+    /// and returns the next one, or `None` at the end. RocksDB compares each block with its
+    /// checksum. The [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at
+    /// intervals.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
@@ -114,14 +119,16 @@ impl RaftStore {
             .collect()
     }
 
-    /// Reports corruption that the store may not have seen, such as that of a read through RocksDB's own handle.
-    /// Starts a scrub at full speed unless one is running, which `request_scrub` would restart.
+    /// Reports corruption that the store may not have seen, such as that of a read through
+    /// RocksDB's own handle. Starts a scrub at full speed unless one is running, which
+    /// `request_scrub` would restart.
     #[doc(hidden)]
     pub fn suspect_corruption(&self) {
         self.inner.db.health.found_corruption(None, None, None);
     }
 
-    /// Makes the background scrub read the whole store now, without pauses. Returns false if the store has none.
+    /// Makes the background scrub read the whole store now, without pauses. Returns false if the
+    /// store has none.
     pub fn request_scrub(&self) -> bool {
         let scrubber = self.inner.scrubber.as_ref();
         scrubber.map(Scrubber::request).is_some()

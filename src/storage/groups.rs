@@ -9,8 +9,9 @@ use crate::error::Result;
 
 /// The open groups.
 ///
-/// Invariant: a group is opened or destroyed under its [`Claim`], which lasts until a destruction is durable.
-/// Its holder has no lock meanwhile, so other groups do not wait for its reads and syncs.
+/// Invariant: a group is opened or destroyed under its [`Claim`], which lasts until a destruction
+/// is durable. Its holder has no lock meanwhile, so other groups do not wait for its reads and
+/// syncs.
 pub(super) struct Groups<G> {
     open: Mutex<BTreeMap<u64, Arc<G>>>,
     claims: Arc<Claims>,
@@ -76,8 +77,8 @@ impl<G> Groups<G> {
         claim.ids.iter().filter_map(found).collect()
     }
 
-    /// Forgets the groups of a claim. The caller still has those of [`claimed`](Self::claimed), so that
-    /// no destructor runs under the lock.
+    /// Forgets the groups of a claim. The caller still has those of [`claimed`](Self::claimed), so
+    /// that no destructor runs under the lock.
     pub(super) fn remove(&self, claim: &Claim) {
         let mut open = self.open.lock();
         for id in &claim.ids {

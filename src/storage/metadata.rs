@@ -35,8 +35,9 @@ impl RaftMachineStorage {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption), [`ErrorKind::Failed`](crate::ErrorKind::Failed): the
-    /// record cannot be read. [`ErrorKind::OutOfDate`](crate::ErrorKind::OutOfDate): the group was destroyed.
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption),
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): the record cannot be read.
+    /// [`ErrorKind::OutOfDate`](crate::ErrorKind::OutOfDate): the group was destroyed.
     pub fn metadata(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let value = metadata::get(&self.store.inner.db, self.group_id(), name.as_ref())?;
         // After the read, which may have found a later group with the same id.

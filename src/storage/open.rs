@@ -61,13 +61,14 @@ impl RaftStore {
     /// describes the remedy of each error.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds a [backup](Self::backup), or other data
-    ///   and no store. No data was changed.
+    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds a
+    ///   [backup](Self::backup), or other data and no store. No data was changed.
     /// - [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
     /// - [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
     /// - [`ErrorKind::NotFound`]: `dir` has no store, or the directory of the WAL is missing.
     ///   Nothing was created.
-    /// - [`ErrorKind::Corruption`]: a file is corrupt, or the WAL ends before the last recorded sync.
+    /// - [`ErrorKind::Corruption`]: a file is corrupt, or the WAL ends before the last recorded
+    ///   sync.
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     ///
@@ -79,8 +80,8 @@ impl RaftStore {
     /// Creates the store of a new node in `dir`. The call can be repeated until a group has Raft
     /// state, which is a term, a configuration, a snapshot or an entry.
     ///
-    /// The store may share `dir` with files of the application, but not with another RocksDB or Raft
-    /// log. A new `dir` gets the mode 0700, and its new parents follow the umask.
+    /// The store may share `dir` with files of the application, but not with another RocksDB or
+    /// Raft log. A new `dir` gets the mode 0700, and its new parents follow the umask.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: `dir` has a store with Raft state. No file has changed,
@@ -102,8 +103,8 @@ impl RaftStore {
 
     /// Opens the store in a column family of a database that the caller opened. No other code may
     /// write to this family. This store has no sync marker, and the checks before a writable open
-    /// are skipped, so the caller's recovery mode decides what corruption is detected. A database that
-    /// [`create`](Self::create) has made is refused.
+    /// are skipped, so the caller's recovery mode decides what corruption is detected. A database
+    /// that [`create`](Self::create) has made is refused.
     ///
     /// The database's options must be known to be safe, as RocksDB's defaults are
     /// ([Durability]). They are checked once: later calls of `set_options` and families that
@@ -115,9 +116,9 @@ impl RaftStore {
     /// As [`RaftStore::open`]. Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the family is empty.
     /// - [`ErrorKind::Locked`]: another store uses the same column family or snapshot directory.
-    /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is refused, or a store
-    ///   was poisoned since the database was opened. The text says whether [`StoreOptions::accepted_db_options`] can
-    ///   accept the option.
+    /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is
+    ///   refused, or a store was poisoned since the database was opened. The text says whether
+    ///   [`StoreOptions::accepted_db_options`] can accept the option.
     ///
     /// [Durability]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/durability/
     pub fn open_with_db(
@@ -133,7 +134,8 @@ impl RaftStore {
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: the family has a store with Raft state; no record has changed.
-    /// [`ErrorKind::InvalidInput`]: it holds other data. Otherwise as [`open_with_db`](Self::open_with_db).
+    /// [`ErrorKind::InvalidInput`]: it holds other data. Otherwise as
+    /// [`open_with_db`](Self::open_with_db).
     pub fn create_with_db(
         db: Arc<Database>,
         column_family: &str,
@@ -221,8 +223,8 @@ impl RaftMachineStorage {
     /// Opens the store in `dir` and its group 0, for a node with one group. Never creates a store.
     ///
     /// # Errors
-    /// As [`RaftStore::open`] and [`RaftStore::group`]. [`ErrorKind::InvalidInput`]: the store has other groups but no
-    /// group 0, so the node's log and vote are probably in one of those.
+    /// As [`RaftStore::open`] and [`RaftStore::group`]. [`ErrorKind::InvalidInput`]: the store has
+    /// other groups but no group 0, so the node's log and vote are probably in one of those.
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, Expected::Existing)
     }
@@ -271,8 +273,8 @@ fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()
     })
 }
 
-/// Opens the snapshot directory. The store deletes files without a record there, so it refuses a directory from the
-/// options whose files belong to another store.
+/// Opens the snapshot directory. The store deletes files without a record there, so it refuses a
+/// directory from the options whose files belong to another store.
 fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Result<SnapshotDir> {
     let Some(dir) = &options.snapshot_dir else {
         return SnapshotDir::open(&default);

@@ -18,9 +18,10 @@ use crate::metrics;
 /// `first_index`, `last_index` and `term` never read from the disk, and the first two never fail.
 /// `term` returns `Compacted` below `first_index - 1`, and `Unavailable` above `last_index`.
 impl raft::Storage for RaftMachineStorage {
-    /// Calls [`wait_until_durable`](RaftMachineStorage::wait_until_durable) first, so that a node starts only from
-    /// durable state, and returns its error as `StorageError::Other`. A running node reads its states with
-    /// [`hard_state`](RaftMachineStorage::hard_state) and [`conf_state`](RaftMachineStorage::conf_state), which never wait.
+    /// Calls [`wait_until_durable`](RaftMachineStorage::wait_until_durable) first, so that a node
+    /// starts only from durable state, and returns its error as `StorageError::Other`. A running
+    /// node reads its states with [`hard_state`](RaftMachineStorage::hard_state) and
+    /// [`conf_state`](RaftMachineStorage::conf_state), which never wait.
     fn initial_state(&self) -> raft::Result<RaftState> {
         self.wait_until_durable().map_err(to_raft)?;
         Ok(RaftState::new(self.hard_state(), self.conf_state()))
@@ -83,8 +84,8 @@ impl raft::Storage for RaftMachineStorage {
     /// or unreadable. raft-rs would panic at any other error, although a leader can continue
     /// without a snapshot.
     ///
-    /// A snapshot whose configuration lacks the node `to` counts as missing, because that node would
-    /// ignore it. With `to` 0 the configuration is not checked.
+    /// A snapshot whose configuration lacks the node `to` counts as missing, because that node
+    /// would ignore it. With `to` 0 the configuration is not checked.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let needed = request_index.max(self.log_range().start - 1).max(1);
         let needed = needed.max(self.first_snapshot_for(to));
@@ -128,7 +129,8 @@ impl RaftMachineStorage {
         log.fetch(low, high, max_size).map(Some)
     }
 
-    /// Returns an index at which a new snapshot can name the node `to`; 0 unless the stored one lacks it.
+    /// Returns an index at which a new snapshot can name the node `to`; 0 unless the stored one
+    /// lacks it.
     fn first_snapshot_for(&self, to: u64) -> u64 {
         self.group.log.state(|state| match &state.snapshot {
             Some(stored) if !is_receiver(&stored.conf_state, to) => {
@@ -138,7 +140,8 @@ impl RaftMachineStorage {
         })
     }
 
-    /// Returns the stored snapshot for raft, unless it is older than `needed` or lacks the node `to`.
+    /// Returns the stored snapshot for raft, unless it is older than `needed` or lacks the node
+    /// `to`.
     fn stored_snapshot(&self, needed: u64, to: u64) -> Result<Option<Snapshot>> {
         let log = &self.group.log;
         let serves =
@@ -194,7 +197,8 @@ impl RaftMachineStorage {
     }
 }
 
-/// Returns whether the node `to` accepts a snapshot with this configuration (`Raft::restore` of raft-rs 0.7).
+/// Returns whether the node `to` accepts a snapshot with this configuration (`Raft::restore` of
+/// raft-rs 0.7).
 fn is_receiver(conf: &ConfState, to: u64) -> bool {
     let members = [&conf.voters, &conf.learners, &conf.voters_outgoing];
     to == 0 || members.iter().any(|ids| ids.contains(&to))

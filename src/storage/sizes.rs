@@ -40,8 +40,9 @@ pub struct GroupSize {
     pub group: u64,
     /// The number of its entries.
     pub entries: u64,
-    /// The bytes that the entries take in SST files, or will take after the next flush. After a compaction or a truncation
-    /// among entries of different sizes, it can be off by up to 1 MiB for each end of the log.
+    /// The bytes that the entries take in SST files, or will take after the next flush. After a
+    /// compaction or a truncation among entries of different sizes, it can be off by up to 1 MiB
+    /// for each end of the log.
     pub sst_bytes: u64,
 }
 
@@ -70,15 +71,15 @@ impl RaftStore {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::StorageFull`](crate::ErrorKind::StorageFull): the store begins to reclaim space.
-    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): it is poisoned.
+    /// [`ErrorKind::StorageFull`](crate::ErrorKind::StorageFull): the store begins to reclaim
+    /// space. [`ErrorKind::Failed`](crate::ErrorKind::Failed): it is poisoned.
     pub fn check_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.inner.db.wal.check_poison()?;
         self.inner.db.space.check(write, bytes, false)
     }
 
-    /// Checks the space as [`check_space`](Self::check_space) does, but first lets the store reclaim
-    /// what it can, for at most five seconds. Call it after a compaction.
+    /// Checks the space as [`check_space`](Self::check_space) does, but first lets the store
+    /// reclaim what it can, for at most five seconds. Call it after a compaction.
     ///
     /// # Errors
     /// As `check_space`.
@@ -87,8 +88,8 @@ impl RaftStore {
         self.inner.db.space.check(write, bytes, true)
     }
 
-    /// Returns the space of the store on its disks. After [`open_with_db`](Self::open_with_db), the other column families
-    /// and the WALs belong to the caller and count as 0.
+    /// Returns the space of the store on its disks. After [`open_with_db`](Self::open_with_db), the
+    /// other column families and the WALs belong to the caller and count as 0.
     ///
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io): a directory cannot be listed.
@@ -116,7 +117,8 @@ impl RaftStore {
     /// after [`open_with_db`](Self::open_with_db).
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed), [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed),
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.
     pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
         let (db, mut sizes) = (&self.inner.db, Vec::new());
         for group in db.tables.groups()? {

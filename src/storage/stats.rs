@@ -15,12 +15,14 @@ pub struct Stats {
     pub writes: u64,
     /// The batches that were written to the WAL. Concurrent writes share a batch.
     pub batches: u64,
-    /// The batches that a blocking caller has written on its own thread, because the queue was empty.
+    /// The batches that a blocking caller has written on its own thread, because the queue was
+    /// empty.
     pub inline_batches: u64,
-    /// The syncs of the WAL for writes, for calls of `sync`, and for the interval of the fsync policy.
+    /// The syncs of the WAL for writes, for calls of `sync`, and for the interval of the fsync
+    /// policy.
     pub syncs: u64,
-    /// The number of times that a write has waited for queue capacity. If it grows, the queue is too small for the
-    /// load, or the disk is too slow.
+    /// The number of times that a write has waited for queue capacity. If it grows, the queue is
+    /// too small for the load, or the disk is too slow.
     pub stalls: u64,
     /// All syncs of the WAL that the store has requested, including those of background work.
     pub wal_syncs: u64,
@@ -37,8 +39,8 @@ pub struct Stats {
 }
 
 impl RaftStore {
-    /// Returns the state of the write queue and the counters, from memory. [`disk_usage`](Self::disk_usage) measures the
-    /// files.
+    /// Returns the state of the write queue and the counters, from memory.
+    /// [`disk_usage`](Self::disk_usage) measures the files.
     pub fn stats(&self) -> Stats {
         let (backlog, commits) = (self.inner.commits.backlog(), self.inner.commits.stats());
         let counters = self.inner.db.wal.counters();

@@ -19,9 +19,10 @@ use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 /// One atomic write of several groups of a store, with one sync for all groups and one completion.
 ///
 /// The batch owns its contents and is `Send`, so threads can fill batches and a writer can
-/// [merge](Self::merge) them. Its parts take effect in the order in which they were added, and each is checked
-/// against the state after those before it. A group can have several parts. Nothing is checked or locked before
-/// [`write`](Self::write) or [`submit`](Self::submit). Like a handle, the batch keeps its store open.
+/// [merge](Self::merge) them. Its parts take effect in the order in which they were added, and each
+/// is checked against the state after those before it. A group can have several parts. Nothing is
+/// checked or locked before [`write`](Self::write) or [`submit`](Self::submit). Like a handle, the
+/// batch keeps its store open.
 ///
 /// A group is created by its first write. This moves the data of group 1 to two new groups:
 ///
@@ -68,8 +69,9 @@ impl RaftStore {
     /// the group refuse every later write.
     ///
     /// One atomic write deletes log, states, [metadata](crate::RaftMachineStorage::metadata) and
-    /// [creation id](crate::RaftMachineStorage::creation_id). Keys in the application's column families
-    /// remain. The node forgets its vote, so it must not return to its group under the same id.
+    /// [creation id](crate::RaftMachineStorage::creation_id). Keys in the application's column
+    /// families remain. The node forgets its vote, so it must not return to its group under the
+    /// same id.
     ///
     /// # Errors
     /// [`ErrorKind::Failed`]: the outcome is unknown until the store is opened again.
@@ -79,8 +81,9 @@ impl RaftStore {
 }
 
 impl StoreBatch {
-    /// Adds the write of one group, and clones its entries. The data of a large snapshot is written to its
-    /// file now. If that fails, or the group belongs to another store, the whole batch will be refused.
+    /// Adds the write of one group, and clones its entries. The data of a large snapshot is written
+    /// to its file now. If that fails, or the group belongs to another store, the whole batch will
+    /// be refused.
     pub fn push(mut self, part: Batch<'_>) -> Self {
         let log = Arc::clone(part.log());
         let write = if log.is_in(&self.store.inner.commits) {
@@ -95,15 +98,15 @@ impl StoreBatch {
         self
     }
 
-    /// Adds the destruction of a group, as in [`RaftStore::destroy_group`]. The batch is then synced under
-    /// every policy. The store refuses a batch with a later part for this group.
+    /// Adds the destruction of a group, as in [`RaftStore::destroy_group`]. The batch is then
+    /// synced under every policy. The store refuses a batch with a later part for this group.
     pub fn destroy_group(mut self, id: u64) -> Self {
         self.parts.push(OwnedPart::Destroy(id));
         self
     }
 
-    /// Adds the parts of `other` after those of this batch. If `other` belongs to another store, the write
-    /// will be refused.
+    /// Adds the parts of `other` after those of this batch. If `other` belongs to another store,
+    /// the write will be refused.
     pub fn merge(mut self, mut other: StoreBatch) -> Self {
         if !Arc::ptr_eq(&self.store.inner, &other.store.inner) {
             return self.refuse(foreign());
@@ -126,9 +129,10 @@ impl StoreBatch {
     /// Writes all parts, or none. Syncs if any part needs it.
     ///
     /// # Errors
-    /// An invalid part has its error of [`Batch::write`], and [`Error::group`] names its group. A part of another store
-    /// is [`ErrorKind::InvalidInput`]. Nothing was written after these. After [`ErrorKind::Failed`], the outcome is
-    /// unknown until the store is opened again, so acknowledge nothing.
+    /// An invalid part has its error of [`Batch::write`], and [`Error::group`] names its group. A
+    /// part of another store is [`ErrorKind::InvalidInput`]. Nothing was written after these. After
+    /// [`ErrorKind::Failed`], the outcome is unknown until the store is opened again, so
+    /// acknowledge nothing.
     pub fn write(self) -> Result<()> {
         self.commit(|write, _| write.write())
     }
@@ -136,13 +140,15 @@ impl StoreBatch {
     /// Submits all parts as one write and returns without waiting for the disk, under the rules of
     /// [`Batch::submit`]. `on_durable` runs once for all parts.
     ///
-    /// A destroyed group refuses writes at once. [`RaftStore::group`] waits until its destruction is durable.
+    /// A destroyed group refuses writes at once. [`RaftStore::group`] waits until its destruction
+    /// is durable.
     ///
     /// # Errors
-    /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is not called. If this
-    /// write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
+    /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is
+    /// not called. If this write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        // After an error this handle drops the callback, whose destructor may need the locks and the claim.
+        // After an error this handle drops the callback, whose destructor may need the locks and
+        // the claim.
         let slot = Arc::new(Mutex::new(Some(on_durable)));
         let on_durable = Arc::clone(&slot);
         self.commit(|write, claim| {

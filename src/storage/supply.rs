@@ -18,8 +18,8 @@ pub struct EntryId {
     pub term: u64,
 }
 
-/// Consecutive entries of a running node, with the proof that they belong to the log of the receiver.
-/// All fields are of the same state of the log.
+/// Consecutive entries of a running node, with the proof that they belong to the log of the
+/// receiver. All fields are of the same state of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SuppliedEntries {
     /// The index of the first entry.
@@ -76,9 +76,9 @@ impl EntrySupplier {
         self.group
     }
 
-    /// Returns the entries in `indexes` up to `bytes_max` bytes, but at least one, together with the
-    /// term at the index `anchor`. Returns fewer if the log ends before or an entry is corrupt here
-    /// too; `None` once the store is closed.
+    /// Returns the entries in `indexes` up to `bytes_max` bytes, but at least one, together with
+    /// the term at the index `anchor`. Returns fewer if the log ends before or an entry is corrupt
+    /// here too; `None` once the store is closed.
     ///
     /// # Errors
     /// As [`RaftMachineStorage::read_entries`]: there is no first entry, or it cannot be read.

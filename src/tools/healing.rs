@@ -1,27 +1,27 @@
 //! Replaces corrupt log entries by those of another node of the group. No quorum is needed.
 //!
 //! Two logs of a raft group that have an entry of the same index and term are identical up to it
-//! (Raft's log matching property). The first intact entry after the corruption is therefore the *anchor*:
-//! a node whose log has it has the corrupt entries, too. After the last entry, the record of the last
-//! index serves as the anchor, because each write that changes the last index or its term changes
-//! this record.
+//! (Raft's log matching property). The first intact entry after the corruption is therefore the
+//! *anchor*: a node whose log has it has the corrupt entries, too. After the last entry, the record
+//! of the last index serves as the anchor, because each write that changes the last index or its
+//! term changes this record.
 //!
 //! Invariants:
-//! 1. Entries are accepted only from a log with the anchor, read in the same state of that log, or if
-//!    both nodes know that they are committed. The second case matters for the tail of a leader that
-//!    failed: no other node may have the anchor.
-//! 2. Only corrupt entries are replaced, all of a group in one synced write, and only if the records of
-//!    the group then pass the checks of an open.
-//! 3. All other corruption is refused. A lost end of the log looks like a shorter sound log, so nothing
-//!    shows which entries and votes are missing.
+//! 1. Entries are accepted only from a log with the anchor, read in the same state of that log, or
+//!    if both nodes know that they are committed. The second case matters for the tail of a leader
+//!    that failed: no other node may have the anchor.
+//! 2. Only corrupt entries are replaced, all of a group in one synced write, and only if the
+//!    records of the group then pass the checks of an open.
+//! 3. All other corruption is refused. A lost end of the log looks like a shorter sound log, so
+//!    nothing shows which entries and votes are missing.
 //!
 //! Limits:
-//! - Indexes and terms identify entries only within a cluster. The caller ensures that the other node
-//!   belongs to the same one.
-//! - The proof assumes that no node has voted twice in a term. `raft-rocks-ctl repair --accept-loss`
-//!   can violate this.
-//! - A record is intact only if all newer SST files that can contain its key are readable. RocksDB ensures
-//!   this: a read fails if it cannot read one of them.
+//! - Indexes and terms identify entries only within a cluster. The caller ensures that the other
+//!   node belongs to the same one.
+//! - The proof assumes that no node has voted twice in a term.
+//!   `raft-rocks-ctl repair --accept-loss` can violate this.
+//! - A record is intact only if all newer SST files that can contain its key are readable. RocksDB
+//!   ensures this: a read fails if it cannot read one of them.
 //! - Entries in a corrupt SST file can be replaced like others. The SST file stays corrupt until
 //!   [`replace_corrupt_sst_files`], so that an open still refuses the group.
 
@@ -128,9 +128,9 @@ impl fmt::Display for CorruptEntries {
 }
 
 impl CorruptEntries {
-    /// Describes corrupt entries by the rest of the log: its last index, its commit index, and the terms of
-    /// its intact entries and of the last index. A simulator needs this; [`Editor::corrupt_entries`] returns
-    /// those of a store.
+    /// Describes corrupt entries by the rest of the log: its last index, its commit index, and the
+    /// terms of its intact entries and of the last index. A simulator needs this;
+    /// [`Editor::corrupt_entries`] returns those of a store.
     ///
     /// [`Editor::corrupt_entries`]: super::Editor::corrupt_entries
     pub fn new(
@@ -388,7 +388,8 @@ pub(super) fn discard_unneeded(
     Ok(false)
 }
 
-/// Writes the records of all groups to new SST files if an SST file is corrupt. Returns whether one was.
+/// Writes the records of all groups to new SST files if an SST file is corrupt. Returns whether one
+/// was.
 pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
     let mut old = Vec::new();
     for family in COLUMN_FAMILIES {

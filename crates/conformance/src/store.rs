@@ -58,8 +58,9 @@ pub trait StoreUnderTest: Sized {
     /// The commit index is outside `[first_index - 1, last_index]`.
     fn set_hard_state(&mut self, hard_state: &HardState) -> Step;
 
-    /// Returns the hard state and the configuration of a running node. The default calls `initial_state`; a store
-    /// that waits for its writes there, or refuses the call after a failure, reads them in another way.
+    /// Returns the hard state and the configuration of a running node. The default calls
+    /// `initial_state`; a store that waits for its writes there, or refuses the call after a
+    /// failure, reads them in another way.
     ///
     /// # Errors
     /// The states cannot be read.

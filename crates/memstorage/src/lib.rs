@@ -2,7 +2,8 @@
 //!
 //! This crate is only for tests. Its API follows that of raft-rs 0.7.
 //!
-//! Tests that were written against `MemStorage` run on raft-rocks when they import this type instead:
+//! Tests that were written against `MemStorage` run on raft-rocks when they import this type
+//! instead:
 //!
 //! ```
 //! // Before: use raft::storage::MemStorage;
@@ -13,9 +14,9 @@
 //! assert_eq!(storage.rl().hard_state().term, 5);
 //! ```
 //!
-//! Each storage has a temporary directory, which its last clone deletes. Like `MemStorage`, it panics when a test
-//! misuses it. It also panics at states that no node can have, such as entries of term 0, or a second
-//! vote in a term, because raft-rocks refuses to store them.
+//! Each storage has a temporary directory, which its last clone deletes. Like `MemStorage`, it
+//! panics when a test misuses it. It also panics at states that no node can have, such as entries
+//! of term 0, or a second vote in a term, because raft-rocks refuses to store them.
 //!
 //! In an application, use [`RaftMachineStorage`] itself.
 
@@ -123,8 +124,8 @@ impl MemStorage {
 impl MemStorageCore {
     /// Stores a hard state.
     ///
-    /// The commit index may refer to a snapshot or to entries that the test stores next. It is written as soon as
-    /// the log has reached it.
+    /// The commit index may refer to a snapshot or to entries that the test stores next. It is
+    /// written as soon as the log has reached it.
     pub fn set_hardstate(&mut self, hard_state: HardState) {
         let mut possible = hard_state.clone();
         possible.commit = self.storage.hard_state().commit;
@@ -173,7 +174,8 @@ impl MemStorageCore {
     /// Stores a configuration.
     ///
     /// # Panics
-    /// If the configuration is new and invalid, for instance because it has no voter or has an id twice.
+    /// If the configuration is new and invalid, for instance because it has no voter or has an id
+    /// twice.
     pub fn set_conf_state(&mut self, conf_state: ConfState) {
         let applied = self.storage.applied_index();
         stored(
@@ -200,11 +202,13 @@ impl MemStorageCore {
 
     /// Replaces the log by a snapshot.
     ///
-    /// As in raft-rs, and unlike `RaftMachineStorage::apply_snapshot`, it also deletes later entries that do
-    /// not conflict. Pass only the snapshot of a `Ready`, never one of this node's own state.
+    /// As in raft-rs, and unlike `RaftMachineStorage::apply_snapshot`, it also deletes later
+    /// entries that do not conflict. Pass only the snapshot of a `Ready`, never one of this node's
+    /// own state.
     ///
     /// # Errors
-    /// [`StorageError::SnapshotOutOfDate`]: the snapshot is older than the log, or than its commit index.
+    /// [`StorageError::SnapshotOutOfDate`]: the snapshot is older than the log, or than its commit
+    /// index.
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) -> Result<()> {
         let is_old = snapshot.get_metadata().index < self.storage.log_range().start;
         if is_old || snapshot.get_metadata().index < self.storage.hard_state().commit {
@@ -245,8 +249,8 @@ impl MemStorageCore {
 
     /// Appends entries, and replaces existing ones from the first of their indexes on.
     ///
-    /// As in raft-rs, and unlike `RaftMachineStorage::append`, it also deletes later entries that do not
-    /// conflict. Pass only the entries of a `Ready`.
+    /// As in raft-rs, and unlike `RaftMachineStorage::append`, it also deletes later entries that
+    /// do not conflict. Pass only the entries of a `Ready`.
     ///
     /// # Errors
     /// It returns no error, but panics if the entries do not continue the log.

@@ -34,8 +34,8 @@ use serde::de::DeserializeOwned;
 /// }
 /// ```
 pub trait Codec<T>: Debug + Send + Sync + 'static {
-    /// Returns the name that is stored with each entry: short, not empty, and the same in all versions of
-    /// the application. Names that begin with `@` are reserved for this crate.
+    /// Returns the name that is stored with each entry: short, not empty, and the same in all
+    /// versions of the application. Names that begin with `@` are reserved for this crate.
     fn name(&self) -> &str;
 
     /// Encodes an entry with its log id.
@@ -44,7 +44,8 @@ pub trait Codec<T>: Debug + Send + Sync + 'static {
     /// The entry cannot be encoded. The storage refuses it, and openraft stops the node.
     fn encode(&self, entry: &T) -> io::Result<Vec<u8>>;
 
-    /// Decodes an entry of this or an earlier version of the application. The store has verified its checksum.
+    /// Decodes an entry of this or an earlier version of the application. The store has verified
+    /// its checksum.
     ///
     /// # Errors
     /// The bytes do not encode a value of this type.
@@ -68,11 +69,13 @@ pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> raft_rocks::Result<()> {
 /// The default codec: [MessagePack](https://msgpack.org) with the names of fields and variants.
 ///
 /// As with JSON, an application can insert and reorder variants and named fields, add fields with
-/// `#[serde(default)]`, and use tagged and untagged enums. Unlike JSON, maps can have keys of any type.
+/// `#[serde(default)]`, and use tagged and untagged enums. Unlike JSON, maps can have keys of any
+/// type.
 ///
-/// The format loses some values: it reads `Some(None)` and `Some(())` as `None`. The storage therefore reads
-/// each new entry again, and uses [RON](https://docs.rs/ron), which also stores names, if its structure has
-/// changed. A direct call of [`Codec::encode`] has no such check. See also the [limits](crate#limits).
+/// The format loses some values: it reads `Some(None)` and `Some(())` as `None`. The storage
+/// therefore reads each new entry again, and uses [RON](https://docs.rs/ron), which also stores
+/// names, if its structure has changed. A direct call of [`Codec::encode`] has no such check. See
+/// also the [limits](crate#limits).
 #[derive(Clone, Copy, Debug)]
 pub struct MessagePack;
 

@@ -6,8 +6,8 @@ use crate::codec::{Codec, Postcard};
 use crate::encoding::{decode_entry, encode_entry, is_postcard};
 use crate::types::Types;
 
-/// The size of the largest log that is encoded again, in bytes. It must fit one write, because an append
-/// deletes all later entries.
+/// The size of the largest log that is encoded again, in bytes. It must fit one write, because an
+/// append deletes all later entries.
 const CONVERTED_BYTES_MAX: u64 = 64 << 20;
 
 /// Warns if a log begins or ends with a postcard entry, unless the application has chosen that

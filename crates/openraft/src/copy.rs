@@ -1,8 +1,8 @@
 //! The steps that copy the log of a stopped node from another storage.
 //!
-//! A copy is complete, or it is refused. The first write marks the group, and the last one replaces the mark by the
-//! vote. A marked group does not open, because its node would start without votes or entries that it has
-//! acknowledged.
+//! A copy is complete, or it is refused. The first write marks the group, and the last one replaces
+//! the mark by the vote. A marked group does not open, because its node would start without votes
+//! or entries that it has acknowledged.
 
 use std::ops::Range;
 
@@ -79,7 +79,8 @@ impl<T: Types> GroupLog<T> {
         outcome.await
     }
 
-    /// Checks that the log is complete and that the source is as it was `before`, and stores its other records.
+    /// Checks that the log is complete and that the source is as it was `before`, and stores its
+    /// other records.
     pub(crate) async fn finish_copy(&self, before: &Source<T>, source: &Source<T>) -> Result<()> {
         let encode = |vote: &T::Vote| encode_record(VOTE, vote);
         let vote = source.vote.as_ref().map(encode).transpose()?;

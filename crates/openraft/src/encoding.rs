@@ -84,15 +84,17 @@ pub(crate) fn encode_entry<T: Types>(
     Ok(encoded)
 }
 
-/// Encodes a value and reads it again: an acknowledged one that cannot be read would prevent every later start.
+/// Encodes a value and reads it again: an acknowledged one that cannot be read would prevent every
+/// later start.
 fn round_trip<T: 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<(Vec<u8>, T)> {
     let bytes = codec.encode(value)?;
     let read = codec.decode(&bytes)?;
     Ok((bytes, read))
 }
 
-/// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of the first
-/// that can read it. A refusal would stop each leader to which a client sends this command.
+/// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of
+/// the first that can read it. A refusal would stop each leader to which a client sends this
+/// command.
 fn encode_unchanged<T: Serialize + DeserializeOwned + 'static>(
     entry: &T,
     id: impl Display,

@@ -14,7 +14,8 @@ use crate::v0_9::StorageResult;
 
 /// Adapts an implementation of openraft 0.9's deprecated [`RaftStorage`].
 ///
-/// The adapter serves as the state machine of a node, and as the source from which its log is copied.
+/// The adapter serves as the state machine of a node, and as the source from which its log is
+/// copied.
 ///
 /// The application keeps its implementation, and imports the trait from `openraft::storage`.
 ///
@@ -46,9 +47,9 @@ use crate::v0_9::StorageResult;
 /// # }
 /// ```
 ///
-/// The old log and vote are outdated once the node has started. Never copy them a second time, and do not read
-/// them in the methods of the state machine. Syncs of the log no longer cover the state machine, so it must make
-/// its snapshots durable by itself.
+/// The old log and vote are outdated once the node has started. Never copy them a second time, and
+/// do not read them in the methods of the state machine. Syncs of the log no longer cover the state
+/// machine, so it must make its snapshots durable by itself.
 ///
 /// A clone of the adapter wraps a clone of `S`. Unlike `Adaptor`, it adds no shared lock.
 #[derive(Clone, Debug)]

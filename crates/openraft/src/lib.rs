@@ -14,11 +14,12 @@
 //! | 0.9 | `openraft-0-9` (default) | [`LogStorage`] | 0.9.26 |
 //! | 0.10 | `openraft-0-10` | `v0_10::LogStorage` | 0.10.2 |
 //!
-//! The features can be combined. Both storages share their code and format, so this page applies to both.
+//! The features can be combined. Both storages share their code and format, so this page applies to
+//! both.
 //!
 //! `openraft-0-9` enables openraft's feature `storage-v2` for the whole program. That removes
-//! `openraft::storage::Adaptor` and the path `openraft::RaftStorage`. Applications that implement the old trait
-//! use [`LegacyStorage`] instead.
+//! `openraft::storage::Adaptor` and the path `openraft::RaftStorage`. Applications that implement
+//! the old trait use [`LegacyStorage`] instead.
 //!
 //! # Example
 //!
@@ -58,21 +59,23 @@
 //! # Many groups
 //!
 //! The groups of a [`RaftStore`](raft_rocks::RaftStore) share writes and syncs. Pass each group to
-//! [`LogStorage::new`]. The store lists a group from its first vote on, and deletes log and vote in one write.
+//! [`LogStorage::new`]. The store lists a group from its first vote on, and deletes log and vote in
+//! one write.
 //!
 //! # Upgrades
 //!
-//! Entries outlive the version of the application that wrote them. The default codec, [`MessagePack`], stores
-//! the names of variants and fields, so the types can change as they can with JSON.
-//! [`LogStorage::with_codec`] takes another [`Codec`]. Each entry records the name of its codec.
+//! Entries outlive the version of the application that wrote them. The default codec,
+//! [`MessagePack`], stores the names of variants and fields, so the types can change as they can
+//! with JSON. [`LogStorage::with_codec`] takes another [`Codec`]. Each entry records the name of
+//! its codec.
 //!
-//! [`Postcard`] stores no names. If a log has such entries, keep the types unchanged until each node has purged
-//! them, or has converted them with [`LogStorage::convert_entries`].
+//! [`Postcard`] stores no names. If a log has such entries, keep the types unchanged until each
+//! node has purged them, or has converted them with [`LogStorage::convert_entries`].
 //!
 //! # Migration
 //!
-//! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of the same version of
-//! openraft. [Migration] also describes how to replace the nodes of a running cluster.
+//! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of the same
+//! version of openraft. [Migration] also describes how to replace the nodes of a running cluster.
 //!
 //! # Guarantees
 //!
@@ -81,29 +84,32 @@
 //! - Votes, truncations and acknowledged entries survive process kills and power cuts.
 //! - A power cut can undo the last [`save_committed`] and [`purge`]. The node then learns the
 //!   committed log id from the leader, and purges the entries again.
-//! - A node starts only from durable state: `Raft::new` waits for the writes of an earlier node of the group.
-//! - After a failed write or sync, the storage acknowledges nothing and refuses all writes. openraft stops the
-//!   node, and no node starts on the group while its store stays open. Shut down the nodes of all groups, drop all
-//!   handles of the store, and open it again; that fails with [`Locked`](raft_rocks::ErrorKind::Locked) until the
-//!   tasks of openraft have ended. Each storage error contains the error of raft-rocks.
+//! - A node starts only from durable state: `Raft::new` waits for the writes of an earlier node of
+//!   the group.
+//! - After a failed write or sync, the storage acknowledges nothing and refuses all writes.
+//!   openraft stops the node, and no node starts on the group while its store stays open. Shut down
+//!   the nodes of all groups, drop all handles of the store, and open it again; that fails with
+//!   [`Locked`](raft_rocks::ErrorKind::Locked) until the tasks of openraft have ended. Each storage
+//!   error contains the error of raft-rocks.
 //!
 //! [`save_committed`]: openraft::storage::RaftLogStorage::save_committed
 //! [`purge`]: openraft::storage::RaftLogStorage::purge
 //!
 //! # Limits
 //!
-//! - By default the storage tries [`MessagePack`], RON and [`Postcard`] in this order, and uses the first codec
-//!   that reads an entry back with the same structure. If none does, as with ambiguous untagged variants, the entry
-//!   is still stored, and is later read as a different value. That case and the use of postcard each log one
-//!   warning per process. The comparison does not see differences
-//!   that `Serialize` hides, such as skipped fields, and does not run for other codecs.
-//! - [`append`] refuses an entry that cannot be read again at all, and openraft then stops the node: check all
-//!   variants of your type in a test.
-//! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node stops
-//!   in between, and the leader does not send the snapshot again, replace the node by one with a new
-//!   id. Deleting its data under the old id would lose its vote.
-//! - Entries that are no longer in the cache are read from the disk on the calling thread. Writes block that thread
-//!   while the [write queue](raft_rocks::StoreOptions::write_queue_bytes) is full.
+//! - By default the storage tries [`MessagePack`], RON and [`Postcard`] in this order, and uses the
+//!   first codec that reads an entry back with the same structure. If none does, as with ambiguous
+//!   untagged variants, the entry is still stored, and is later read as a different value. That
+//!   case and the use of postcard each log one warning per process. The comparison does not see
+//!   differences that `Serialize` hides, such as skipped fields, and does not run for other codecs.
+//! - [`append`] refuses an entry that cannot be read again at all, and openraft then stops the
+//!   node: check all variants of your type in a test.
+//! - openraft 0.9 purges the log before the state machine has installed a snapshot. If the node
+//!   stops in between, and the leader does not send the snapshot again, replace the node by one
+//!   with a new id. Deleting its data under the old id would lose its vote.
+//! - Entries that are no longer in the cache are read from the disk on the calling thread. Writes
+//!   block that thread while the [write queue](raft_rocks::StoreOptions::write_queue_bytes) is
+//!   full.
 //! - `raft_rocks::tools` cannot copy corrupt entries from another member: that needs a single
 //!   leader per term, but openraft can have several.
 //! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.

@@ -6,20 +6,22 @@
 //! 2. A term can have several leaders, so entries with the same index and term can differ. The
 //!    engine detects changes during a read by their terms. Reads therefore lock `rewrites` for
 //!    reading, and all changes of existing entries lock it for writing.
-//! 3. A message to a follower begins at the requested index or is empty: the follower appends its entries
-//!    directly after the previous ones.
-//! 4. The log begins after the last purged log id, which is stored in the write that deletes the entries.
+//! 3. A message to a follower begins at the requested index or is empty: the follower appends its
+//!    entries directly after the previous ones.
+//! 4. The log begins after the last purged log id, which is stored in the write that deletes the
+//!    entries.
 //! 5. Vote and purged log id contain a node id of any type, for which the engine has no record.
 //!    They are metadata of the group, so the engine lists and deletes them with it.
 //! 6. The committed log id is the engine's commit index, so the engine refuses to remove committed
-//!    entries. The entry contains the rest of the log id. If it was purged, there is no committed log
-//!    id to return, and openraft uses that of the state machine.
+//!    entries. The entry contains the rest of the log id. If it was purged, there is no committed
+//!    log id to return, and openraft uses that of the state machine.
 //! 7. All writes of a group become durable in their order. A purge or commit index that a power cut
 //!    undoes is therefore the last write, or followed by lost ones only.
-//! 8. Entries of an application's codec are followed by no others, because a log opens only with a codec
-//!    that can read its last entry.
-//! 9. A node starts only from durable state. It may get a clone of its predecessor's storage, whose submitted
-//!    entries are readable, so the reads of a start call [`GroupLog::wait_until_durable`].
+//! 8. Entries of an application's codec are followed by no others, because a log opens only with a
+//!    codec that can read its last entry.
+//! 9. A node starts only from durable state. It may get a clone of its predecessor's storage, whose
+//!    submitted entries are readable, so the reads of a start call
+//!    [`GroupLog::wait_until_durable`].
 
 use std::future::Future;
 use std::ops::{Range, RangeBounds};
@@ -69,7 +71,8 @@ pub(crate) struct Bounds<I> {
 impl<T: Types> GroupLog<T> {
     pub(crate) fn open(group: RaftMachineStorage, codec: impl Codec<T::Entry>) -> Result<Self> {
         check_name(&codec)?;
-        // Refuses a failed store. The caller may be an executor, so the first read does the waiting.
+        // Refuses a failed store. The caller may be an executor, so the first read does the
+        // waiting.
         after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
             let id = group.group_id();
@@ -121,8 +124,8 @@ impl<T: Types> GroupLog<T> {
         *self.rewrites.read()
     }
 
-    /// Waits until the submitted entries, votes and truncations are durable, without blocking the thread.
-    /// Fails after a failed write or sync.
+    /// Waits until the submitted entries, votes and truncations are durable, without blocking the
+    /// thread. Fails after a failed write or sync.
     pub(crate) async fn wait_until_durable(&self) -> Result<()> {
         let (on_durable, outcome) = acknowledgement();
         after_writes(&self.group, on_durable)?;
@@ -269,8 +272,8 @@ impl<T: Types> GroupLog<T> {
         batch.submit(on_durable)
     }
 
-    /// Stores a purged log id and deletes the entries up to it. If the log does not contain this entry,
-    /// the state machine installs a snapshot of the leader, which replaces the whole log.
+    /// Stores a purged log id and deletes the entries up to it. If the log does not contain this
+    /// entry, the state machine installs a snapshot of the leader, which replaces the whole log.
     fn submit_purge(&self, log_id: &T::LogId) -> Result<impl Future<Output = Result<()>> + use<T>> {
         let encoded = encode_record(PURGED, log_id)?;
         let index = engine_index(T::index(log_id));
@@ -307,8 +310,8 @@ pub(crate) fn create_group(dir: &Path, options: StoreOptions) -> Result<RaftMach
     Ok(group)
 }
 
-/// Calls `on_durable` once all earlier writes of the group are acknowledged. Those that openraft relies on are
-/// synced before that, so this needs no sync of its own.
+/// Calls `on_durable` once all earlier writes of the group are acknowledged. Those that openraft
+/// relies on are synced before that, so this needs no sync of its own.
 fn after_writes(
     group: &RaftMachineStorage,
     on_durable: impl FnOnce(Result<()>) + Send + 'static,

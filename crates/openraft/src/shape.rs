@@ -7,8 +7,8 @@ use std::fmt::Error;
 use serde::Serialize;
 use serde::ser::{self, Serializer};
 
-/// The sum of the hashes of the kinds and names of a value's parts. A sum does not depend on the order of a
-/// hash map or set.
+/// The sum of the hashes of the kinds and names of a value's parts. A sum does not depend on the
+/// order of a hash map or set.
 #[derive(PartialEq)]
 pub(crate) struct Shape(u64);
 

@@ -45,14 +45,16 @@
 //!
 //! # Logs of openraft 0.9
 //!
-//! A log that was written through 0.9 opens without a conversion if the application keeps its commands, nodes and
-//! the default types of openraft. 0.9 can also open it again. A log whose vote has another type of leader id is
-//! refused with [`ErrorKind::InvalidInput`]. The state machine and the network are the application's concern.
+//! A log that was written through 0.9 opens without a conversion if the application keeps its
+//! commands, nodes and the default types of openraft. 0.9 can also open it again. A log whose vote
+//! has another type of leader id is refused with [`ErrorKind::InvalidInput`]. The state machine and
+//! the network are the application's concern.
 //!
 //! # Reads after a restart
 //!
-//! A crash can undo the last `save_committed`, so a state machine in memory can restart with an earlier state than
-//! it had. Call [`Raft::wait_for_recovery`](openraft_0_10::Raft::wait_for_recovery) before serving reads.
+//! A crash can undo the last `save_committed`, so a state machine in memory can restart with an
+//! earlier state than it had. Call
+//! [`Raft::wait_for_recovery`](openraft_0_10::Raft::wait_for_recovery) before serving reads.
 
 use std::fmt::Debug;
 use std::io;
@@ -78,10 +80,12 @@ use crate::types::Types;
 
 /// The leader id within a log id, from which the storage takes the term of an entry.
 ///
-/// openraft only requires that these ids are ordered, but the engine stores a number with each entry.
-/// Only applications with their own type of [`RaftLeaderId::Committed`] implement this trait.
+/// openraft only requires that these ids are ordered, but the engine stores a number with each
+/// entry. Only applications with their own type of [`RaftLeaderId::Committed`] implement this
+/// trait.
 pub trait LeaderTerm {
-    /// Returns the term. A greater leader id must not have a smaller term, or its entries are refused.
+    /// Returns the term. A greater leader id must not have a smaller term, or its entries are
+    /// refused.
     fn leader_term(&self) -> u64;
 }
 
@@ -136,9 +140,10 @@ impl<C: SupportedConfig> Types for TypesOf<C> {
 
 /// The durable log of an openraft 0.10 node. A clone is another handle of the same log.
 ///
-/// Votes and truncations are durable when the call returns. Entries are durable when openraft's callback
-/// runs. openraft 0.10 does not wait for one append before the next, so appends share syncs, also
-/// with other groups of the store. Each [`io::Error`] of the storage contains an [`Error`].
+/// Votes and truncations are durable when the call returns. Entries are durable when openraft's
+/// callback runs. openraft 0.10 does not wait for one append before the next, so appends share
+/// syncs, also with other groups of the store. Each [`io::Error`] of the storage contains an
+/// [`Error`].
 #[derive(Clone, Debug)]
 pub struct LogStorage<C: SupportedConfig> {
     log: GroupLog<TypesOf<C>>,
@@ -179,7 +184,8 @@ impl<C: SupportedConfig> LogStorage<C> {
         LogStorage::new(RaftMachineStorage::open_or_create(dir, options)?)
     }
 
-    /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to this group.
+    /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to
+    /// this group.
     ///
     /// # Errors
     /// As [`LogStorage::with_codec`].
@@ -187,14 +193,15 @@ impl<C: SupportedConfig> LogStorage<C> {
         LogStorage::with_codec(group, MessagePack)
     }
 
-    /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's codecs
-    /// stay readable.
+    /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's
+    /// codecs stay readable.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or node ids or
-    /// leader ids of another type, or the name of the codec is empty or reserved.
+    /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or
+    /// node ids or leader ids of another type, or the name of the codec is empty or reserved.
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group cannot be read.
-    /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and open it again.
+    /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and
+    /// open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {
             log: GroupLog::open(group, codec)?,
@@ -202,13 +209,15 @@ impl<C: SupportedConfig> LogStorage<C> {
         })
     }
 
-    /// Copies entries, vote and committed log id of a stopped node from another storage, so that the node can
-    /// continue with this one under its id. The state machine and its snapshots stay as they are.
+    /// Copies entries, vote and committed log id of a stopped node from another storage, so that
+    /// the node can continue with this one under its id. The state machine and its snapshots stay
+    /// as they are.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] within the error: this storage is not empty.
-    /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
-    /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
+    /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the
+    /// copy. After an error or a crash, delete this storage and repeat the copy: an incomplete copy
+    /// does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> io::Result<()> {
         to_io(self.log.begin_copy().await)?;
         let before = read_source(other).await?;
@@ -226,13 +235,15 @@ impl<C: SupportedConfig> LogStorage<C> {
         self.log.store()
     }
 
-    /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, and returns whether none
-    /// remains. Call it before the node starts, and only with the types that wrote them: with other types it
-    /// can replace one command by another, irreversibly. It converts at most 64 MiB, in one blocking write.
+    /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, and returns
+    /// whether none remains. Call it before the node starts, and only with the types that wrote
+    /// them: with other types it can replace one command by another, irreversibly. It converts at
+    /// most 64 MiB, in one blocking write.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: an entry does not fit the types or the codec; nothing was written.
-    /// Otherwise as [`RaftMachineStorage::read_entries`] and [`RaftMachineStorage::append`].
+    /// [`ErrorKind::InvalidInput`]: an entry does not fit the types or the codec; nothing was
+    /// written. Otherwise as [`RaftMachineStorage::read_entries`] and
+    /// [`RaftMachineStorage::append`].
     pub fn convert_entries(&mut self) -> Result<bool> {
         self.log.convert_entries()
     }
@@ -269,10 +280,11 @@ impl<C: SupportedConfig> RaftLogReader<C> for LogStorage<C> {
 
     /// Returns the entries of a message to a follower: at least one if the log contains `start`.
     ///
-    /// Otherwise none are returned, and openraft sends a heartbeat: later entries would corrupt the log of
-    /// the follower, and an error would stop this node.
+    /// Otherwise none are returned, and openraft sends a heartbeat: later entries would corrupt the
+    /// log of the follower, and an error would stop this node.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<C::Entry>> {
-        // Unlike 0.9, openraft itself discards the entries if the leader has changed during the read.
+        // Unlike 0.9, openraft itself discards the entries if the leader has changed during the
+        // read.
         to_io(self.log.message(start..end))
     }
 }
@@ -290,8 +302,8 @@ impl<C: SupportedConfig> RaftLogStorage<C> for LogStorage<C> {
     }
 
     async fn get_log_reader(&mut self) -> Self {
-        // A start reads the vote from its first reader. `read_vote` cannot wait, because replication calls it
-        // for each message. After a failure, `get_log_state` ends the start.
+        // A start reads the vote from its first reader. `read_vote` cannot wait, because
+        // replication calls it for each message. After a failure, `get_log_state` ends the start.
         self.has_waited = self.has_waited || self.log.wait_until_durable().await.is_ok();
         self.clone()
     }

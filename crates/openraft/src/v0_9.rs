@@ -46,9 +46,9 @@ impl<C: RaftTypeConfig> Types for TypesOf<C> {
 
 /// The durable log of an openraft 0.9 node. A clone is another handle of the same log.
 ///
-/// Votes and truncations are durable when the call returns. Entries are durable when openraft's callback
-/// runs. Entries that are appended at the same time, also in other groups of the store, share a
-/// sync.
+/// Votes and truncations are durable when the call returns. Entries are durable when openraft's
+/// callback runs. Entries that are appended at the same time, also in other groups of the store,
+/// share a sync.
 #[derive(Clone, Debug)]
 pub struct LogStorage<C: RaftTypeConfig> {
     log: GroupLog<TypesOf<C>>,
@@ -89,7 +89,8 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         LogStorage::new(RaftMachineStorage::open_or_create(dir, options)?)
     }
 
-    /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to this group.
+    /// Uses a group of an open store, with the codec [`MessagePack`]. No other code may write to
+    /// this group.
     ///
     /// # Errors
     /// As [`LogStorage::with_codec`].
@@ -97,14 +98,15 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         LogStorage::with_codec(group, MessagePack)
     }
 
-    /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's codecs
-    /// stay readable.
+    /// Uses a group of an open store, and encodes new entries with `codec`. Entries of this crate's
+    /// codecs stay readable.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or node ids or
-    /// leader ids of another type, or the name of the codec is empty or reserved.
+    /// [`ErrorKind::InvalidInput`]: the group has entries of another codec of the application, or
+    /// node ids or leader ids of another type, or the name of the codec is empty or reserved.
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group cannot be read.
-    /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and open it again.
+    /// [`ErrorKind::Failed`]: a write or sync of the store has failed; drop all its handles, and
+    /// open it again.
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {
             log: GroupLog::open(group, codec)?,
@@ -117,28 +119,31 @@ impl<C: RaftTypeConfig> LogStorage<C> {
         self.log.store()
     }
 
-    /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, in one blocking write.
-    /// Call it before the node starts, and only with the types that wrote them: with other types it can
-    /// replace one command by another, irreversibly.
+    /// Encodes the [`Postcard`](crate::Postcard) entries with this storage's codec, in one blocking
+    /// write. Call it before the node starts, and only with the types that wrote them: with other
+    /// types it can replace one command by another, irreversibly.
     ///
-    /// Returns whether no such entry remains, so that the types may change. Nothing is converted if the log has
-    /// more than 64 MiB from the first postcard entry on. Entries that only postcard can store also remain. In both
-    /// cases, wait until they are purged.
+    /// Returns whether no such entry remains, so that the types may change. Nothing is converted if
+    /// the log has more than 64 MiB from the first postcard entry on. Entries that only postcard
+    /// can store also remain. In both cases, wait until they are purged.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: an entry does not fit the types or the codec; nothing was written.
-    /// Otherwise as [`RaftMachineStorage::read_entries`] and [`RaftMachineStorage::append`].
+    /// [`ErrorKind::InvalidInput`]: an entry does not fit the types or the codec; nothing was
+    /// written. Otherwise as [`RaftMachineStorage::read_entries`] and
+    /// [`RaftMachineStorage::append`].
     pub fn convert_entries(&mut self) -> Result<bool> {
         self.log.convert_entries()
     }
 
-    /// Copies entries, vote and committed log id of a stopped node from another storage, so that the node can
-    /// continue with this one under its id. The state machine and its snapshots stay as they are.
+    /// Copies entries, vote and committed log id of a stopped node from another storage, so that
+    /// the node can continue with this one under its id. The state machine and its snapshots stay
+    /// as they are.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] as the source: this storage is not empty.
-    /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the copy. After an error
-    /// or a crash, delete this storage and repeat the copy: an incomplete copy does not open.
+    /// [`ErrorKind::InvalidInput`]: `other` lacks its vote or an entry, or has changed during the
+    /// copy. After an error or a crash, delete this storage and repeat the copy: an incomplete copy
+    /// does not open.
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
         self.log.begin_copy().await.map_err(write_error::<C>)?;
         let before = read_source(other).await?;
@@ -193,8 +198,8 @@ impl<C: RaftTypeConfig> RaftLogReader<C> for LogStorage<C> {
         end: u64,
     ) -> StorageResult<C, Vec<C::Entry>> {
         let mut entries = self.log.message(start..end).map_err(read_error::<C>)?;
-        // Replication tasks outlive the leadership of their node, and only a later leader rewrites the log.
-        // The check follows the read, which may have seen the change.
+        // Replication tasks outlive the leadership of their node, and only a later leader rewrites
+        // the log. The check follows the read, which may have seen the change.
         let is_changed = |since| since != self.log.rewrites();
         if self.unchanged_since.is_some_and(is_changed) {
             entries.clear();

@@ -88,8 +88,8 @@ impl SnapshotReader {
         &self.reference
     }
 
-    /// Verifies up to `bytes_max` more bytes of the file, and returns their number: 0 at its end, and if the
-    /// data is in the record.
+    /// Verifies up to `bytes_max` more bytes of the file, and returns their number: 0 at its end,
+    /// and if the data is in the record.
     pub(crate) fn skip(&mut self, bytes_max: u64) -> Result<u64> {
         let Source::File(chunks, path, id) = &mut self.source else {
             return Ok(0);

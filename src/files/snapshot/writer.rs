@@ -23,8 +23,8 @@ use crate::format::record;
 /// To avoid delaying appends, the writer syncs after each 4 MiB, and pauses while the stores of
 /// this process sync their WALs. The pauses can halve its speed.
 ///
-/// A write that would take the space of the log fails with [`io::ErrorKind::StorageFull`]. After any
-/// failed write, the data is deleted and all further calls fail.
+/// A write that would take the space of the log fails with [`io::ErrorKind::StorageFull`]. After
+/// any failed write, the data is deleted and all further calls fail.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     dir: SnapshotDir,
@@ -138,7 +138,8 @@ impl SnapshotWriter {
     /// Syncs the file and renames it to its final name.
     ///
     /// # Errors
-    /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was destroyed: the file is deleted.
+    /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was
+    /// destroyed: the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)

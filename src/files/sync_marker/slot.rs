@@ -80,7 +80,8 @@ impl Record {
         }
     }
 
-    /// Returns whether the creation of the store is incomplete, so that no caller has written to it.
+    /// Returns whether the creation of the store is incomplete, so that no caller has written to
+    /// it.
     pub(crate) fn is_of_creation(&self) -> bool {
         self.sequence == 0
     }

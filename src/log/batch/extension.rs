@@ -1,11 +1,13 @@
-//! The most frequent write: entries of the last term at the end of the log, perhaps with a higher commit index.
+//! The most frequent write: entries of the last term at the end of the log, perhaps with a higher
+//! commit index.
 //!
-//! An extension needs no copy of the group's state and few checks, and so takes fewer instructions than
-//! [`stage`](super::stage).
+//! An extension needs no copy of the group's state and few checks, and so takes fewer instructions
+//! than [`stage`](super::stage).
 //!
 //! Invariants:
 //! 1. An extension refuses nothing. Any write that might be invalid is left to `stage`.
-//! 2. Its bytes and its effect equal those of `stage`. Builds with debug assertions compare them in every write.
+//! 2. Its bytes and its effect equal those of `stage`. Builds with debug assertions compare them in
+//!    every write.
 
 use std::sync::Arc;
 
@@ -46,8 +48,8 @@ pub(crate) struct End {
     hard_state: Option<HardState>,
 }
 
-/// Returns the end of the log after `write`, if that only extends it. [`stage`] checks the entries between the first and
-/// the last one.
+/// Returns the end of the log after `write`, if that only extends it. [`stage`] checks the entries
+/// between the first and the last one.
 #[inline]
 pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
     let (first, last) = write.entries.first().zip(write.entries.last())?;
@@ -73,8 +75,8 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
     })
 }
 
-/// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of another term, a
-/// configuration change, or to be compressed.
+/// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of
+/// another term, a configuration change, or to be compressed.
 #[inline]
 pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> Option<Staged> {
     let (group, entries) = (keys.group, &*write.entries);
@@ -152,8 +154,8 @@ pub(crate) fn equals_general(
     else {
         return false;
     };
-    // The keys differ if another writer has begun a segment between the two encodings, so this compares the bytes
-    // that the writer would pass to RocksDB.
+    // The keys differ if another writer has begun a segment between the two encodings, so this
+    // compares the bytes that the writer would pass to RocksDB.
     let segment = db.tables.latest_segment();
     let summary = |of: &Staged| {
         (

@@ -18,13 +18,14 @@ pub(crate) trait CacheOwner: Send + Sync {
     fn shrink_cache(&self);
 }
 
-/// Keeps the latest writes of a store in memory, whichever groups made them. Raft reads entries soon after
-/// their write, so a group needs memory in proportion to its rate of writes, and an idle one needs none.
+/// Keeps the latest writes of a store in memory, whichever groups made them. Raft reads entries
+/// soon after their write, so a group needs memory in proportion to its rate of writes, and an idle
+/// one needs none.
 ///
 /// Invariants:
 /// 1. Each chunk has a unique position: the bytes that were added before it.
-/// 2. A cache with counted chunks is listed once, at or before the position of the oldest one, except while
-///    [`trim`](Self::trim) calls its owner.
+/// 2. A cache with counted chunks is listed once, at or before the position of the oldest one,
+///    except while [`trim`](Self::trim) calls its owner.
 /// 3. After a trim, the counted chunks of all earlier writes need at most `bytes_max` bytes.
 pub(crate) struct CacheBudget {
     bytes_max: usize,

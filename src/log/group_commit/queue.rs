@@ -30,8 +30,9 @@
 //!    return an error. The first one returns the cause, the others the journal's refusal.
 //! 6. Every accepted request is completed exactly once, also when the queue is closed.
 //! 7. Unacknowledged requests hold at most `bytes_max` bytes, unless there is only one; further
-//!    submitters wait for capacity. Unbounded requests are exempt: their caller has a limit of its own. They
-//!    take capacity from later requests. [`Waiters`] defines the order in which capacity is granted.
+//!    submitters wait for capacity. Unbounded requests are exempt: their caller has a limit of its
+//!    own. They take capacity from later requests. [`Waiters`] defines the order in which capacity
+//!    is granted.
 //! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
@@ -343,8 +344,8 @@ impl<J: Journal> Queue<J> {
         self.state.lock().sync_is_due
     }
 
-    /// Writes a request with reserved capacity, waits until it is acknowledged and returns its ticket. Writes and syncs
-    /// on the calling thread if the queue is idle.
+    /// Writes a request with reserved capacity, waits until it is acknowledged and returns its
+    /// ticket. Writes and syncs on the calling thread if the queue is idle.
     pub(crate) fn commit(&self, request: Request<J>) -> Result<u64, J::Error>
     where
         J::Error: Send + 'static,
@@ -363,8 +364,8 @@ impl<J: Journal> Queue<J> {
         completion.wait().map(|()| ticket)
     }
 
-    /// Reserves capacity for the [`Queue::commit`], [`Queue::enqueue`] or [`Queue::release`] that has to follow. The
-    /// caller must hold no lock that another caller takes between these calls.
+    /// Reserves capacity for the [`Queue::commit`], [`Queue::enqueue`] or [`Queue::release`] that
+    /// has to follow. The caller must hold no lock that another caller takes between these calls.
     pub(crate) fn reserve(&self, size: Size) -> Result<(), J::Error> {
         let mut state = self.state.lock();
         self.check(&state)?;
@@ -394,8 +395,8 @@ impl<J: Journal> Queue<J> {
         self.room.notify_all();
     }
 
-    /// Queues a request with reserved capacity and returns its ticket. `done` gets the result, in the
-    /// order of tickets.
+    /// Queues a request with reserved capacity and returns its ticket. `done` gets the result, in
+    /// the order of tickets.
     ///
     /// # Errors
     /// The journal's refusal, after a failure. `done` is returned uncalled: dropping it may need a

@@ -20,9 +20,10 @@ pub(crate) struct Place {
 /// The requests that wait for capacity.
 ///
 /// Invariants:
-/// 1. Later requests cannot starve a waiting one. Bounded requests leave capacity for it, and unbounded ones do not
-///    count against it: they would also have been accepted after it.
-/// 2. A request holds no lock of a group while it is here: an earlier one may need it to use its capacity.
+/// 1. Later requests cannot starve a waiting one. Bounded requests leave capacity for it, and
+///    unbounded ones do not count against it: they would also have been accepted after it.
+/// 2. A request holds no lock of a group while it is here: an earlier one may need it to use its
+///    capacity.
 /// 3. Only returned capacity lowers the bytes ahead of a request, so no other event has to wake it.
 #[derive(Default)]
 pub(crate) struct Waiters {
@@ -68,8 +69,8 @@ impl Waiters {
         }
     }
 
-    /// Returns whether a request may enter a queue that holds `backlog_bytes`: it stays within the limit together
-    /// with the requests ahead of it, or there are none.
+    /// Returns whether a request may enter a queue that holds `backlog_bytes`: it stays within the
+    /// limit together with the requests ahead of it, or there are none.
     pub(crate) fn admits(&self, place: Place, backlog_bytes: usize, bytes_max: usize) -> bool {
         let Size { bytes, is_bounded } = place.size;
         if !is_bounded {

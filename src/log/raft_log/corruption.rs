@@ -43,8 +43,8 @@ impl RaftLog {
     }
 }
 
-/// Reads the uncached entries and then the snapshot file of a group, a part at a time. A check that has read all of
-/// them while no read found corruption clears the corruption of the group.
+/// Reads the uncached entries and then the snapshot file of a group, a part at a time. A check that
+/// has read all of them while no read found corruption clears the corruption of the group.
 pub(crate) struct LogCheck {
     log: Arc<RaftLog>,
     next: u64,
@@ -73,8 +73,8 @@ impl LogCheck {
         self.next
     }
 
-    /// Reads about `bytes_max` bytes and returns their number, or `None` at the end. After an error, the next call
-    /// reads the same entries, or the whole file, again.
+    /// Reads about `bytes_max` bytes and returns their number, or `None` at the end. After an
+    /// error, the next call reads the same entries, or the whole file, again.
     pub(crate) fn advance(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let read = match self.read_entries(bytes_max) {
             Ok(None) => self.read_snapshot(bytes_max),
@@ -92,7 +92,8 @@ impl LogCheck {
     fn read_entries(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let (first, last) = self.log.state(|s| (s.first_index(), s.last_index()));
         self.next = self.next.max(first);
-        // A read of cached entries neither reaches the disk nor verifies a checksum, so it cannot find corruption.
+        // A read of cached entries neither reaches the disk nor verifies a checksum, so it cannot
+        // find corruption.
         let cached = self.log.shared.memory.read().cache.first_index();
         let end = self.end.min(last + 1).min(cached.unwrap_or(u64::MAX));
         if self.next >= end {
@@ -130,7 +131,8 @@ impl LogCheck {
             return Ok(None);
         };
         let read = reader.skip(bytes_max);
-        // A replaced file is no longer needed, and must not be kept on the disk. Its successor is new.
+        // A replaced file is no longer needed, and must not be kept on the disk. Its successor is
+        // new.
         if !log.stores_snapshot(&record) || matches!(read, Ok(0)) {
             return Ok(None);
         }

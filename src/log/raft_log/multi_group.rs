@@ -1,10 +1,10 @@
 //! One atomic write of several groups.
 //!
 //! Invariants, in addition to those of each [`RaftLog`]:
-//! 1. The writers of all groups are locked in ascending order, from the validation of the first part until
-//!    the last one is published. Their memories are locked in the same order.
-//! 2. Each part is validated against the state that the parts before it leave. No part has an effect, not
-//!    even on its snapshot file, unless all are valid.
+//! 1. The writers of all groups are locked in ascending order, from the validation of the first
+//!    part until the last one is published. Their memories are locked in the same order.
+//! 2. Each part is validated against the state that the parts before it leave. No part has an
+//!    effect, not even on its snapshot file, unless all are valid.
 //! 3. All parts are one request of the group commit, and so one record of the WAL.
 //! 4. The snapshot files of a destroyed group are deleted only after the write is durable.
 
@@ -29,8 +29,8 @@ const DESTROY_BYTES: usize = 512;
 pub(crate) enum Part<'a> {
     /// A log and its write, which the staging takes.
     Write(&'a RaftLog, &'a mut Write<'static>),
-    /// The id of a group to destroy, and its log if it is open. No record is read, so that a corrupt group
-    /// can be destroyed.
+    /// The id of a group to destroy, and its log if it is open. No record is read, so that a
+    /// corrupt group can be destroyed.
     Destroy(u64, Option<&'a RaftLog>),
 }
 
@@ -55,7 +55,8 @@ struct Member<'a> {
     is_destroyed: bool,
 }
 
-/// Returns the place of a log in the order of locks. A destroyed group shares its id with its successor.
+/// Returns the place of a log in the order of locks. A destroyed group shares its id with its
+/// successor.
 fn rank(log: &RaftLog) -> (u64, usize) {
     (log.group, std::ptr::from_ref(log).addr())
 }
@@ -64,8 +65,8 @@ impl<'a> MultiGroupWrite<'a> {
     /// Reserves queue capacity, locks the groups, and validates and encodes all parts.
     ///
     /// # Errors
-    /// [`Reason::BatchRefused`], [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`]: nothing was changed, and the
-    /// staged snapshot files of all parts are deleted.
+    /// [`Reason::BatchRefused`], [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`]: nothing was
+    /// changed, and the staged snapshot files of all parts are deleted.
     pub(crate) fn stage(
         db: &'a Db,
         commits: &'a GroupCommit,

@@ -105,7 +105,8 @@ impl RaftLog {
         })
     }
 
-    /// The inner error is the first index at which the disk does not match the bounds and terms in memory.
+    /// The inner error is the first index at which the disk does not match the bounds and terms in
+    /// memory.
     fn try_fetch(
         &self,
         low: u64,

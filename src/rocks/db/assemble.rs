@@ -188,7 +188,8 @@ impl Db {
             db.write(&[changes.finish()])?;
         }
         if is_writable {
-            // An earlier store in this database may have left unsynced writes, and callers act on them.
+            // An earlier store in this database may have left unsynced writes, and callers act on
+            // them.
             db.wal.sync()?;
         }
         Ok(db)

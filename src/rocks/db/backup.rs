@@ -36,7 +36,8 @@ impl Db {
     /// Copies the files as a kill could leave them. RocksDB must delete none meanwhile.
     ///
     /// The MANIFEST comes first, so the WALs have all writes that its SST files lack. RocksDB's own
-    /// checkpoint notes the length of each WAL in advance, and fails when a close shortens the file.
+    /// checkpoint notes the length of each WAL in advance, and fails when a close shortens the
+    /// file.
     fn copy_files(&self, to: &Path) -> Result<()> {
         let from = self.families.path();
         make_dir(to)?;

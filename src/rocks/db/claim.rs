@@ -10,8 +10,8 @@ use crate::error::{Error, Reason, Result};
 
 static CLAIMED: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
 
-/// The open databases in which a store was poisoned, with the cause. Their memtables may hold writes that are not on
-/// the disk, and a later sync would not show that.
+/// The open databases in which a store was poisoned, with the cause. Their memtables may hold
+/// writes that are not on the disk, and a later sync would not show that.
 static BARRED: Mutex<Vec<(Weak<DB>, Arc<str>)>> = Mutex::new(Vec::new());
 
 /// Exclusive use of a column family in a caller's database: two stores on it could vote twice.

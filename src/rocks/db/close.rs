@@ -11,8 +11,8 @@ use crate::rocks::live_logs::min_log_number;
 use crate::rocks::{fifo, live_logs};
 
 impl Db {
-    /// Writes all states again from memory if an SST file of them is corrupt, once. The store then opens without reading
-    /// that SST file, and a close deletes it.
+    /// Writes all states again from memory if an SST file of them is corrupt, once. The store then
+    /// opens without reading that SST file, and a close deletes it.
     ///
     /// # Errors
     /// As [`Db::write`].
@@ -38,11 +38,13 @@ impl Db {
         self.wal.sync()
     }
 
-    /// Writes the memtables of the store's own database to SST files, unless that could wait for space or for
-    /// compactions. All writes are synced, and none may follow, not even one of the thread that reclaims space.
+    /// Writes the memtables of the store's own database to SST files, unless that could wait for
+    /// space or for compactions. All writes are synced, and none may follow, not even one of the
+    /// thread that reclaims space.
     ///
     /// # Errors
-    /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io): the WALs keep their records.
+    /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io):
+    /// the WALs keep their records.
     pub(crate) fn flush_for_close(&self) -> Result<()> {
         let Some(dir) = self.wal.logs_dir() else {
             return Ok(());

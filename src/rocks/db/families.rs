@@ -131,8 +131,8 @@ impl Families {
         &self.log
     }
 
-    /// Returns the handle of a family of raft records. Its type depends on the feature `multi-threaded-cf` of
-    /// `rocksdb`.
+    /// Returns the handle of a family of raft records. Its type depends on the feature
+    /// `multi-threaded-cf` of `rocksdb`.
     pub(super) fn handle(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
         let handle = self.rocks.cf_handle(family);
         handle.ok_or_else(|| {
@@ -174,9 +174,9 @@ impl Families {
         }
     }
 
-    /// Returns the most that [`Families::memtable_bytes`] misses. RocksDB 11.8 stops counting within a
-    /// write once a memtable is full (`MemTable::UpdateFlushState`), until that becomes immutable. The
-    /// store begins each write at least half a memtable below that limit.
+    /// Returns the most that [`Families::memtable_bytes`] misses. RocksDB 11.8 stops counting
+    /// within a write once a memtable is full (`MemTable::UpdateFlushState`), until that becomes
+    /// immutable. The store begins each write at least half a memtable below that limit.
     pub(super) fn uncounted_bytes(&self) -> u64 {
         let last = self.last_write_bytes.load(Ordering::SeqCst);
         last.saturating_sub(self.memtable_bytes_max() / 2)
@@ -196,8 +196,8 @@ impl Families {
         sizes.sum()
     }
 
-    /// Returns the most that a flush of all memtables writes. It reads the unflushed entries, because a flush leaves out
-    /// the deleted ones.
+    /// Returns the most that a flush of all memtables writes. It reads the unflushed entries,
+    /// because a flush leaves out the deleted ones.
     pub(super) fn measure_flush(&self) -> u64 {
         let sizes = self.names().iter().map(|family| {
             let all = self.property(family, properties::CUR_SIZE_ALL_MEM_TABLES);
@@ -207,7 +207,8 @@ impl Families {
         sizes.sum()
     }
 
-    /// Returns `None` for a family without segments, and if a reader or a running flush may keep deleted entries.
+    /// Returns `None` for a family without segments, and if a reader or a running flush may keep
+    /// deleted entries.
     fn live_memtable_bytes(&self, family: &str) -> Option<u64> {
         /// Covers the key of a record or a deletion, and its part of the index.
         const RECORD_BYTES: u64 = 128;
@@ -237,8 +238,8 @@ impl Families {
         rows.status().ok().map(|()| bytes)
     }
 
-    /// Returns the size of the raft families' SST files and that of the application's, with replaced ones that
-    /// a reader still holds.
+    /// Returns the size of the raft families' SST files and that of the application's, with
+    /// replaced ones that a reader still holds.
     pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
         let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
         let sum = |is_raft: bool| {
@@ -249,7 +250,8 @@ impl Families {
         (sum(true), sum(false))
     }
 
-    /// Returns the size of the SST files that RocksDB merges, which are all but those of the segments.
+    /// Returns the size of the SST files that RocksDB merges, which are all but those of the
+    /// segments.
     pub(super) fn merged_table_bytes(&self) -> u64 {
         let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
         self.names()
@@ -259,7 +261,8 @@ impl Families {
             .sum()
     }
 
-    /// Returns whether RocksDB would have to merge some SST files of a family to move them all to one level.
+    /// Returns whether RocksDB would have to merge some SST files of a family to move them all to
+    /// one level.
     pub(super) fn do_tables_overlap(&self, family: &str) -> bool {
         let Ok(mut tables) = self.tables() else {
             return true;
@@ -278,8 +281,8 @@ impl Families {
             .any(|table| table.column_family_name == family && is_missing(table))
     }
 
-    /// Makes later reads of these SST files return what the device holds. The block cache comes last,
-    /// because a read could fill it from an old page.
+    /// Makes later reads of these SST files return what the device holds. The block cache comes
+    /// last, because a read could fill it from an old page.
     pub(super) fn forget_tables(&self, tables: &[LiveFile]) {
         tables
             .iter()
@@ -315,8 +318,8 @@ impl Families {
     }
 }
 
-/// Returns the options of a scan of `count` records. It reads each block once, and the scrub would not read a cached one
-/// from the disk.
+/// Returns the options of a scan of `count` records. It reads each block once, and the scrub would
+/// not read a cached one from the disk.
 pub(super) fn scan_options(count: u64) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);

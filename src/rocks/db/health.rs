@@ -1,5 +1,5 @@
-//! Known corruption of SST files. RocksDB refuses all writes once a compaction has met a corrupt block, so
-//! the store does not compact a column family in which a read has found one.
+//! Known corruption of SST files. RocksDB refuses all writes once a compaction has met a corrupt
+//! block, so the store does not compact a column family in which a read has found one.
 
 pub(crate) mod scrub;
 
@@ -65,8 +65,8 @@ impl Health {
         self.suspensions.iter().for_each(Suspensions::create_file);
     }
 
-    /// Returns whether the SST files of a family must not be compacted: one is known to be corrupt, or a
-    /// tool has opened the database. RocksDB does not refuse manual compactions by itself.
+    /// Returns whether the SST files of a family must not be compacted: one is known to be corrupt,
+    /// or a tool has opened the database. RocksDB does not refuse manual compactions by itself.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
         let suspensions = self.suspensions.as_ref();
         suspensions
@@ -89,7 +89,8 @@ impl Health {
     /// Converts the error of a read; corruption suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
-        // Only tools open a database that lacks an SST file, and RocksDB then reports an I/O error for its keys.
+        // Only tools open a database that lacks an SST file, and RocksDB then reports an I/O error
+        // for its keys.
         if self.is_for_tools() && self.families.lacks_table(family) {
             let key = self.families.path().display().to_string();
             return Error::corruption(CorruptionKind::Database, key, "all SST files", cause);
@@ -105,7 +106,8 @@ impl Health {
         error
     }
 
-    /// Counts a read that has failed because of corruption in a group or in an SST file, and reports the corruption if it is new.
+    /// Counts a read that has failed because of corruption in a group or in an SST file, and
+    /// reports the corruption if it is new.
     pub(crate) fn found_corruption(
         &self,
         group: Option<u64>,
@@ -180,7 +182,8 @@ impl Health {
         families.with_upgraded(|families| families.remove(family));
     }
 
-    /// Reads the corrupt families of segments again, after a drop. Returns whether none is corrupt any more.
+    /// Reads the corrupt families of segments again, after a drop. Returns whether none is corrupt
+    /// any more.
     pub(crate) fn recheck_segments(&self) -> bool {
         let mut corrupt = self.corruption();
         corrupt.retain(|TableCorruption { family, .. }| {
@@ -224,8 +227,8 @@ impl Health {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };
-        // A move out of level 0 reads and copies nothing, and no SST file can be dropped before it. A later SST file of
-        // group 0 can overlap a corrupt one.
+        // A move out of level 0 reads and copies nothing, and no SST file can be dropped before it.
+        // A later SST file of group 0 can overlap a corrupt one.
         let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
             && !self.families.do_tables_overlap(family);
         let is_disabled = (!only_moves && (!is_enabled || self.defers_compactions())).to_string();
@@ -247,8 +250,8 @@ impl Health {
             .any(|family| self.is_compaction_suspended(family))
     }
 
-    /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies of
-    /// entries before the application can delete them.
+    /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies
+    /// of entries before the application can delete them.
     pub(crate) fn defers_compactions(&self) -> bool {
         self.is_deferred.load(Ordering::SeqCst)
     }

@@ -40,9 +40,9 @@ impl<'a> DatabaseReader<'a> {
     /// Returns the value of `key`.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the database has no such column family.
-    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed), [`ErrorKind::Corruption`](crate::ErrorKind::Corruption):
-    /// the value cannot be read.
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the database has no such column
+    /// family. [`ErrorKind::Failed`](crate::ErrorKind::Failed),
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the value cannot be read.
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let handle = self.db.tables.application_family(family)?;
         let value = self

@@ -1,8 +1,9 @@
 //! Segments: the layout of entries that returns their space without a copy.
 //!
-//! A segment is the entries of one memtable, and later one SST file. Their keys begin with its number, so SST files do not
-//! overlap and RocksDB never merges them. The keys of group 0 have no number; they ascend in a family of their own.
-//! Entries are usually deleted in the order in which they were written, so most SST files can be dropped whole.
+//! A segment is the entries of one memtable, and later one SST file. Their keys begin with its
+//! number, so SST files do not overlap and RocksDB never merges them. The keys of group 0 have no
+//! number; they ascend in a family of their own. Entries are usually deleted in the order in which
+//! they were written, so most SST files can be dropped whole.
 //!
 //! [`map`] knows which entries are live. This file translates writes to segments.
 
@@ -23,21 +24,23 @@ use crate::format::write_batch::{EncodedBatch, EntryChange, EntryOp, Joined, Put
 use crate::format::{keys, record};
 use crate::rocks::db::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
 
-/// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a memtable again after
-/// each new one.
+/// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a
+/// memtable again after each new one.
 pub(crate) const POINT_DELETES_MAX: u64 = 8;
 
 /// The layout of a store's own database: entries in segments, and the states in their own family.
 ///
-/// Callers encode entries with the segment of the latest write. The writer corrects an outdated one in a copy, so the
-/// number changes exactly with the memtable, whatever waits in the queue.
+/// Callers encode entries with the segment of the latest write. The writer corrects an outdated one
+/// in a copy, so the number changes exactly with the memtable, whatever waits in the queue.
 ///
 /// Invariants:
-/// 1. Only the holder of the [`Writer`](super::wal::Writer) changes the map, just before it writes the same changes
-///    atomically with their entries. No reader needs those entries meanwhile, except those of a move.
-/// 2. A move holds `moving` during its write, and a reader from its lookup until it has an iterator. The iterator keeps
-///    its SST files, also after a drop.
-/// 3. A sealed segment gets no further entry. An entry that the map has in one is therefore still the same entry.
+/// 1. Only the holder of the [`Writer`](super::wal::Writer) changes the map, just before it writes
+///    the same changes atomically with their entries. No reader needs those entries meanwhile,
+///    except those of a move.
+/// 2. A move holds `moving` during its write, and a reader from its lookup until it has an
+///    iterator. The iterator keeps its SST files, also after a drop.
+/// 3. A sealed segment gets no further entry. An entry that the map has in one is therefore still
+///    the same entry.
 pub(crate) struct Segments {
     pub(super) families: Arc<Families>,
     pub(super) states: States,
@@ -111,8 +114,8 @@ impl Segments {
         tag.with_key(&keys::entry_in_segment(self.latest(), group, 0))
     }
 
-    /// Adds the batches to `out` with their entries in the newest segment, and changes the map and its records.
-    /// `switches` is the number of memtables that were sealed since the open.
+    /// Adds the batches to `out` with their entries in the newest segment, and changes the map and
+    /// its records. `switches` is the number of memtables that were sealed since the open.
     pub(super) fn translate<'a>(
         &self,
         batches: impl Iterator<Item = &'a EncodedBatch>,
@@ -164,8 +167,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Adds the records of `edits` to `out`. Dead entries get tombstones in the newest segment, so that a short log never
-    /// reaches an SST file.
+    /// Adds the records of `edits` to `out`. Dead entries get tombstones in the newest segment, so
+    /// that a short log never reaches an SST file.
     #[cold]
     fn store(
         &self,

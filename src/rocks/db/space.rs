@@ -205,8 +205,8 @@ impl Space {
         Ok(())
     }
 
-    /// Promises the space of a write in the WAL and in an SST file. The owner of a borrowed database
-    /// decides on its flushes, so the store could not end a refusal there.
+    /// Promises the space of a write in the WAL and in an SST file. The owner of a borrowed
+    /// database decides on its flushes, so the store could not end a refusal there.
     fn promise_write(
         &self,
         standing: &Standing,
@@ -234,7 +234,8 @@ impl Space {
         self.release(self.credit.swap(0, Ordering::SeqCst));
         let queued = self.queued.load(Ordering::SeqCst);
         let unflushed = families.uncounted_bytes() + families.memtable_bytes();
-        // RocksDB merges the SST files of these families, and a new one of group 0 after a truncation.
+        // RocksDB merges the SST files of these families, and a new one of group 0 after a
+        // truncation.
         let merged = [
             (RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
             (RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
@@ -334,8 +335,8 @@ impl Space {
         is_started && self.reserves.first().is_some_and(Reserve::is_missing)
     }
 
-    /// Creates the missing reserves that the rule accepts. Returns false if a quota has refused one.
-    /// Writes wait meanwhile, because the attempt can exhaust a quota for a moment.
+    /// Creates the missing reserves that the rule accepts. Returns false if a quota has refused
+    /// one. Writes wait meanwhile, because the attempt can exhaust a quota for a moment.
     fn restore_reserves(&self, wal: &Wal) -> bool {
         drop(self.measure());
         let due = self

@@ -12,8 +12,9 @@ use crate::files::fs::{CORRUPTION_FILE, create_empty, remove_file};
 /// Invariants, which hold for a new family once the read that found its corruption has returned:
 /// 1. RocksDB starts no compaction in a listed family. It then also ignores the number of the
 ///    family's SST files when it decides to delay writes (`GetWriteStallConditionAndCause`).
-/// 2. The corruption file exists while a family is listed, unless the disk refused it. An open that finds
-///    it reads each family before compacting it. The file is empty, so it needs no free block.
+/// 2. The corruption file exists while a family is listed, unless the disk refused it. An open that
+///    finds it reads each family before compacting it. The file is empty, so it needs no free
+///    block.
 /// 3. A family leaves the list only after it was read from start to end without corruption.
 pub(super) struct Suspensions {
     /// `None` for a caller's database.

@@ -78,7 +78,8 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns the start of a put of a group's entry. [`BatchEncoder::list_entries`] has to follow the puts.
+    /// Returns the start of a put of a group's entry. [`BatchEncoder::list_entries`] has to follow
+    /// the puts.
     pub(crate) fn entry_key(&self, group: u64) -> PutKey {
         match &self.segments {
             Some(segments) => segments.entry_key(group),
@@ -91,7 +92,8 @@ impl Tables {
         self.segments.as_ref().map(Segments::latest)
     }
 
-    /// Brings an earlier result of [`entry_key`](Self::entry_key) up to date, which saves the writer a copy.
+    /// Brings an earlier result of [`entry_key`](Self::entry_key) up to date, which saves the
+    /// writer a copy.
     #[inline]
     pub(crate) fn update_entry_key(&self, key: &mut PutKey, group: u64) {
         if let Some(segments) = &self.segments {
@@ -128,7 +130,8 @@ impl Tables {
         Ok(())
     }
 
-    /// Adds the deletion of entries to `changes`. Without segments, more than `one_by_one_max` get a range tombstone.
+    /// Adds the deletion of entries to `changes`. Without segments, more than `one_by_one_max` get
+    /// a range tombstone.
     pub(crate) fn delete_entries(
         &self,
         changes: &mut BatchEncoder,

@@ -51,7 +51,8 @@ pub(crate) struct Counters {
 /// The WAL. Only this type writes and syncs.
 ///
 /// Invariants:
-/// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Writer::write`] alone.
+/// 1. Every change of a record reaches RocksDB in an atomic write batch, through [`Writer::write`]
+///    alone.
 /// 2. Syncs are explicit, and [`Wal::sync`] alone runs them, one at a time.
 /// 3. After a failed write or sync, no later one succeeds until the store is reopened: the handle
 ///    is poisoned. The state on disk is unknown then, and the kernel may report success for a later
@@ -60,8 +61,8 @@ pub(crate) struct Counters {
 ///    live WALs are therefore contiguous, which the checks at open verify.
 /// 5. In a store's own database, a WAL is synced before the next one gets a record, and the sync
 ///    marker records a sync before its writes are acknowledged.
-/// 6. Some calls of RocksDB flush at any moment, and so start a WAL without a sync of the old one. Until that flush
-///    each write first syncs the earlier ones, which keeps invariant 5.
+/// 6. Some calls of RocksDB flush at any moment, and so start a WAL without a sync of the old one.
+///    Until that flush each write first syncs the earlier ones, which keeps invariant 5.
 pub(crate) struct Wal {
     families: Arc<Families>,
     health: Arc<Health>,
@@ -69,8 +70,9 @@ pub(crate) struct Wal {
     write_options: WriteOptions,
     /// The buffer in which the writer joins batches. Its lock is that of the [`Writer`].
     joined: Mutex<Vec<u8>>,
-    /// Held from before a sync until its failure has poisoned the handle. RocksDB 11.8 also runs one sync at a time,
-    /// but the next one would repeat a failed sync of the directory (`DBImpl::SyncWalImpl`).
+    /// Held from before a sync until its failure has poisoned the handle. RocksDB 11.8 also runs
+    /// one sync at a time, but the next one would repeat a failed sync of the directory
+    /// (`DBImpl::SyncWalImpl`).
     syncing: Mutex<()>,
     /// The bytes written since the open.
     written_bytes: AtomicU64,
@@ -121,8 +123,8 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Writes all `batches` in order, atomically and without a sync. Applies them to the copy of the states and to
-    /// the map of the `segments`.
+    /// Writes all `batches` in order, atomically and without a sync. Applies them to the copy of
+    /// the states and to the map of the `segments`.
     ///
     /// # Errors
     /// [`Reason::Rocks`]: whether the changes reached the disk is unknown; the handle is
@@ -190,8 +192,8 @@ impl Writer<'_> {
         if let (Ok(()), Some(segments)) = (&written, segments) {
             segments.states.update(batches);
         }
-        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's own
-        // database has this option, and a caller's may have it.
+        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's
+        // own database has this option, and a caller's may have it.
         let written = written.and_then(|()| wal.families.rocks.flush_wal(false));
         if let Some(own) = wal.own.as_ref().filter(|_| written.is_ok()) {
             own.length.lock().add(&own.dir, wal.switches(), len);
@@ -341,8 +343,8 @@ impl Wal {
         }
     }
 
-    /// Seals the newest segment before it is full, and waits until all memtables are in SST files. Does nothing in a
-    /// caller's database.
+    /// Seals the newest segment before it is full, and waits until all memtables are in SST files.
+    /// Does nothing in a caller's database.
     pub(crate) fn seal(&self) -> Result<()> {
         let Some(own) = &self.own else { return Ok(()) };
         // The switch waits for an earlier flush and for a sync, and writes would wait with it.
@@ -379,8 +381,9 @@ impl Wal {
     /// Starts a new WAL and a new segment after syncing the old WAL; the caller has the [`Writer`].
     /// Memtables are flushed in the background, so that RocksDB can recycle the old WAL.
     ///
-    /// A family whose compactions have fallen behind is left out, and RocksDB may then switch by itself. The switch
-    /// therefore stays due, so that each write syncs the earlier ones. With a memory budget, the write waits instead.
+    /// A family whose compactions have fallen behind is left out, and RocksDB may then switch by
+    /// itself. The switch therefore stays due, so that each write syncs the earlier ones. With a
+    /// memory budget, the write waits instead.
     fn switch_wal(&self, own: &OwnWal, is_forced: bool) -> Result<()> {
         let switch = &own.switch;
         self.families.hurry_flush();
@@ -458,8 +461,8 @@ impl Wal {
             && !self.health.is_compaction_suspended(family)
     }
 
-    /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that is
-    /// under way, and later writes sync for themselves.
+    /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that
+    /// is under way, and later writes sync for themselves.
     pub(super) fn await_flush(&self, family: &str) -> Result<()> {
         let mut awaited = self.compactions.awaited_flush.lock();
         let records = self
@@ -470,7 +473,8 @@ impl Wal {
         self.sync_if_needed()
     }
 
-    /// Runs a call of RocksDB that flushes at any moment, as in invariant 6. No rewrite may be running.
+    /// Runs a call of RocksDB that flushes at any moment, as in invariant 6. No rewrite may be
+    /// running.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         let _running = self.compactions.start();
         // The record count never falls below this value, so writes keep syncing until the call
@@ -498,7 +502,8 @@ impl Wal {
         self.sync_if_needed()
     }
 
-    /// Returns an error if an earlier write or sync failed, also one in the thread of the sync marker.
+    /// Returns an error if an earlier write or sync failed, also one in the thread of the sync
+    /// marker.
     pub(crate) fn check_poison(&self) -> Result<()> {
         if let Some(own) = &self.own
             && let Err(e) = own.marker.check()
@@ -585,8 +590,8 @@ impl Wal {
         Err(self.poisoned())
     }
 
-    /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`, or if a copy has
-    /// replaced the newest since the last call.
+    /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`, or if a
+    /// copy has replaced the newest since the last call.
     fn lost_logs(&self) -> Option<String> {
         let dir = self.logs_dir()?;
         let first = min_log_number(&self.families.rocks).ok()?;

@@ -11,12 +11,14 @@ use crate::rocks::live_logs;
 const HEADER_LEN: u64 = 11;
 const BLOCK_LEN: u64 = 32 << 10;
 
-/// A sync that changes the length of a file has to write its inode too, and a WAL is recycled only after two flushes.
-/// The newest WAL is therefore lengthened in steps, through a second descriptor.
+/// A sync that changes the length of a file has to write its inode too, and a WAL is recycled only
+/// after two flushes. The newest WAL is therefore lengthened in steps, through a second descriptor.
 ///
 /// Invariants:
-/// 1. A step writes no byte and never shortens a file, so it cannot race with RocksDB, and its failure is harmless.
-/// 2. Only WALs that may be recycled are lengthened. Their readers expect other bytes after the last record.
+/// 1. A step writes no byte and never shortens a file, so it cannot race with RocksDB, and its
+///    failure is harmless.
+/// 2. Only WALs that may be recycled are lengthened. Their readers expect other bytes after the
+///    last record.
 #[derive(Default)]
 pub(super) struct WalLength {
     /// 0 if WALs are not lengthened.

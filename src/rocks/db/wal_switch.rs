@@ -54,20 +54,21 @@ impl WalSwitch {
         self.memory.is_some()
     }
 
-    /// Returns whether the last flush has to end soon after a write of `next_bytes`. Under a constant
-    /// load, its schedule has ended at half of the limit.
+    /// Returns whether the last flush has to end soon after a write of `next_bytes`. Under a
+    /// constant load, its schedule has ended at half of the limit.
     pub(super) fn is_near(&self, next_bytes: u64) -> bool {
         self.bytes.load(Ordering::Relaxed) + next_bytes >= self.limit() / 8 * 5
     }
 
-    /// Returns whether a write of `next_bytes` belongs into a new WAL. The reserve covers two WALs, so
-    /// only an almost empty one takes a write that exceeds the limit.
+    /// Returns whether a write of `next_bytes` belongs into a new WAL. The reserve covers two WALs,
+    /// so only an almost empty one takes a write that exceeds the limit.
     pub(super) fn is_due(&self, next_bytes: u64) -> bool {
         let (bytes, limit) = (self.bytes.load(Ordering::Relaxed), self.limit());
         bytes + next_bytes >= limit && bytes >= limit / 32
     }
 
-    /// Counts a batch. Returns the share of a budget if it is time to record the size of the memtables there.
+    /// Counts a batch. Returns the share of a budget if it is time to record the size of the
+    /// memtables there.
     pub(super) fn add(&self, batch: &WriteBatch, range_deletions: u32) -> Option<&MemoryShare> {
         let bytes = (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
         let bytes =

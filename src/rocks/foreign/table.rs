@@ -1,7 +1,8 @@
 //! The class of each database, column family and table option of the linked RocksDB.
 //!
-//! `tests/conformance/database_options.rs` includes this file. It fails if RocksDB records an option
-//! that is missing here, or if the storage model has not run with a value that is called tested.
+//! `tests/conformance/database_options.rs` includes this file. It fails if RocksDB records an
+//! option that is missing here, or if the storage model has not run with a value that is called
+//! tested.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +44,8 @@ pub(super) const DATABASE: Rows = &[
     ("wal_filter", Unsafe(NULL, "a filter can drop synced writes during recovery")),
     ("avoid_flush_during_recovery", Unsafe(FALSE,
         "RocksDB then does not sync the recovered writes, so a power cut can lose acknowledged votes")),
-    // RocksDB 11.8 does not raise the number of the oldest needed WAL at an open then (db_impl_open.cc).
+    // RocksDB 11.8 does not raise the number of the oldest needed WAL at an open then
+    // (db_impl_open.cc).
     ("allow_2pc", Unsafe(FALSE,
         "RocksDB then replays old WALs at later opens, and refuses the database if one is recycled")),
     ("persist_stats_to_disk", Unsafe(FALSE, "the store does not support it")),

@@ -176,8 +176,9 @@ impl Planned {
         let wanted = wanted.filter(|name| !plan.families.contains(name));
         let families: Vec<String> = plan.families.iter().chain(wanted).cloned().collect();
         let mut rocks_options = writable_options(options, dir, logs)?;
-        // Makes errors of a WAL final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again
-        // after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have dropped.
+        // Makes errors of a WAL final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL
+        // again after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have
+        // dropped.
         rocks_options.set_manual_wal_flush(true);
         if families.len() > plan.families.len() || plan.replays {
             // RocksDB appends edits to the MANIFEST, one per family, for new families and for
@@ -226,7 +227,8 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
     }
     // RocksDB deletes them only at the end of a successful open, which may need their space.
     if !plan.orphans.is_empty() {
-        // Otherwise a power cut could restore an earlier `CURRENT`, whose MANIFEST has other SST files.
+        // Otherwise a power cut could restore an earlier `CURRENT`, whose MANIFEST has other SST
+        // files.
         sync_dir(&path)?;
         plan.orphans.iter().try_for_each(|file| remove_file(file))?;
         // Some file systems release the space only now.

@@ -2,10 +2,13 @@
 //!
 //! Invariants:
 //! 1. [`classify`] creates, changes and locks nothing.
-//! 2. A creation makes the sync marker durable before the database. A database without a marker therefore belongs to a
-//!    store only if it has a store's families, or if the lock files show that a store was open there.
-//! 3. A store stays one however corrupt it is, as long as any of this evidence remains. Its open reports the corruption.
-//! 4. Files of the application may be next to a store. Only a directory without a store is searched for other logs.
+//! 2. A creation makes the sync marker durable before the database. A database without a marker
+//!    therefore belongs to a store only if it has a store's families, or if the lock files show
+//!    that a store was open there.
+//! 3. A store stays one however corrupt it is, as long as any of this evidence remains. Its open
+//!    reports the corruption.
+//! 4. Files of the application may be next to a store. Only a directory without a store is searched
+//!    for other logs.
 
 mod signatures;
 
@@ -69,8 +72,10 @@ pub(crate) enum IfMissing {
 /// Returns what a directory holds. Changes nothing, and also works while a store is open there.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): a backup, restore or import into the directory is unfinished. [`ErrorKind::Io`](crate::ErrorKind::Io).
-/// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported): the store is from before the first release.
+/// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): a backup, restore or import into
+/// the directory is unfinished. [`ErrorKind::Io`](crate::ErrorKind::Io).
+/// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported): the store is from before the first
+/// release.
 pub fn classify(dir: &Path) -> Result<Contents> {
     check_whole(dir)?;
     let path = dir.join(DATABASE_DIR);
@@ -125,8 +130,9 @@ pub(crate) fn require_store(dir: &Path) -> Result<()> {
     }))
 }
 
-/// Refuses the value of the option `field` if its directory holds another log, or is a part of another store than that
-/// in `store`. Subdirectories are not examined: the store's own files are in one, or have distinct names.
+/// Refuses the value of the option `field` if its directory holds another log, or is a part of
+/// another store than that in `store`. Subdirectories are not examined: the store's own files are
+/// in one, or have distinct names.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`], [`Reason::Io`].
@@ -203,7 +209,8 @@ enum Database {
     /// A database that never had a write.
     Unwritten,
     OfStore,
-    /// A database with other data, or with a store that the application opens through `open_with_db`.
+    /// A database with other data, or with a store that the application opens through
+    /// `open_with_db`.
     Other,
     /// A corrupt database, one with features that stores do not use, or other files.
     Unreadable,
@@ -237,7 +244,8 @@ impl Database {
     }
 }
 
-/// Searches a directory without a store, and its subdirectories, for data that a new store would hide or overwrite.
+/// Searches a directory without a store, and its subdirectories, for data that a new store would
+/// hide or overwrite.
 fn find_foreign(dir: &Path) -> Result<Option<(ForeignKind, PathBuf)>> {
     if let Some(store) = enclosing_store(dir) {
         return Ok(Some((ForeignKind::EnclosingStore, store)));

@@ -94,7 +94,8 @@ pub(super) fn is_foreign(path: &Path) -> Result<bool> {
     Ok(wal_scan::has_foreign_record(&bytes, 0, 0) || !edits.iter().all(is_known))
 }
 
-/// Returns whether there is a file; only a definite answer may lead to an error that reports corruption.
+/// Returns whether there is a file; only a definite answer may lead to an error that reports
+/// corruption.
 fn is_file(path: &Path) -> Result<bool> {
     match fs::metadata(path) {
         Ok(found) => Ok(found.is_file()),
@@ -130,9 +131,10 @@ pub(crate) fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &st
 
 /// The last edits, if their sync has failed and RocksDB has deleted their SST files.
 ///
-/// RocksDB means to keep such SST files, but takes any change of an option for a successful write of the MANIFEST
-/// (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the edits, so the inputs of the compaction,
-/// or the WALs of the flush, still exist. Without them, a missing SST file is corruption.
+/// RocksDB means to keep such SST files, but takes any change of an option for a successful write
+/// of the MANIFEST (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the
+/// edits, so the inputs of the compaction, or the WALs of the flush, still exist. Without them, a
+/// missing SST file is corruption.
 pub(super) struct AbandonedTail {
     /// The offset at which the earlier edits end, and their state.
     pub start: usize,

@@ -1,8 +1,8 @@
 //! Distinguishes the files of another RocksDB version from corrupt ones.
 //!
 //! The checks of an open know the files of [`VERSION`]. RocksDB keeps its formats compatible, but
-//! not forever, so a failed check proves corruption only if no newer version has written to the database.
-//! Two kinds of evidence show that:
+//! not forever, so a failed check proves corruption only if no newer version has written to the
+//! database. Two kinds of evidence show that:
 //!
 //! 1. The newest `OPTIONS` file names a newer version. RocksDB writes this file at the end of each
 //!    open.

@@ -1,5 +1,6 @@
 //! Verifies the parts of an SST file that RocksDB reads when it opens one. With a limit of open
-//! files, RocksDB opens only 16 at its start, and would find a lost one when its entries are needed.
+//! files, RocksDB opens only 16 at its start, and would find a lost one when its entries are
+//! needed.
 //!
 //! ```text
 //! file    data blocks | index, properties and other meta blocks | metaindex block | footer

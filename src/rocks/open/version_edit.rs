@@ -5,12 +5,14 @@
 //! edit    field...                      to the end of the record
 //! field   tag: varint | value           by the tag: numbers, or a length and bytes
 //! ```
-//! A new MANIFEST begins with the complete state of the database. Changes follow, each synced before
-//! RocksDB acts on it. `CURRENT` names a MANIFEST only after its first change has been synced.
+//! A new MANIFEST begins with the complete state of the database. Changes follow, each synced
+//! before RocksDB acts on it. `CURRENT` names a MANIFEST only after its first change has been
+//! synced.
 //!
 //! Every version of RocksDB, and LevelDB before it, adds the next file number to each change
-//! (`VersionSet::LogAndApplyHelper`) and never to the initial state (`WriteCurrentStateToManifest`).
-//! The first edit with this number therefore proves that the initial state is complete.
+//! (`VersionSet::LogAndApplyHelper`) and never to the initial state
+//! (`WriteCurrentStateToManifest`). The first edit with this number therefore proves that the
+//! initial state is complete.
 //!
 //! Tags with the bit [`tag::IGNORABLE`] have a value with a length, so that older versions can skip
 //! it. Any other unknown tag is an error: the next tag cannot be found.
@@ -33,8 +35,8 @@ pub(crate) struct LiveTable {
 pub(crate) struct ManifestState {
     /// The last sequence number that was written to an SST file.
     pub last_sequence: u64,
-    /// Its value when the flushes of all families had last completed. The WALs must have all later writes: those of
-    /// one family may be in no SST file.
+    /// Its value when the flushes of all families had last completed. The WALs must have all later
+    /// writes: those of one family may be in no SST file.
     pub settled_sequence: u64,
     /// Whether the initial state is complete.
     pub is_complete: bool,
@@ -53,8 +55,8 @@ pub(crate) struct ManifestState {
     synced_logs: BTreeMap<u64, u64>,
     /// RocksDB no longer tracks the WALs below this number.
     first_tracked_log: u64,
-    /// For the id of each column family, the number of the first WAL whose writes are not in its SST files. That of a
-    /// family without later writes may be out of date.
+    /// For the id of each column family, the number of the first WAL whose writes are not in its
+    /// SST files. That of a family without later writes may be out of date.
     unflushed_logs: BTreeMap<u64, u64>,
 }
 
@@ -139,7 +141,8 @@ impl ManifestState {
             .range(self.min_log.max(self.first_tracked_log)..)
     }
 
-    /// Returns the number of the first WAL that no family has flushed; `None` if all families of the edits are dropped.
+    /// Returns the number of the first WAL that no family has flushed; `None` if all families of
+    /// the edits are dropped.
     pub(crate) fn flushed_logs_end(&self) -> Option<u64> {
         self.unflushed_logs.values().copied().max()
     }

@@ -14,17 +14,17 @@
 //! batch       sequence number: 8 | count: 4 | ...    one payload, or several concatenated ones
 //! ```
 //! The checksum covers the type, the WAL number and the payload. Records do not cross blocks of
-//! 32 KiB: a longer batch is split into a first, middle and last fragment (`db/log_format.h`). Zeros
-//! fill the end of a block that has no space for a header.
+//! 32 KiB: a longer batch is split into a first, middle and last fragment (`db/log_format.h`).
+//! Zeros fill the end of a block that has no space for a header.
 //!
 //! RocksDB renames an old WAL to recycle it and overwrites it from the start. All records of such a
-//! WAL are recyclable ones. After them follow the remains of older WALs, which begin within a record
-//! and include valid records of lower WAL numbers.
+//! WAL are recyclable ones. After them follow the remains of older WALs, which begin within a
+//! record and include valid records of lower WAL numbers.
 //!
-//! The scan cannot decide two cases; the sync marker does. A power cut may lose a page in the middle
-//! of an unsynced write, which looks like corruption. In a recycled WAL, a torn last write looks like one
-//! with a corrupt payload; both are dropped. A corrupt header differs from a torn one: the record is
-//! valid after one flipped bit or with another length.
+//! The scan cannot decide two cases; the sync marker does. A power cut may lose a page in the
+//! middle of an unsynced write, which looks like corruption. In a recycled WAL, a torn last write
+//! looks like one with a corrupt payload; both are dropped. A corrupt header differs from a torn
+//! one: the record is valid after one flipped bit or with another length.
 
 use std::ops::Range;
 
@@ -95,15 +95,15 @@ impl Record<'_> {
 enum Invalid {
     /// The end of a block, too short for a header.
     BlockEnd,
-    /// Zeros, a record that reaches past the end of the file, or remains of an older WAL: possibly a
-    /// torn write.
+    /// Zeros, a record that reaches past the end of the file, or remains of an older WAL: possibly
+    /// a torn write.
     End,
     /// Content that no interrupted write leaves.
     Corruption(&'static str),
 }
 
-/// Probable corruption of a WAL. An unsynced write that lost a page in a power cut looks the same; the
-/// sync marker decides.
+/// Probable corruption of a WAL. An unsynced write that lost a page in a power cut looks the same;
+/// the sync marker decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Corruption {
     pub offset: usize,
@@ -401,8 +401,9 @@ impl<'a> Log<'a> {
     /// Returns the valid record at the start of `rest`, if it has the given format.
     #[inline]
     fn record_of<'b>(&self, format: Option<Format>, rest: &'b [u8]) -> Option<Record<'b>> {
-        // The format comes first, because old payloads can look like a plain header at every other byte. Only a checksum
-        // would refute each of those, whereas the WAL number refutes a recyclable one.
+        // The format comes first, because old payloads can look like a plain header at every other
+        // byte. Only a checksum would refute each of those, whereas the WAL number refutes a
+        // recyclable one.
         let (found, _) = type_of(*rest.get(HEADER_LEN - 1)?)?;
         if format.is_some_and(|format| format != found) {
             return None;

@@ -18,9 +18,9 @@ pub(crate) struct Log {
     scanned: std::result::Result<ValidPrefix, Corruption>,
 }
 
-/// Reads the WALs from number `first` on, oldest first, before RocksDB does. Corruption is no error yet, because recovery may
-/// not need the WAL: a power cut can restore deleted WALs, and the first records of a recycled WAL
-/// under its old name.
+/// Reads the WALs from number `first` on, oldest first, before RocksDB does. Corruption is no error
+/// yet, because recovery may not need the WAL: a power cut can restore deleted WALs, and the first
+/// records of a recycled WAL under its old name.
 pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
     let mut logs = Vec::new();
     for (number, path) in list(dir)?
@@ -100,8 +100,8 @@ pub(crate) struct Recoverable {
     pub corruption: Option<Error>,
 }
 
-/// Joins the WALs of one recovery. The MANIFEST lists SST files with all writes up to sequence number
-/// `flushed`.
+/// Joins the WALs of one recovery. The MANIFEST lists SST files with all writes up to sequence
+/// number `flushed`.
 ///
 /// # Errors
 /// [`Reason::Corruption`]: a gap that no power cut leaves. Each WAL is synced before the next one

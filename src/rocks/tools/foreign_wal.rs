@@ -11,9 +11,10 @@ use crate::rocks::open::wals::{self, Log, Recoverable};
 
 /// The WAL files of another program's closed RocksDB database.
 ///
-/// RocksDB stops at a corrupt record of a WAL or a MANIFEST, and opens an older state without an error.
-/// [`scan`](Self::scan) the database before a read-only open, and [`check`](Self::check) it afterwards. Neither
-/// changes a file. Without a sync marker, the loss of the newest writes as a whole cannot be detected.
+/// RocksDB stops at a corrupt record of a WAL or a MANIFEST, and opens an older state without an
+/// error. [`scan`](Self::scan) the database before a read-only open, and [`check`](Self::check) it
+/// afterwards. Neither changes a file. Without a sync marker, the loss of the newest writes as a
+/// whole cannot be detected.
 pub struct ForeignWal {
     dir: PathBuf,
     logs: Vec<Log>,
@@ -34,11 +35,13 @@ pub struct WalTail {
 }
 
 impl ForeignWal {
-    /// Reads the MANIFEST in `database` and the WAL files in `wal_dir`. Returns `None` if there is no WAL file.
+    /// Reads the MANIFEST in `database` and the WAL files in `wal_dir`. Returns `None` if there is
+    /// no WAL file.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the MANIFEST is corrupt, or a file has records that stores
-    /// do not write, such as those of blob files or a compressed WAL. [`ErrorKind::Io`](crate::ErrorKind::Io).
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the MANIFEST is corrupt, or a file
+    /// has records that stores do not write, such as those of blob files or a compressed WAL.
+    /// [`ErrorKind::Io`](crate::ErrorKind::Io).
     pub fn scan(database: &Path, wal_dir: &Path) -> Result<Option<ForeignWal>> {
         let found = Manifest::current(database)?;
         // Without a sync marker, a torn edit cannot be told from a corrupt one.
@@ -60,8 +63,8 @@ impl ForeignWal {
     /// files.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is corrupt, or sequence numbers are missing.
-    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed).
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is corrupt, or sequence
+    /// numbers are missing. [`ErrorKind::Failed`](crate::ErrorKind::Failed).
     pub fn check(&self, rocks: &DB) -> Result<Vec<WalTail>> {
         let min_log = min_log_number(rocks)?;
         let needed = || self.logs.iter().filter(|log| log.number >= min_log);

@@ -15,7 +15,8 @@ pub(crate) fn tables(db: &Db, family: &'static str) -> Result<OldTables> {
     OldTables::of(db.families.rocks(), family)
 }
 
-/// Closes the store and deletes its `old` SST files. All their records were written again and synced.
+/// Closes the store and deletes its `old` SST files. All their records were written again and
+/// synced.
 ///
 /// # Errors
 /// As [`OldTables::delete`].

@@ -2,7 +2,8 @@
 //!
 //! The refusal is that of the open's plan. RocksDB refuses a database without `CURRENT`, and skips
 //! corrupt parts of a WAL or loops on them. It therefore reads a *replica* in a scratch directory:
-//! links to the SST files, which it never changes, and copies of all other files, which get the cuts.
+//! links to the SST files, which it never changes, and copies of all other files, which get the
+//! cuts.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;

@@ -511,8 +511,8 @@ pub(super) fn rule_19_acknowledged_writes_survive_a_failure<S: AsyncStoreUnderTe
     })
 }
 
-/// Holds the writes, submits the entries 11 to 13, applies 12, and submits entry 14. Returns the numbers of both
-/// Readies, or `None` if the store does not support early applies.
+/// Holds the writes, submits the entries 11 to 13, applies 12, and submits entry 14. Returns the
+/// numbers of both Readies, or `None` if the store does not support early applies.
 fn apply_early<S: AsyncStoreUnderTest>(
     case: &mut Case<S>,
     node: &mut Node<S>,

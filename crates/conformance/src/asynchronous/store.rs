@@ -30,9 +30,9 @@ pub trait AsyncStoreUnderTest: StoreUnderTest<Storage: Clone> {
     /// The store refuses the `Ready`, stores nothing of it, and does not call `on_durable`.
     fn submit_ready(&mut self, ready: &mut Ready, on_durable: OnDurable) -> Step;
 
-    /// Submits an applied index whose entry may not be durable yet, without waiting for the disk. Implement it if
-    /// the store is used with `max_apply_unpersisted_log_limit` of raft-rs after 0.7.0. The default returns `None`:
-    /// then the checks of early applies always pass.
+    /// Submits an applied index whose entry may not be durable yet, without waiting for the disk.
+    /// Implement it if the store is used with `max_apply_unpersisted_log_limit` of raft-rs after
+    /// 0.7.0. The default returns `None`: then the checks of early applies always pass.
     fn submit_applied(&mut self, _applied: u64) -> Option<Step> {
         None
     }

@@ -10,7 +10,8 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::rocks::db::families::scan_options;
 
-/// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every SST file of level 0.
+/// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every
+/// SST file of level 0.
 const LONG_SCRUB_BYTES_MIN: u64 = 16 << 20;
 
 /// The most records in the memtable that the scrub sorts in each of its passes.
@@ -19,7 +20,8 @@ const SORTED_RECORDS_MAX: u64 = 4096;
 /// The pause of the scrub between two reads of a larger memtable.
 const SORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the start.
+/// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the
+/// start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubPosition {
     /// The column family.
@@ -41,8 +43,9 @@ impl Health {
         rows.status().map_err(|e| self.read_failed(name, e))
     }
 
-    /// Reads about `bytes_max` bytes, and returns the next position. Each SST file leaves the caches
-    /// when the position reaches its first key, so a pass verifies the contents of the device.
+    /// Reads about `bytes_max` bytes, and returns the next position. Each SST file leaves the
+    /// caches when the position reaches its first key, so a pass verifies the contents of the
+    /// device.
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,
@@ -131,8 +134,8 @@ impl Health {
         reads
     }
 
-    /// Returns an iterator for about `count` records, unless the family was dropped. It also reads the records in
-    /// deleted ranges: a compaction reads them, and fails if they are corrupt.
+    /// Returns an iterator for about `count` records, unless the family was dropped. It also reads
+    /// the records in deleted ranges: a compaction reads them, and fails if they are corrupt.
     pub(in crate::rocks::db) fn scrub_rows(
         &self,
         family: &str,

@@ -9,10 +9,12 @@ use crate::rocks::group_map::GroupMap;
 /// The maximum size of an extent with several entries. It bounds a step of a move.
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 
-/// The drift that an extent may have in addition to a sixteenth of its size; see [`Extent::can_take`].
+/// The drift that an extent may have in addition to a sixteenth of its size; see
+/// [`Extent::can_take`].
 const DRIFT_BYTES_MAX: u64 = 4 << 10;
 
-/// The bytes that an entry takes in an SST file besides its record: lengths, the end of its key, a sequence number.
+/// The bytes that an entry takes in an SST file besides its record: lengths, the end of its key, a
+/// sequence number.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 16;
 
 /// The rest of the first key of an extent.
@@ -126,19 +128,20 @@ pub(crate) enum Span {
 #[derive(Default)]
 struct Log {
     extents: Vec<Extent>,
-    /// The mean size of an entry in the record of the open extent, from which a restart computes its size.
+    /// The mean size of an entry in the record of the open extent, from which a restart computes
+    /// its size.
     recorded_entry_bytes: u64,
     /// The drift of the extent that was added last.
     drift: i64,
 }
 
-/// The places of all live entries. The map alone decides what is live: an older segment keeps replaced and compacted
-/// entries without a tombstone.
+/// The places of all live entries. The map alone decides what is live: an older segment keeps
+/// replaced and compacted entries without a tombstone.
 ///
 /// Invariants:
 /// 1. The extents of a group are not empty, ascend and do not overlap.
-/// 2. Only the last one can be open. It then ends with the group's last index, and its segment has no later key of
-///    the group. Its record may have a lower end, so that most appends write none.
+/// 2. Only the last one can be open. It then ends with the group's last index, and its segment has
+///    no later key of the group. Its record may have a lower end, so that most appends write none.
 /// 3. The records of all other extents are exact, once the [`Edit`]s are written.
 #[derive(Default)]
 pub(crate) struct SegmentMap {
@@ -184,7 +187,8 @@ fn positions(extents: &[Extent], indexes: &Range<u64>) -> Range<usize> {
 }
 
 impl SegmentMap {
-    /// Adds a stored extent after the earlier ones of its group. Returns false if it violates an invariant.
+    /// Adds a stored extent after the earlier ones of its group. Returns false if it violates an
+    /// invariant.
     pub(crate) fn load(&mut self, group: u64, extent: Extent) -> bool {
         let log = self.logs.entry(group).or_default();
         if log
@@ -199,8 +203,8 @@ impl SegmentMap {
         true
     }
 
-    /// Adds entries, which replace those with the same indexes. `new.is_open` says that the same write stores the
-    /// last index of the log.
+    /// Adds entries, which replace those with the same indexes. `new.is_open` says that the same
+    /// write stores the last index of the log.
     #[inline]
     pub(crate) fn insert(&mut self, group: u64, mut new: Extent, edits: &mut Vec<Edit>) {
         let mut log = self.logs.entry(group).or_default();

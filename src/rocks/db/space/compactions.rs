@@ -20,7 +20,8 @@ pub(crate) struct Compactions {
     pub is_cancelled: AtomicBool,
     /// The number of rounds that the reclaimer has completed for writes that lacked space.
     pub shortage_rounds: AtomicU64,
-    /// The number of SST files that were dropped since the open, and of those whose entries were moved.
+    /// The number of SST files that were dropped since the open, and of those whose entries were
+    /// moved.
     pub drops: AtomicU64,
     pub moves: AtomicU64,
 }

@@ -64,8 +64,8 @@ impl Deletion {
 /// Shortens deleted files in a thread, which exists only while files wait.
 ///
 /// Invariants:
-/// 1. A file is shortened only if it has no name, not even in a backup, and only under its exclusive
-///    lock. Readers of snapshots hold the shared lock, also in other processes.
+/// 1. A file is shortened only if it has no name, not even in a backup, and only under its
+///    exclusive lock. Readers of snapshots hold the shared lock, also in other processes.
 /// 2. A file is closed after any error, when space is scarce, and when the deleter is dropped. The
 ///    system then frees the rest at once, as it does after a crash.
 #[derive(Default)]
@@ -94,8 +94,8 @@ impl Deleter {
         }
     }
 
-    /// Returns whether so many SST files wait that further drops should. Unlike snapshot files, they
-    /// have no readers that stay for long.
+    /// Returns whether so many SST files wait that further drops should. Unlike snapshot files,
+    /// they have no readers that stay for long.
     pub(super) fn has_backlog(&self) -> bool {
         let is_sst = |file: &&Deletion| file.path.extension().is_some_and(|end| end == "sst");
         self.0.lock().files.iter().filter(is_sst).count() >= FILES_MAX / 2

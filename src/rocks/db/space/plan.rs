@@ -53,9 +53,9 @@ pub(crate) struct Candidate {
     pub method: Method,
 }
 
-/// Returns the position of the next candidate to reclaim. Drops come first. Live data is copied only
-/// while the dead bytes exceed an allowance, because most entries would soon be deleted anyway, and
-/// then from the candidate with the least live share.
+/// Returns the position of the next candidate to reclaim. Drops come first. Live data is copied
+/// only while the dead bytes exceed an allowance, because most entries would soon be deleted
+/// anyway, and then from the candidate with the least live share.
 pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64) -> Option<usize> {
     if let Some(dead) = candidates.iter().position(|of| of.method == Method::Drop) {
         return Some(dead);

@@ -1,7 +1,7 @@
 //! The thread that returns the space of deleted entries and merges small SST files.
 //!
-//! It carries out the [plan](plan::next_step). Everything follows from the SST files and the segment
-//! map, so the thread needs no state that a restart would lose.
+//! It carries out the [plan](plan::next_step). Everything follows from the SST files and the
+//! segment map, so the thread needs no state that a restart would lose.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -104,7 +104,8 @@ impl Drop for Reclaimer {
     }
 }
 
-/// Returns whether the space has to return before a close, because the store recovers from a full disk.
+/// Returns whether the space has to return before a close, because the store recovers from a full
+/// disk.
 fn must_finish(db: &Db) -> bool {
     db.space.lacks_reserve() || db.health.defers_compactions()
 }
@@ -265,8 +266,9 @@ impl Worker {
         }
     }
 
-    /// Seals segments until the WALs are short. No segment fills up while entries are refused, and only
-    /// its flush ends the promise for deleted entries. A recycled WAL shrinks when it is closed again.
+    /// Seals segments until the WALs are short. No segment fills up while entries are refused, and
+    /// only its flush ends the promise for deleted entries. A recycled WAL shrinks when it is
+    /// closed again.
     fn flush(&mut self) -> Result<()> {
         let db = &*self.db;
         let (Some(dir), Some(_no_checkpoint)) = (
@@ -305,8 +307,8 @@ impl Worker {
         self.db.families.hurry_flush();
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(TICK.as_micros() as u64);
-        // New SST files have to leave level 0 first. RocksDB deletes files after it has reported the end
-        // of their compaction. Those of the application may outlast the timeout.
+        // New SST files have to leave level 0 first. RocksDB deletes files after it has reported
+        // the end of their compaction. Those of the application may outlast the timeout.
         let _ = self.db.families.rocks.wait_for_compact(&wait);
         if self.reclaim(load) {
             let _ = self.db.families.rocks.wait_for_compact(&wait);
@@ -365,7 +367,8 @@ impl Worker {
         Ok(has_effect)
     }
 
-    /// Keeps the drops after a large compaction to the pace of the deleter, unless their space is needed.
+    /// Keeps the drops after a large compaction to the pace of the deleter, unless their space is
+    /// needed.
     fn wait_for_deleter(&self, load: Load) {
         let (space, start) = (&self.db.space, Instant::now());
         if load == Load::Refused || space.is_scarce() {
@@ -410,7 +413,8 @@ impl Worker {
     fn entry_targets(&self) -> Result<Vec<Target>> {
         let (mut targets, mut zero) = (Vec::new(), Usage::default());
         for table in self.db.entry_tables()? {
-            // RocksDB drops no SST file from level 0, which it soon leaves unless compactions are deferred.
+            // RocksDB drops no SST file from level 0, which it soon leaves unless compactions are
+            // deferred.
             let (usage, is_settled) = (table.usage, table.file.level > 0);
             match table.span {
                 _ if is_settled && usage.live == 0 => {
@@ -433,7 +437,8 @@ impl Worker {
         Ok(targets)
     }
 
-    /// Measures the records outside the segments by a read of the live ones, if a rewrite may be due.
+    /// Measures the records outside the segments by a read of the live ones, if a rewrite may be
+    /// due.
     fn record_target(&mut self, load: Load) -> Option<Target> {
         let (db, start) = (Arc::clone(&self.db), Instant::now());
         let before = db.families.table_stats();

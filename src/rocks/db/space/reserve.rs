@@ -3,8 +3,8 @@
 //!
 //! Invariants:
 //! 1. Only an open or the drop of an SST file deletes the file to use its space.
-//! 2. The file is created only if the rule accepts twice its size, so that it does not take back the
-//!    space that it has just released.
+//! 2. The file is created only if the rule accepts twice its size, so that it does not take back
+//!    the space that it has just released.
 //! 3. The file needs no sync: if a crash loses it, the next open creates it again. Its deletion is
 //!    followed by a sync of the directory, which releases the space.
 

@@ -50,8 +50,8 @@ pub(crate) fn size_of_tables<'a>(tables: impl IntoIterator<Item = &'a LiveFile>)
     tables.into_iter().map(|table| table.size as u64).sum()
 }
 
-/// Returns the merge of a run, unless it would include large SST files. RocksDB reads whole SST files, so
-/// the range grows until it cuts none.
+/// Returns the merge of a run, unless it would include large SST files. RocksDB reads whole SST
+/// files, so the range grows until it cuts none.
 pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewrite> {
     let (first, last) = (run.first()?, run.last()?);
     let (family, mut keys) = (&first.column_family_name, (&first.start_key, &last.end_key));
@@ -79,8 +79,8 @@ pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewri
 }
 
 impl Db {
-    /// Returns the runs of small SST files in the store's own database. RocksDB moves an SST file that
-    /// overlaps no other to the last level as it is, and keeps it open forever.
+    /// Returns the runs of small SST files in the store's own database. RocksDB moves an SST file
+    /// that overlaps no other to the last level as it is, and keeps it open forever.
     pub(crate) fn small_table_runs(&self) -> Result<Vec<Rewrite>> {
         if self.families.is_borrowed() {
             return Ok(Vec::new());
@@ -139,8 +139,8 @@ impl Db {
         )
     }
 
-    /// Compacts SST files and waits for the end, unless that would harm the store. RocksDB's C interface
-    /// reports no result, so the caller measures it.
+    /// Compacts SST files and waits for the end, unless that would harm the store. RocksDB's C
+    /// interface reports no result, so the caller measures it.
     ///
     /// # Errors
     /// The disk lacks the space, an SST file cannot be read, or the store is poisoned.
@@ -229,8 +229,8 @@ impl Db {
             .write(&mut writer, &[BatchEncoder::of(batch.data()).finish()])
     }
 
-    /// Ends a rewrite early; no write may follow. In a caller's database RocksDB finishes it, because
-    /// the Rust interface can only cancel all background work.
+    /// Ends a rewrite early; no write may follow. In a caller's database RocksDB finishes it,
+    /// because the Rust interface can only cancel all background work.
     pub(super) fn cancel_rewrite(&self) {
         self.space
             .compactions

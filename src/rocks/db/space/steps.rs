@@ -1,9 +1,11 @@
 //! The steps that return the space of segments, next to running writes.
 //!
 //! Invariants:
-//! 1. An SST file is dropped under the lock of the writer, if the map has no entry between its keys, and after a sync of
-//!    the WAL and the marker. No crash can therefore restore a map that needs it.
-//! 2. A move writes only the entries that the map still has in their sealed segment, under the same lock.
+//! 1. An SST file is dropped under the lock of the writer, if the map has no entry between its
+//!    keys, and after a sync of the WAL and the marker. No crash can therefore restore a map that
+//!    needs it.
+//! 2. A move writes only the entries that the map still has in their sealed segment, under the same
+//!    lock.
 //! 3. No step overlaps a checkpoint. The reclaimer holds that lock.
 
 use std::sync::atomic::Ordering;
@@ -71,10 +73,12 @@ impl Db {
         self.wal.seal()
     }
 
-    /// Drops an SST file without reading it, unless it has live entries. Returns whether it is gone.
+    /// Drops an SST file without reading it, unless it has live entries. Returns whether it is
+    /// gone.
     ///
     /// # Errors
-    /// As [`Wal::sync`](super::Wal::sync), also if the MANIFEST cannot be written. The drop may have happened.
+    /// As [`Wal::sync`](super::Wal::sync), also if the MANIFEST cannot be written. The drop may
+    /// have happened.
     pub(crate) fn drop_table(&self, table: &EntryTable) -> Result<bool> {
         let file = &table.file;
         let (Some(segments), Some(low), Some(high)) =
@@ -114,10 +118,12 @@ impl Db {
         Ok(is_gone)
     }
 
-    /// Writes the live entries of an SST file to the newest segment. Returns whether all have moved.
+    /// Writes the live entries of an SST file to the newest segment. Returns whether all have
+    /// moved.
     ///
     /// # Errors
-    /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as [`Db::write`].
+    /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as
+    /// [`Db::write`].
     pub(super) fn move_entries(&self, table: &EntryTable) -> Result<bool> {
         let (Some(segments), Span::Segments(span)) = (&self.tables.segments, &table.span) else {
             return Ok(false);

@@ -122,7 +122,8 @@ impl Tables {
     }
 }
 
-/// Keeps the end of a log in the segment map, if its last index is about to change without its entries.
+/// Keeps the end of a log in the segment map, if its last index is about to change without its
+/// entries.
 fn close_extent(changes: &mut BatchEncoder, group: u64, meta: Meta) {
     if meta == Meta::LastIndex {
         changes.list_entries(group, 0..0, EntryOp::Close, changes.position());

@@ -118,8 +118,8 @@ impl Tables {
             .map_err(|e| naming(e, group, indexes))
     }
 
-    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks, which
-    /// it does after about `bytes_max` bytes.
+    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks,
+    /// which it does after about `bytes_max` bytes.
     pub(crate) fn scan_entries(
         &self,
         group: u64,
@@ -150,8 +150,8 @@ impl Tables {
         scanned.map(drop)
     }
 
-    /// Visits the entries within `indexes` until `visit` breaks, also those after a gap or after the
-    /// last index.
+    /// Visits the entries within `indexes` until `visit` breaks, also those after a gap or after
+    /// the last index.
     pub(crate) fn scan_stored_entries(
         &self,
         group: u64,
@@ -258,7 +258,8 @@ impl<'a> Rows<'a> {
         indexes: Range<u64>,
         read: Read,
     ) -> Result<Self> {
-        // No fixed readahead, because the caller can stop at any entry. RocksDB's own grows with the read.
+        // No fixed readahead, because the caller can stop at any entry. RocksDB's own grows with
+        // the read.
         let mut options = scan_options(0);
         options.fill_cache(read == Read::Cached);
         let (family, end) = tables.place(segment, group, indexes.end);
@@ -356,11 +357,13 @@ fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
     error
 }
 
-/// Reads the segment map. An open extent ends with the last index of its group, or with its last key if that is later.
-/// Entries after a wrong last index are thus live: they are not dropped, and the open of their group reports them.
+/// Reads the segment map. An open extent ends with the last index of its group, or with its last
+/// key if that is later. Entries after a wrong last index are thus live: they are not dropped, and
+/// the open of their group reports them.
 ///
 /// # Errors
-/// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map is never guessed.
+/// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map
+/// is never guessed.
 fn load_map(tables: &Tables, states: &Records) -> Result<SegmentMap> {
     let (mut map, all) = (SegmentMap::default(), keys::EXTENTS);
     tables.scan_in(
@@ -394,7 +397,8 @@ fn load_map(tables: &Tables, states: &Records) -> Result<SegmentMap> {
                     end = index + 1;
                     Ok(ControlFlow::Continue(()))
                 });
-                // One unreadable block must not refuse the whole store. The open of the group repeats this read.
+                // One unreadable block must not refuse the whole store. The open of the group
+                // repeats this read.
                 if last.is_none() {
                     scanned.map(drop)?;
                 }

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! 1. Every iterator's status is checked at its end.
-//! 2. An iterator seeks in total order, or stays within one [`keys::filter_prefix`] after each seek. Beyond it, RocksDB
-//!    may omit records or return deleted ones.
+//! 2. An iterator seeks in total order, or stays within one [`keys::filter_prefix`] after each
+//!    seek. Beyond it, RocksDB may omit records or return deleted ones.
 //! 3. None reads below a group's first entry (rule 20 of the contract).
 
 use std::collections::BTreeSet;

@@ -1,8 +1,9 @@
 //! Reads and writes of the [states](Meta::STATES). Their type, [`States`], has the invariants.
 //!
-//! Every append replaces the last index of its group. Among the entries, that record costs more than an entry in the
-//! sorted memtable, and makes all SST files overlap. The states therefore have a family whose memtable is an unsorted
-//! vector. RocksDB copies and sorts that for each read, so an open store keeps the records in memory.
+//! Every append replaces the last index of its group. Among the entries, that record costs more
+//! than an entry in the sorted memtable, and makes all SST files overlap. The states therefore have
+//! a family whose memtable is an unsorted vector. RocksDB copies and sorts that for each read, so
+//! an open store keeps the records in memory.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -26,8 +27,8 @@ impl Tables {
         Some(&segments.states)
     }
 
-    /// Returns a batch that replaces the whole family of the states by its records, so that no read needs an older
-    /// SST file. The caller holds the lock of the writer.
+    /// Returns a batch that replaces the whole family of the states by its records, so that no read
+    /// needs an older SST file. The caller holds the lock of the writer.
     pub(in crate::rocks::db) fn copy_states(&self, segments: &Segments) -> Result<BatchEncoder> {
         let (mut batch, family) = (
             WriteBatch::default(),
@@ -73,8 +74,8 @@ impl Tables {
         }
     }
 
-    /// Returns the stored groups in ascending order, including corrupt ones. If the states have their own family, a
-    /// group must have at least one.
+    /// Returns the stored groups in ascending order, including corrupt ones. If the states have
+    /// their own family, a group must have at least one.
     pub(crate) fn groups(&self) -> Result<Vec<u64>> {
         if let Some(segments) = &self.segments {
             return Ok(segments.states.loaded.lock().groups());
@@ -84,7 +85,8 @@ impl Tables {
         Ok(groups.into_iter().collect())
     }
 
-    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a corrupt SST file hides these.
+    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a corrupt
+    /// SST file hides these.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = self.groups()?.into_iter().collect();
         match self.find_groups(&mut groups) {

@@ -14,10 +14,11 @@ pub(super) fn find(files: &[PathBuf]) -> Option<(ForeignKind, PathBuf)> {
     files.find_map(|file| Some((kind_of(file)?, file.clone())))
 }
 
-/// Returns the subdirectory `dir` if it holds another Raft log. An unreadable one, such as `lost+found`, holds none.
+/// Returns the subdirectory `dir` if it holds another Raft log. An unreadable one, such as
+/// `lost+found`, holds none.
 ///
-/// A RocksDB there may as well be the state machine of a new node, so it counts only if its name suggests a log,
-/// or if the store would write to it.
+/// A RocksDB there may as well be the state machine of a new node, so it counts only if its name
+/// suggests a log, or if the store would write to it.
 pub(super) fn find_below(dir: &Path) -> Option<(ForeignKind, PathBuf)> {
     let (kind, _) = find(&list(dir).ok()?)?;
     let name = name_of(dir)?.to_ascii_lowercase();
