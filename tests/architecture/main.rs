@@ -240,6 +240,25 @@ fn crates_have_no_forbidden_dependencies() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
+/// The engine's errors promise what was written, which no other crate can know. Only the stores of
+/// the tests, which stand in for the engine, imitate them.
+#[test]
+fn shipped_crates_construct_no_errors_of_the_engine() {
+    let is_shipped = |target: &Target| {
+        let path = target.root.strip_prefix(workspace()).unwrap();
+        (path.starts_with("crates") || path.starts_with("apps"))
+            && path.iter().any(|part| part == "src")
+    };
+    for target in targets().into_iter().filter(is_shipped) {
+        for module in Modules::read(&target.root, &text_of).iter() {
+            for name in &module.source.constructed {
+                let is_reason = name.path.iter().any(|part| part == "Reason");
+                assert!(!is_reason, "{}:{}", module.file.display(), name.line);
+            }
+        }
+    }
+}
+
 #[test]
 fn no_files_import_each_other_in_a_circle() {
     let mut found = BTreeSet::new();

@@ -30,6 +30,8 @@ pub struct Source {
     pub names: Vec<Name>,
     /// Traits implemented here.
     pub traits: Vec<Name>,
+    /// The types and variants of struct expressions.
+    pub constructed: Vec<Name>,
     pub blocks: Vec<(String, Source)>,
     /// `mod name;`, with the path of its `#[path]` attribute.
     pub files: Vec<(String, Option<String>)>,
@@ -143,6 +145,11 @@ impl Visit<'_> for Source {
             self.traits.push(name_of(path));
         }
         visit::visit_item_impl(self, item);
+    }
+
+    fn visit_expr_struct(&mut self, expression: &syn::ExprStruct) {
+        self.constructed.push(name_of(&expression.path));
+        visit::visit_expr_struct(self, expression);
     }
 
     fn visit_path(&mut self, path: &syn::Path) {

@@ -4,10 +4,10 @@ use std::any::Any;
 use std::fmt::Debug;
 use std::io;
 
-use raft_rocks::Error;
-use raft_rocks::internal::Reason;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::error::{Error, Result};
 
 /// An encoding of entries of type `T`, for `LogStorage::with_codec`.
 ///
@@ -53,15 +53,14 @@ pub trait Codec<T>: Debug + Send + Sync + 'static {
 }
 
 /// Refuses names under which this crate would read or write the entries of another codec by itself.
-pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> raft_rocks::Result<()> {
+pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
     let (name, codec): (_, &dyn Any) = (codec.name(), codec);
     if codec.is::<MessagePack>() || codec.is::<Postcard>() {
         return Ok(());
     }
     if name.is_empty() || name.starts_with('@') {
         let reason = format!("its name {name:?} is empty or begins with @; give it another one");
-        let field = "codec";
-        return Err(Error(Reason::InvalidArgument { field, reason }));
+        return Err(Error::invalid("codec", reason));
     }
     Ok(())
 }

@@ -1,9 +1,10 @@
 //! Converts entries from postcard, which stores no names, to the codec of the application.
 
-use raft_rocks::{RaftMachineStorage, Result};
+use raft_rocks::RaftMachineStorage;
 
 use crate::codec::{Codec, Postcard};
 use crate::encoding::{decode_entry, encode_entry, is_postcard};
+use crate::error::Result;
 use crate::types::Types;
 
 /// The size of the largest log that is encoded again, in bytes. It must fit one write, because an

@@ -6,10 +6,8 @@
 
 use std::ops::Range;
 
-use raft_rocks::internal::Reason;
-use raft_rocks::{Error, Result};
-
 use crate::encoding::{COPYING, VOTE, encode_record};
+use crate::error::{Error, Result};
 use crate::log_storage::{Bounds, GroupLog, acknowledgement, submit};
 use crate::types::Types;
 
@@ -42,7 +40,8 @@ impl<T: Types> GroupLog<T> {
     pub(crate) async fn begin_copy(&self) -> Result<()> {
         if self.bounds()?.last.is_some() || self.vote()?.is_some() {
             let group = self.group_id();
-            return Err(Error(Reason::AlreadyInitialized { group }));
+            let text = format!("group {group} has a log or a vote; copy into an empty group");
+            return Err(Error::new(raft_rocks::ErrorKind::AlreadyExists, text));
         }
         submit(self.batch().put_metadata(COPYING, []).must_sync()).await
     }
@@ -88,10 +87,10 @@ impl<T: Types> GroupLog<T> {
         if (&before.bounds, &before.committed, &earlier_vote)
             != (&source.bounds, &source.committed, &vote)
         {
-            return Err(Error(Reason::InvalidArgument {
-                field: "source",
-                reason: "it has changed during the copy; stop its node, delete this storage and repeat the copy".into(),
-            }));
+            return Err(Error::invalid(
+                "source",
+                "it has changed during the copy; stop its node, delete this storage and repeat the copy",
+            ));
         }
         if self.bounds()? != source.log_bounds() {
             return Err(corrupt(
@@ -109,8 +108,8 @@ impl<T: Types> GroupLog<T> {
 }
 
 fn corrupt(evidence: &str) -> Error {
-    Error(Reason::InvalidArgument {
-        field: "source",
-        reason: format!("{evidence}; replace the node instead of copying its log"),
-    })
+    Error::invalid(
+        "source",
+        format!("{evidence}; replace the node instead of copying its log"),
+    )
 }

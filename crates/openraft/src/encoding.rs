@@ -9,13 +9,12 @@ use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Once;
 
-use raft_rocks::internal::Reason;
 use raft_rocks::raft::eraftpb;
-use raft_rocks::{Error, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::codec::{Codec, MessagePack, Postcard, Ron};
+use crate::error::{Error, Result};
 use crate::shape::Shape;
 use crate::types::{Record, Types};
 
@@ -57,19 +56,19 @@ pub(crate) fn engine_term<T: Types>(log_id: &T::LogId) -> u64 {
 /// Encodes an entry.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: the application's data cannot be serialized, or not be read again.
+/// `InvalidInput`: the application's data cannot be serialized, or not be read again.
 pub(crate) fn encode_entry<T: Types>(
     codec: &dyn Codec<T::Entry>,
     entry: &T::Entry,
 ) -> Result<eraftpb::Entry> {
     let (name, log_id) = (codec.name(), T::log_id(entry));
     let refuse = |e| {
-        Error(Reason::InvalidArgument {
-            field: "codec",
-            reason: format!(
+        Error::invalid(
+            "codec",
+            format!(
                 "{name} cannot store entry {log_id}: {e}; change its type or serde attributes, or use another codec"
             ),
-        })
+        )
     };
     let (name, data) = if name == MessagePack::NAME {
         encode_unchanged(entry, &log_id).map_err(refuse)?
@@ -134,7 +133,7 @@ pub(crate) fn is_postcard(entry: &eraftpb::Entry) -> bool {
 /// Returns the codec that has written an entry of `group`: `codec`, or one of this crate.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: another codec has written it.
+/// `InvalidInput`: another codec has written it.
 pub(crate) fn codec_of<'a, T: Types>(
     codec: &'a dyn Codec<T::Entry>,
     group: u64,
@@ -145,20 +144,20 @@ pub(crate) fn codec_of<'a, T: Types>(
         MessagePack::NAME => Ok(&MessagePack),
         Ron::NAME => Ok(&Ron),
         name if name == codec.name() => Ok(codec),
-        name => Err(Error(Reason::InvalidArgument {
-            field: "codec",
-            reason: format!(
+        name => Err(Error::invalid(
+            "codec",
+            format!(
                 "group {group} has entries of the codec {name:?}, not {:?}; pass that codec to LogStorage::with_codec",
                 codec.name()
             ),
-        })),
+        )),
     }
 }
 
 /// Decodes an entry of `group`.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: the entry has another codec or type.
+/// `InvalidInput`: the entry has another codec or type.
 pub(crate) fn decode_entry<T: Types>(
     codec: &dyn Codec<T::Entry>,
     group: u64,
@@ -171,13 +170,13 @@ pub(crate) fn decode_entry<T: Types>(
 /// Encodes a vote or a log id for the record at `key`.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: the value cannot be serialized, or not be read again.
+/// `InvalidInput`: the value cannot be serialized, or not be read again.
 pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
     let (bytes, _) = round_trip(&MessagePack, value).map_err(|e| {
-        Error(Reason::InvalidArgument {
-            field: "types",
-            reason: format!("MessagePack cannot store {key}: {e}; change the type of the node ids"),
-        })
+        Error::invalid(
+            "types",
+            format!("MessagePack cannot store {key}: {e}; change the type of the node ids"),
+        )
     })?;
     Ok([vec![MESSAGE_PACK], bytes].concat())
 }
@@ -185,7 +184,7 @@ pub(crate) fn encode_record(key: &str, value: &impl Record) -> Result<Vec<u8>> {
 /// Decodes the record at `key` in the metadata of `group`.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: the record has another type.
+/// `InvalidInput`: the record has another type.
 pub(crate) fn decode_record<T: Record>(group: u64, key: &str, bytes: &[u8]) -> Result<T> {
     let decoded = match bytes {
         [MESSAGE_PACK, value @ ..] => MessagePack.decode(value),
@@ -197,11 +196,11 @@ pub(crate) fn decode_record<T: Record>(group: u64, key: &str, bytes: &[u8]) -> R
 /// Returns the error for bytes of an unexpected type. They are not corrupt, because the engine has
 /// verified their checksum.
 fn undecodable(what: impl Display, group: u64, error: &io::Error) -> Error {
-    Error(Reason::InvalidArgument {
-        field: "types",
-        reason: format!(
+    Error::invalid(
+        "types",
+        format!(
             "{what} of group {group} is intact, but does not fit the application's types: {error}; use the \
              version of the application that wrote it, or add #[serde(default)] or #[serde(alias)]"
         ),
-    })
+    )
 }

@@ -126,6 +126,7 @@ mod codec;
 mod conversion;
 mod copy;
 mod encoding;
+mod error;
 #[cfg(feature = "openraft-0-9")]
 mod legacy;
 mod log_storage;
@@ -137,6 +138,7 @@ pub mod v0_10;
 mod v0_9;
 
 pub use codec::{Codec, MessagePack, Postcard};
+pub use error::{Error, Result};
 pub use raft_rocks;
 #[cfg(feature = "openraft-0-9")]
 pub use {legacy::LegacyStorage, v0_9::LogStorage};

@@ -30,11 +30,9 @@ use std::sync::Arc;
 
 use futures_channel::oneshot;
 use parking_lot::RwLock;
-use raft_rocks::internal::Reason;
 use raft_rocks::raft::eraftpb::{Entry, Snapshot};
 use raft_rocks::{
-    Batch, Error, RaftMachineStorage, RaftStore, Result, SnapshotProducer, SnapshotRequest,
-    StoreOptions,
+    Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest, StoreOptions,
 };
 
 use crate::codec::{Codec, check_name};
@@ -43,6 +41,7 @@ use crate::encoding::{
     COPYING, PURGED, VOTE, codec_of, decode_entry, decode_record, encode_entry, encode_record,
     engine_index, engine_range, engine_term,
 };
+use crate::error::{Error, Result};
 use crate::types::{Record, Types};
 
 /// The size of the entries in one message to a follower, in bytes, unless the first one is larger.
@@ -76,13 +75,13 @@ impl<T: Types> GroupLog<T> {
         after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
             let id = group.group_id();
-            return Err(Error(Reason::InvalidArgument {
-                field: "group",
-                reason: format!(
+            return Err(Error::invalid(
+                "group",
+                format!(
                     "group {id} is an incomplete copy without its vote; delete the store or destroy the group, \
                      and repeat the copy"
                 ),
-            }));
+            ));
         }
         let Range { start, end } = group.log_range();
         for last in group.read_entries(start.max(end - 1)..end, None)? {
@@ -176,7 +175,7 @@ impl<T: Types> GroupLog<T> {
         };
         let index = engine_index(T::index(log_id));
         // After a failure the store refuses the next write.
-        self.group.batch().set_commit(index).submit(drop)
+        Ok(self.group.batch().set_commit(index).submit(drop)?)
     }
 
     /// Submits entries, which are readable at once. Callbacks run in the order of the calls.
@@ -249,7 +248,11 @@ impl<T: Types> GroupLog<T> {
         let log = self.group.log_range();
         let follows = |first: &Entry| first.index == log.end;
         if entries.first().is_none_or(follows) {
-            return self.group.batch().append(&entries).submit(on_durable);
+            return Ok(self
+                .group
+                .batch()
+                .append(&entries)
+                .submit(for_store(on_durable))?);
         }
         let _exclusive = self.rewrites.write();
         let purged = self.purged()?.map(|id| engine_index(T::index(&id)));
@@ -269,7 +272,7 @@ impl<T: Types> GroupLog<T> {
         if let Some(start) = &start {
             batch = batch.apply_snapshot(start);
         }
-        batch.submit(on_durable)
+        Ok(batch.submit(for_store(on_durable))?)
     }
 
     /// Stores a purged log id and deletes the entries up to it. If the log does not contain this
@@ -301,11 +304,12 @@ pub(crate) fn create_group(dir: &Path, options: StoreOptions) -> Result<RaftMach
     let group = RaftMachineStorage::create(dir, options)?;
     // The vote is metadata, which the engine does not count as Raft state.
     if group.metadata(VOTE)?.is_some() {
-        return Err(Error(Reason::StoreExists {
-            path: dir.to_owned(),
-            group: group.group_id(),
-            call: "open",
-        }));
+        let text = format!(
+            "the store in {} has a vote; restart its node with `open`, or name an empty location \
+             for a new node",
+            dir.display()
+        );
+        return Err(Error::new(raft_rocks::ErrorKind::AlreadyExists, text));
     }
     Ok(group)
 }
@@ -321,13 +325,18 @@ fn after_writes(
         on_durable(Ok(()));
         return Ok(());
     }
-    group.batch().submit_unbounded(on_durable)
+    Ok(group.batch().submit_unbounded(for_store(on_durable))?)
+}
+
+/// Lets a callback take the error type of the store.
+fn for_store(on_durable: impl FnOnce(Result<()>)) -> impl FnOnce(raft_rocks::Result<()>) {
+    |result| on_durable(result.map_err(Error::from))
 }
 
 /// Submits a write. The future waits until it is acknowledged, without blocking the thread.
 pub(crate) fn submit(batch: Batch<'_>) -> impl Future<Output = Result<()>> + use<> {
     let (on_durable, outcome) = acknowledgement();
-    let submitted = batch.submit(on_durable);
+    let submitted = batch.submit(for_store(on_durable));
     async move {
         submitted?;
         outcome.await
@@ -341,9 +350,8 @@ pub(crate) fn acknowledgement() -> (
 ) {
     let (sender, outcome) = oneshot::channel();
     let lost = |_| {
-        Error(Reason::Poisoned {
-            cause: "the store dropped a write without a result".into(),
-        })
+        let text = "the store dropped a write without a result; open the store again";
+        Error::new(raft_rocks::ErrorKind::Failed, text)
     };
     let on_durable = move |result| drop(sender.send(result));
     (on_durable, async move { outcome.await.map_err(lost)? })

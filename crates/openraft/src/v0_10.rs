@@ -68,13 +68,12 @@ use openraft_0_10::type_config::alias::LogIdOf;
 use openraft_0_10::vote::{RaftLeaderId, RaftTerm, leader_id_adv, leader_id_std};
 use openraft_0_10::{NodeId, OptionalSend, RaftTypeConfig};
 #[cfg(doc)]
-use raft_rocks::Error;
-#[cfg(doc)]
 use raft_rocks::ErrorKind;
-use raft_rocks::{RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
 use crate::copy::Source;
+use crate::error::Result;
 use crate::log_storage::{Bounds, GroupLog, create_group};
 use crate::types::Types;
 

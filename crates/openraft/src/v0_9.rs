@@ -13,10 +13,11 @@ use openraft::{
 };
 #[cfg(doc)]
 use raft_rocks::ErrorKind;
-use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 use crate::codec::{Codec, MessagePack};
 use crate::copy::Source;
+use crate::error::{Error, Result};
 use crate::log_storage::{Bounds, GroupLog, create_group};
 use crate::types::Types;
 

@@ -48,7 +48,7 @@ macro_rules! tests {
             assert!(refused.contains("No space left"), "{refused}");
             let refused = Log::new(store.group(0).unwrap()).unwrap_err();
             assert!(
-                matches!(refused, Error(Reason::Poisoned { .. })),
+                matches!(refused.store_error(), Some(Error(Reason::Poisoned { .. }))),
                 "{refused}"
             );
 

@@ -1,7 +1,6 @@
 //! Logs that an earlier version of the application has written.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
-use raft_rocks::internal::Reason;
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Cursor};
 use std::net::IpAddr;
@@ -12,7 +11,7 @@ use openraft::{
     CommittedLeaderId, Entry, EntryPayload, LogId, RaftLogReader, RaftTypeConfig, Vote,
 };
 use raft_rocks_openraft::LogStorage;
-use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage};
+use raft_rocks_openraft::raft_rocks::RaftMachineStorage;
 use raft_rocks_openraft::{Codec, Postcard};
 use raft_rocks_testkit::{scratch, small_files};
 use serde::de::DeserializeOwned;
@@ -270,10 +269,7 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
         .unwrap();
     let default = LogStorage::<V1>::new(group(dir.path())).unwrap_err();
     for error in [unnamed, default, with("other").unwrap_err()] {
-        assert!(
-            matches!(error, Error(Reason::InvalidArgument { field: "codec", .. })),
-            "{error}"
-        );
+        assert!(error.to_string().starts_with("invalid codec"), "{error}");
     }
     let read = with("json").unwrap().try_get_log_entries(..).await.unwrap();
     assert_eq!(read, entries(0, [0, 1].map(Old::Touch)));

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_rocks::internal::Reason;
 use raft_rocks::tools::{self, describe};
 use tokio::time::{Instant, sleep};
 
@@ -18,6 +17,7 @@ use super::site::{Finding, Site};
 use super::store::Store;
 use super::{repair, reports, responder};
 use crate::host::state::Host;
+use crate::node::lifecycle::StartError;
 
 /// How often the store and the nodes are examined for corruption.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -73,14 +73,11 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
 ) -> Result<T, E> {
     if options.store.snapshot_dir.is_some() {
         // A repair would miss the files, and a replacement would delete those of the store that is kept.
-        let (field, reason) = (
-            "snapshot_dir",
-            "must not be set in a supervised store; move the files to store/snapshots".to_owned(),
-        );
-        return Err(
-            RecoveryError::from(raft_rocks::Error(Reason::InvalidArgument { field, reason }))
-                .into(),
-        );
+        let refusal = StartError::InvalidOption {
+            name: "store.snapshot_dir",
+            rule: "must not be set in a supervised store; move the files to store/snapshots",
+        };
+        return Err(RecoveryError::from(refusal).into());
     }
     let (host, dir) = (host.clone(), dir.as_ref());
     // The remedies must find the same directory after a change of the working directory.

@@ -1,6 +1,5 @@
 //! Hosts with several groups.
 
-use raft_rocks::internal::Reason;
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
@@ -350,11 +349,12 @@ async fn separate_snapshot_directory_is_refused() {
     host.options.store.snapshot_dir = Some(snapshots.clone());
     host.start();
     let failure = host.failure().await;
-    let RecoveryError::Store(raft_rocks::Error(Reason::InvalidArgument { field, .. })) = failure
-    else {
-        panic!("{failure}");
-    };
-    assert_eq!((field, snapshots.exists()), ("snapshot_dir", false));
+    assert_eq!(
+        failure.kind(),
+        raft_rocks_driver::ErrorKind::InvalidInput,
+        "{failure}"
+    );
+    assert!(failure.to_string().contains("snapshot_dir") && !snapshots.exists());
 }
 
 #[tokio::test(flavor = "multi_thread")]

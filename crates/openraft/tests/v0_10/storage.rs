@@ -68,7 +68,10 @@ async fn truncation_keeps_committed_entries_and_the_purged_log_id() {
     for last in [Some(log_id(2, 2)), None] {
         let refused = cause(log.truncate_after(last).await.unwrap_err());
         assert!(
-            matches!(refused, Error(Reason::Inconsistent { .. })),
+            matches!(
+                refused.store_error(),
+                Some(Error(Reason::Inconsistent { .. }))
+            ),
             "{refused}"
         );
     }
@@ -103,7 +106,7 @@ async fn copied_log_equals_the_source() {
     open(copy_dir.path()).copy_from(&mut source).await.unwrap();
     let mut copy = open(copy_dir.path());
     let refused = cause(copy.copy_from(&mut source).await.unwrap_err());
-    assert!(matches!(refused, Error(Reason::AlreadyInitialized { .. })));
+    assert_eq!(refused.kind(), ErrorKind::AlreadyExists);
     let state = source.get_log_state().await.unwrap();
     assert_eq!(copy.get_log_state().await.unwrap(), state);
     assert_eq!(
@@ -127,7 +130,7 @@ async fn callback_receives_the_error_of_a_failed_write() {
     );
     let refused = cause(log.save_vote(&Vote::new(1, 1)).await.unwrap_err());
     assert!(
-        matches!(refused, Error(Reason::Poisoned { .. })),
+        matches!(refused.store_error(), Some(Error(Reason::Poisoned { .. }))),
         "{refused}"
     );
 }

@@ -8,7 +8,7 @@ use openraft_0_10::entry::RaftEntry;
 use openraft_0_10::type_config::alias::{EntryOf, LogIdOf};
 use openraft_0_10::vote::{leader_id_adv, leader_id_std};
 use openraft_0_10::{LogId, declare_raft_types};
-use raft_rocks_openraft::raft_rocks::Error;
+use raft_rocks_openraft::Error;
 use raft_rocks_openraft::v0_10::LogStorage;
 use raft_rocks_testkit::small_files;
 

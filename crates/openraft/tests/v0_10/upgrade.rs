@@ -1,13 +1,12 @@
 //! Logs that were written through openraft 0.9. `tests/crashes.rs` also alternates between the versions.
 
-use raft_rocks::internal::Reason;
 use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::path::Path;
 
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::{CommittedLeaderId, Entry, EntryPayload, LogId, Membership, Vote};
-use raft_rocks_openraft::raft_rocks::{Error, RaftMachineStorage};
+use raft_rocks_openraft::raft_rocks::RaftMachineStorage;
 use raft_rocks_openraft::{Codec, LogStorage, MessagePack, Postcard, v0_10};
 use raft_rocks_testkit::{scratch, small_files};
 
@@ -62,10 +61,7 @@ async fn open_refuses_log_with_another_type_of_leader_id() {
         let opened =
             v0_10::LogStorage::<OneLeaderPerTerm>::open_or_create(dir.path(), small_files());
         let refused = opened.unwrap_err();
-        let is_of_types = matches!(
-            refused,
-            Error(Reason::InvalidArgument { field: "types", .. })
-        );
+        let is_of_types = refused.to_string().starts_with("invalid types");
         assert!(is_of_types, "{refused}");
         open(dir.path());
     }

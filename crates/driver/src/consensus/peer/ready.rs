@@ -24,7 +24,6 @@
 //! 6. The commit of a configuration change is synced at once. In an idle group, a node would otherwise restart
 //!    in the former configuration, whose majority may be gone.
 
-use raft_rocks::internal::Reason;
 use std::collections::BTreeMap;
 
 use raft::Ready;
@@ -34,7 +33,7 @@ use super::Peer;
 use super::followers::add_reports;
 use super::members::Members;
 use super::output::{Acknowledge, Committed, Output};
-use crate::model::{LogStore, Result, bytes_of_entries, decode_change, snapshot_data};
+use crate::model::{Error, LogStore, Result, bytes_of_entries, decode_change, snapshot_data};
 
 impl<S: LogStore> Peer<S> {
     /// Handles the Readies since the last call, and returns their work.
@@ -43,10 +42,8 @@ impl<S: LogStore> Peer<S> {
             Some(error) => Err(error),
             None => self.handle_readies(acknowledge),
         };
-        drained.inspect_err(|_| {
-            let cause = "an earlier step of this node failed".into();
-            self.core.failure = Some(raft_rocks::Error(Reason::Poisoned { cause }).into());
-        })?;
+        // The caller gets the cause only once.
+        drained.inspect_err(|_| self.core.failure = Some(Error::ShutDown))?;
         self.compaction.plan(&mut self.core, &self.followers);
         Ok(std::mem::take(&mut self.core.out))
     }
