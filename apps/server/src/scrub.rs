@@ -6,7 +6,6 @@ use std::time::Duration;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use raft_rocks::RaftMachineStorage;
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_driver::LogStore;
 use tokio::time::sleep;
 
 const PASSES: &str = "raft_rocks_server_scrubs_total";
@@ -76,7 +75,8 @@ impl StoreObserver {
     /// Returns whether a read has found corruption, also before it is confirmed.
     pub fn has_corruption(&self) -> bool {
         self.0.upgrade().is_some_and(|storage| {
-            storage.is_corrupt() || storage.store().health().confirmed_corruption.is_some()
+            let health = storage.store().health();
+            !health.corruption.is_empty() || health.confirmed_corruption.is_some()
         })
     }
 

@@ -13,7 +13,8 @@ use std::path::Path;
 use bytes::Bytes;
 use fastrand::Rng;
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
-use raft_rocks_driver::{Command, LogStore, StateMachine, Writes, store_options};
+use raft_rocks_driver::core::LogStore;
+use raft_rocks_driver::{Command, StateMachine, Writes, store_options};
 use raft_rocks_server::kv::{
     Condition, Entry, ExpireIf, Expiry, FAMILY, Machine, MemoryRows, OnlyIf, Operation,
     OperationResult, RocksRows, VALUE_BYTES_MAX, Version, View, decode_results, encode,

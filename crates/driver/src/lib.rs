@@ -115,7 +115,7 @@ pub use model::destruction::destroy_replica;
 pub use model::error::{Error, ErrorKind};
 pub use model::identity::Identity;
 pub use model::ids::{GroupId, NodeId, NodeNumber};
-pub use model::log_store::{LogStore, Writes};
+pub use model::log_store::Writes;
 pub use model::membership::{MemberChange, Membership, MembershipError, NodeInfo};
 pub use model::request::{Applied, RequestError, Session};
 pub use model::retention::LogLimits;
@@ -131,12 +131,6 @@ pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};
 pub use protocol::wire::PacketError;
 pub use replica::{Leadership, NodeStatus};
 
-/// Items for the crates of this workspace, which may change in every release.
-#[doc(hidden)]
-pub mod internal {
-    pub use crate::model::log_store::{METADATA, OnFetched};
-}
-
 /// The driver without threads, clock and sockets, for simulators.
 ///
 /// This module may change incompatibly in every release.
@@ -148,6 +142,7 @@ pub mod core {
     pub use crate::consensus::peer::{Committed, Peer, SnapshotOutcome};
     pub use crate::model::budget::Budget;
     pub use crate::model::identity::{load as load_identity, save as save_identity};
+    pub use crate::model::log_store::{LogStore, METADATA, OnFetched};
     pub use crate::model::request::{Proposal, Request, RequestKey, RequestResult, Response};
     pub use crate::protocol::transport::{Body, Envelope};
     pub use crate::replica::{

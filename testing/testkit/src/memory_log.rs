@@ -16,8 +16,8 @@ use raft::{GetEntriesContext, RaftState, Ready, StorageError};
 use raft_rocks::SnapshotReference;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, Result};
-use raft_rocks_driver::internal::{METADATA, OnFetched};
-use raft_rocks_driver::{LogStore, Writes};
+use raft_rocks_driver::Writes;
+use raft_rocks_driver::core::{LogStore, METADATA, OnFetched};
 
 /// Called when a write is durable or has failed.
 type OnDurable = Box<dyn FnOnce(Result<()>) + Send>;

@@ -52,29 +52,23 @@ impl Writes {
 /// Gets the context of a read of raft-rs whose entries can be read now.
 pub type OnFetched = Arc<dyn Fn(GetEntriesContext) + Send + Sync>;
 
-/// The storage of one group, on which a node runs. Pass a [`RaftMachineStorage`].
+/// The storage of one group, on which a node runs.
 ///
-/// The trait exists so that the driver's tests can simulate disks. Its items are hidden and may
-/// change in every release; do not call or implement them.
-// A clone is another handle of the same store. The methods fail like those of the engine, and a
-// fatal error stops the node.
+/// Applications pass a [`RaftMachineStorage`]. Only the feature `core` exports the trait, so that
+/// tests can simulate disks. A clone is another handle of the same store. The methods fail like those
+/// of the engine, and a fatal error stops the node.
 pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Receives the data of a new snapshot.
-    #[doc(hidden)]
     type Writer: io::Write + Send + 'static;
     /// A complete and durable snapshot that is not installed yet.
-    #[doc(hidden)]
     type Staged: Send + 'static;
     /// Reads the data of the stored snapshot.
-    #[doc(hidden)]
     type Reader: io::Read + Send + 'static;
 
     /// Returns the id of the group, which is the same on all members.
-    #[doc(hidden)]
     fn group_id(&self) -> u64;
 
     /// Returns the bytes of writes that are not durable at which machines wait. By default they never do.
-    #[doc(hidden)]
     fn write_queue_bytes(&self) -> usize {
         usize::MAX
     }
@@ -84,7 +78,6 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// unsubmitted `Ready` may have raised. Unless this returns an error, `on_durable` is called
     /// once, in order of submission, and never with `Ok` after a failure. Neither this call nor the
     /// callback may wait for the disk; the host limits the submitted bytes.
-    #[doc(hidden)]
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -96,99 +89,79 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Records the machine's applied index, the configuration at this index, and `writes` in
     /// one atomic write, without waiting for a sync. Also raises the stored commit to it: raft-rs
     /// panics if a node starts with a lower one.
-    #[doc(hidden)]
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()>;
 
     /// Writes keys, synced.
-    #[doc(hidden)]
     fn write(&self, writes: &Writes) -> Result<()>;
 
     /// Returns the value of a key.
-    #[doc(hidden)]
     fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// Returns the keys of a family that begin with `prefix`, in order, with their values.
-    #[doc(hidden)]
     fn scan(&self, family: &str, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>>;
 
     /// Returns the metadata of the stored snapshot.
-    #[doc(hidden)]
     fn snapshot_metadata(&self) -> Option<SnapshotMetadata>;
 
     /// Returns the id of the replica's storage: random bytes that change when the log is destroyed
     /// or restored from a backup, and never otherwise. The first call may write them.
-    #[doc(hidden)]
     fn store_id(&self) -> Result<[u8; 16]>;
 
     /// Creates a snapshot file.
-    #[doc(hidden)]
     fn stage_snapshot(&self, index: u64, term: u64, conf_state: &ConfState)
     -> Result<Self::Writer>;
 
     /// Makes the written data durable.
-    #[doc(hidden)]
     fn finish_snapshot(&self, writer: Self::Writer) -> Result<Self::Staged>;
 
     /// Stores a snapshot of this node's own state.
-    #[doc(hidden)]
     fn create_snapshot(&self, staged: Self::Staged) -> Result<()>;
 
     /// Makes a snapshot the beginning of an empty log.
-    #[doc(hidden)]
     fn begin_with(&self, staged: Self::Staged) -> Result<()>;
 
     /// Opens the stored snapshot and returns its index and its data.
-    #[doc(hidden)]
     fn open_snapshot(&self) -> Result<Option<(u64, Self::Reader)>>;
 
     /// Lets [`compact`](Self::compact) go past the stored snapshot, because the machine's state is
     /// in this store too. The driver makes a snapshot when a follower needs one.
-    #[doc(hidden)]
     fn compact_without_snapshots(&self);
 
     /// Lets [`raft::Storage::entries`] return `LogTemporarilyUnavailable` when a lagging follower
     /// needs entries that are slow to read. `on_fetched` gets the context of that read once they can
     /// be read at once; it does not block. By default all reads are synchronous.
-    #[doc(hidden)]
     fn set_async_fetch(&self, _on_fetched: OnFetched) -> Result<()> {
         Ok(())
     }
 
     /// Returns whether the entries from this index on can be read without the disk. By default always.
-    #[doc(hidden)]
     fn is_cached_from(&self, _index: u64) -> bool {
         true
     }
 
     /// Returns whether a read has found corruption that has not been repaired, without reading. By default never.
-    #[doc(hidden)]
     fn is_corrupt(&self) -> bool {
         false
     }
 
     /// Reports that a snapshot could not be made or read because of corruption. It does not block.
-    #[doc(hidden)]
     fn report_corruption(&self) {}
 
     /// Removes the entries before `to`.
-    #[doc(hidden)]
     fn compact(&self, to: u64) -> Result<()>;
 
     /// Makes all earlier writes durable.
-    #[doc(hidden)]
     fn sync(&self) -> Result<()>;
 
     /// Waits until everything that can be read from this log is durable, and fails after a failed write or
     /// sync. Each start calls it first: an earlier node may have submitted entries that are readable but not
     /// on the disk, and the new one would acknowledge them. By default it calls [`sync`](Self::sync).
-    #[doc(hidden)]
     fn wait_until_durable(&self) -> Result<()> {
         self.sync()
     }
 
     /// Deletes log, states, snapshot and the keys of [`METADATA`] atomically and durably. Returns
     /// the empty log in their place; the keys of other families remain.
-    #[doc(hidden)]
     fn destroy(self) -> Result<Self>;
 }
 

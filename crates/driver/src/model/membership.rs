@@ -282,16 +282,14 @@ impl Membership {
     }
 
     /// Returns an id that no node has had.
-    #[doc(hidden)]
-    pub fn next_id(&self) -> NodeId {
+    pub(crate) fn next_id(&self) -> NodeId {
         let ids = self.nodes.iter().map(|node| node.id);
         let numbers = ids.chain(self.retired.iter().copied()).map(NodeId::number);
         self.unused(numbers.max().unwrap_or_default().0 + 1, 1)
     }
 
     /// Returns an id that no node has had, with the [number](crate::NodeNumber) of `lost`.
-    #[doc(hidden)]
-    pub fn next_id_of(&self, lost: NodeId) -> NodeId {
+    pub(crate) fn next_id_of(&self, lost: NodeId) -> NodeId {
         self.unused(lost.0.saturating_add(GENERATION), GENERATION)
     }
 
@@ -317,8 +315,11 @@ impl Membership {
     ///
     /// # Errors
     /// The reason why not.
-    #[doc(hidden)]
-    pub fn check(&self, change: &ConfChangeV2, added: &[NodeInfo]) -> Result<(), MembershipError> {
+    pub(crate) fn check(
+        &self,
+        change: &ConfChangeV2,
+        added: &[NodeInfo],
+    ) -> Result<(), MembershipError> {
         let additions = [ConfChangeType::AddNode, ConfChangeType::AddLearnerNode];
         let is_added = |id| additions.iter().any(|kind| changes(change, id, *kind));
         let fits = |node: &NodeInfo| {

@@ -26,23 +26,19 @@ pub struct Packet {
     /// The group of sender and receiver.
     pub group: GroupId,
     /// The sender's cluster, 16 bytes; empty in a request to join.
-    #[doc(hidden)]
-    pub cluster_id: Vec<u8>,
+    pub(crate) cluster_id: Vec<u8>,
     /// The sender's id, 0 if it has none yet.
     pub from: NodeId,
     /// The id of the sender's store, 16 bytes.
-    #[doc(hidden)]
-    pub from_store: Vec<u8>,
+    pub(crate) from_store: Vec<u8>,
     /// The sender's address: a node that was down does not know the members added meanwhile.
     pub from_address: String,
     /// The [level](crate::NodeOptions::level) that the sender supports.
-    #[doc(hidden)]
-    pub level: u32,
+    pub(crate) level: u32,
     /// The receiver's id, 0 if the sender only knows its address.
     pub to: NodeId,
     /// The id of the receiver's store, empty if the sender does not know it.
-    #[doc(hidden)]
-    pub to_store: Vec<u8>,
+    pub(crate) to_store: Vec<u8>,
     pub(crate) body: Body,
 }
 
@@ -132,9 +128,24 @@ impl Packet {
     /// The largest encoded packet. A transport refuses a larger one before it allocates memory.
     pub const BYTES_MAX: usize = 8 << 20;
 
+    /// Returns the packet with which a node of this level asks to join any cluster.
+    #[cfg(feature = "core")]
+    pub fn join_request(group: GroupId, level: u32, node: NodeInfo) -> Self {
+        Packet {
+            group,
+            cluster_id: Vec::new(),
+            from: NodeId(0),
+            from_store: node.store_id.clone(),
+            from_address: node.address.clone(),
+            level,
+            to: NodeId(0),
+            to_store: Vec::new(),
+            body: Body::Request(RequestKey::default(), Request::Join(node)),
+        }
+    }
+
     /// Returns the content, to show or to forge it.
     #[cfg(feature = "core")]
-    #[doc(hidden)]
     pub fn body_mut(&mut self) -> &mut Body {
         &mut self.body
     }
@@ -148,7 +159,7 @@ impl Packet {
     }
 
     /// Returns the messages between the raft cores in the packet.
-    #[doc(hidden)]
+    #[cfg(feature = "core")]
     pub fn raft_messages(&self) -> &[Message] {
         match &self.body {
             Body::Raft(messages) => messages,
@@ -179,7 +190,9 @@ impl Packet {
     /// wait behind the entries of other groups.
     pub fn is_urgent(&self) -> bool {
         use MessageType::*;
-        let messages = self.raft_messages();
+        let Body::Raft(messages) = &self.body else {
+            return false;
+        };
         !messages.is_empty()
             && messages.iter().map(Message::get_msg_type).all(|kind| {
                 matches!(

@@ -62,7 +62,7 @@ impl Packet {
     ///
     /// # Errors
     /// The bytes are invalid, of another version, or exceed [`Packet::BYTES_MAX`].
-    #[doc(hidden)]
+    #[cfg(feature = "core")]
     pub fn decode(bytes: &[u8]) -> Result<Self, PacketError> {
         Packet::decode_for(bytes, |_, _| true)
     }

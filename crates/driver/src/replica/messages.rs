@@ -79,7 +79,7 @@ pub enum Input<R> {
     Read(Consistency, R),
     /// The Ready with this number is durable, or lost.
     Persisted(u64, raft_rocks::Result<()>),
-    /// Entries for a follower can be read ([`LogStore::set_async_fetch`](crate::LogStore::set_async_fetch)).
+    /// Entries for a follower can be read ([`LogStore::set_async_fetch`](crate::model::LogStore::set_async_fetch)).
     Fetched(GetEntriesContext),
     /// The transport has not accepted a packet.
     Refused(Refusal),

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_driver::core::LogStore;
 use raft_rocks_driver::{
-    Builder, Host, HostOptions, JoinOptions, LogStore, MembershipError, Node, NodeId, NodeInfo,
-    NodeOptions, NodeStatus, Origin, RequestError, StartError, StateMachine, Transport,
-    store_options,
+    Builder, Host, HostOptions, JoinOptions, MembershipError, Node, NodeId, NodeInfo, NodeOptions,
+    NodeStatus, Origin, RequestError, StartError, StateMachine, Transport, store_options,
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};

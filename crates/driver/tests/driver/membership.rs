@@ -287,7 +287,6 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
     }
     assert_eq!(id, lost + 2_000_000_000);
     assert_eq!(leader.membership().retired, [lost, lost + 1_000_000_000]);
-    assert_eq!(leader.membership().next_id(), 4);
     cluster.nodes.remove(&lost).unwrap().shutdown().await;
     let reopened = cluster
         .builder(lost)

@@ -8,8 +8,9 @@ use std::time::Duration;
 use raft::eraftpb::{ConfState, Entry, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, Ready, Storage, StorageError};
 use raft_rocks::{RaftMachineStorage, Result};
-use raft_rocks_driver::internal::OnFetched;
-use raft_rocks_driver::{LogStore, Writes};
+use raft_rocks_driver::Writes;
+use raft_rocks_driver::core::LogStore;
+use raft_rocks_driver::core::OnFetched;
 
 use crate::machines::pause;
 

@@ -14,10 +14,10 @@ use std::time::Duration;
 use raft::SnapshotStatus;
 use raft::eraftpb::Message;
 use raft_rocks_driver::core::{
-    Action, Body, Envelope, Input, MemoryLimits, Refusal, RequestResult, Response, SnapshotOutcome,
-    save_identity,
+    Action, Body, Envelope, Input, LogStore, MemoryLimits, Refusal, RequestResult, Response,
+    SnapshotOutcome, save_identity,
 };
-use raft_rocks_driver::{Error, HostOptions, LogStore, NodeOptions, Packet, RequestError};
+use raft_rocks_driver::{Error, HostOptions, NodeOptions, Packet, RequestError};
 
 use crate::describe;
 use crate::node::{Mail, Node, Process};

@@ -7,7 +7,9 @@ use goldenscript::{Command, Context, Runner};
 use raft_rocks_driver::core::{
     Body, Envelope, Input, Proposal, Request, RequestKey, Response, load_identity, save_identity,
 };
-use raft_rocks_driver::{Consistency, Identity, MemberChange, NodeId, NodeInfo, RequestError};
+use raft_rocks_driver::{
+    Consistency, Identity, MemberChange, NodeId, NodeInfo, Packet, RequestError,
+};
 use raft_rocks_testkit::MemoryLog;
 
 use crate::cluster::{Cluster, Part};
@@ -205,13 +207,9 @@ impl Cluster {
     /// Does what `Origin::Join` does, with one request.
     fn join(&mut self, n: u64, via: u64, node: NodeInfo) {
         self.nodes.insert(n, Node::new(n, node.address.clone()));
-        let mut packet = self.last_packet.clone().expect("an earlier packet");
-        (packet.from, packet.to, packet.level) = (NodeId(0), NodeId(0), self.options.level);
-        (packet.cluster_id, packet.to_store) = Default::default();
-        (packet.from_store, packet.from_address) = (node.store_id.clone(), node.address.clone());
         let store_id = node.store_id.clone();
-        let request = Request::Join(node);
-        *packet.body_mut() = Body::Request(RequestKey::default(), request);
+        let group = self.last_packet.as_ref().expect("an earlier packet").group;
+        let packet = Packet::join_request(group, self.options.level, node);
         let address = self.node(via).address.clone();
         self.send(n, Envelope { address, packet });
         self.settle();

@@ -7,10 +7,10 @@ use std::sync::{Arc, mpsc};
 use raft::Storage;
 use raft::eraftpb::{ConfState, Message};
 use raft_rocks_driver::core::{
-    Action, Applier, Envelope, MemoryLimits, Replica, ReplicaConfig, load_identity,
+    Action, Applier, Envelope, LogStore, MemoryLimits, Replica, ReplicaConfig, load_identity,
 };
 use raft_rocks_driver::{
-    Error, GroupId, Leadership, LogStore, Membership, MemoryMachine, NodeOptions, Packet,
+    Error, GroupId, Leadership, Membership, MemoryMachine, NodeOptions, Packet,
 };
 use raft_rocks_testkit::MemoryLog;
 
