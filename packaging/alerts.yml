@@ -90,7 +90,16 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: only {{ $value | humanize1024 }}B are free"
-          description: Free space now. The node stops when the disk is full.
+          description: Free space now. A node with a full disk stores no changes.
+          runbook: docs/reference/stores.md#full-disk
+
+      - alert: RaftRocksDiskFull
+        expr: raft_rocks_driver_groups_storage_full > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: the disk is too full for changes, although the log is compacted"
+          description: Free space or enlarge the disk. The node then continues without a restart.
           runbook: docs/reference/stores.md#full-disk
 
       - alert: RaftRocksStoreCorrupt

@@ -14,6 +14,7 @@ tests:
       - { series: 'raft_rocks_server_proposals_failed_total{job="raft-rocks", instance="a"}', values: 0x10 9x35 }
       - { series: 'raft_rocks_server_disk_stall_seconds{job="raft-rocks", instance="a"}', values: 0x10 3 0x34 }
       - { series: 'raft_rocks_driver_snapshot_failures{job="raft-rocks", instance="a"}', values: 0x10 2 0x34 }
+      - { series: 'raft_rocks_driver_groups_storage_full{job="raft-rocks", instance="a"}', values: 0x10 1 0x34 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="0.001"}', values: 0+99x10 990x2 1089+99x31 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="1"}', values: 0+99x45 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="+Inf"}', values: 0+99x45 }
@@ -38,6 +39,7 @@ tests:
       - { series: 'raft_rocks_server_proposals_failed_total{job="raft-rocks", instance="a"}', values: 0+1x20 }
       - { series: 'raft_rocks_server_disk_stall_seconds{job="raft-rocks", instance="a"}', values: 1+60x20 }
       - { series: 'raft_rocks_driver_snapshot_failures{job="raft-rocks", instance="a"}', values: 1+1x20 }
+      - { series: 'raft_rocks_driver_groups_storage_full{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="0.25"}', values: 0+90x20 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="0.5"}', values: 0+99x20 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="+Inf"}', values: 0+99x20 }
@@ -61,6 +63,7 @@ tests:
           - { labels: '{alertname="RaftRocksDiskSlow", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskSpaceLow", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskAlmostFull", instance="a"}', value: 1 }
+          - { labels: '{alertname="RaftRocksDiskFull", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksStoreCorrupt", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksNodesDiffer", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksClockWrong", instance="a"}', value: 1 }

@@ -245,12 +245,16 @@ impl GroupCommit {
         self.check_thread()?;
         // A write that waits for disk space must not hold the capacity that a vote needs.
         let disk_bytes = bulk.map_or(0, |_| bytes as u64);
-        if let Some(bulk) = bulk {
-            db.space.admit(&db.wal, bulk, disk_bytes)?;
+        match bulk {
+            Some(bulk) if submission == Submission::Checked => {
+                db.space.admit_checked(bulk, disk_bytes)
+            }
+            Some(bulk) => db.space.admit(&db.wal, bulk, disk_bytes)?,
+            None => {}
         }
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
-            is_bounded: submission != Submission::Unbounded,
+            is_bounded: !matches!(submission, Submission::Unbounded | Submission::Checked),
         };
         self.queue
             .reserve(size)
@@ -386,6 +390,8 @@ pub(crate) enum Submission {
     Bounded,
     /// The caller has a limit of its own.
     Unbounded,
+    /// The caller has a limit of its own, and has checked the disk space.
+    Checked,
     /// The caller waits for capacity, and will call [`GroupCommit::wait_written`].
     CallerWrites,
 }

@@ -90,22 +90,12 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Returns whether the node should compact now, because a later snapshot might not fit on the
-    /// disk. The estimate assumes that each new entry has enlarged the state. The store's own
-    /// margin covers neither such growth nor compactions of the application's families.
     fn may_outgrow_disk(&mut self) -> bool {
-        let store = self.raw.store().store();
-        let is_due = self.applied_bytes >= self.next_space_check.max(CHECK_BYTES_MIN);
-        let Some(Ok(usage)) = is_due.then(|| store.disk_usage()) else {
+        if self.applied_bytes < self.next_space_check.max(CHECK_BYTES_MIN) {
             return false;
-        };
-        let state = usage.snapshot_bytes + usage.application_bytes;
+        }
         self.next_space_check = self.applied_bytes + CHECK_BYTES_MIN;
-        // On a tight disk, a large state must not be written again for every few entries.
-        self.applied_bytes >= state / 8
-            && store
-                .check_space(BulkWrite::Snapshot, state + 2 * self.applied_bytes)
-                .is_err()
+        self.storage().store().may_outgrow_disk(self.applied_bytes)
     }
 
     fn applied_entries(&self) -> u64 {

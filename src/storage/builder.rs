@@ -319,6 +319,18 @@ impl<'a> Batch<'a> {
             .submit(self.write, Submission::Unbounded, on_durable)
     }
 
+    /// Submits as [`submit_unbounded`](Self::submit_unbounded) does, but neither waits for disk space
+    /// nor fails for lack of it. The caller has just asked [`check_space`](crate::RaftStore::check_space)
+    /// for these entries.
+    #[doc(hidden)]
+    pub fn submit_checked(
+        mut self,
+        on_durable: impl FnOnce(Result<()>) + Send + 'static,
+    ) -> Result<()> {
+        self.prepare()?;
+        self.log.submit(self.write, Submission::Checked, on_durable)
+    }
+
     pub(super) fn log(&self) -> &'a Arc<RaftLog> {
         self.log
     }

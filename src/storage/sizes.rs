@@ -88,6 +88,13 @@ impl RaftStore {
         self.inner.db.space.check(write, bytes, true)
     }
 
+    /// Returns whether a log should be compacted now, because a snapshot might not fit later.
+    /// `new_bytes` is the size of the entries that were applied since the last one.
+    #[doc(hidden)]
+    pub fn may_outgrow_disk(&self, new_bytes: u64) -> bool {
+        self.inner.db.space.may_outgrow(new_bytes)
+    }
+
     /// Returns the space of the store on its disks. After [`open_with_db`](Self::open_with_db), the
     /// other column families and the WALs belong to the caller and count as 0.
     ///

@@ -13,6 +13,7 @@
 //! | `raft_rocks_driver_groups` | gauge | Groups whose nodes are running. |
 //! | `raft_rocks_driver_leaders` | gauge | Groups whose node on this host is the leader. |
 //! | `raft_rocks_driver_groups_without_leader` | gauge | Groups whose node knows no leader. |
+//! | `raft_rocks_driver_groups_storage_full` | gauge | Groups whose node has no disk space for commands. |
 //! | `raft_rocks_driver_elections_total` | counter | Elections that the nodes have started, not counting pre-votes. |
 //! | `raft_rocks_driver_leader_changes_total` | counter | Terms in which a node has learned of a leader. |
 //! | `raft_rocks_driver_commit_seconds` | histogram | Time from a proposal on this host to its successful result. |
@@ -22,7 +23,7 @@
 //! | `raft_rocks_driver_snapshots_restored_total` | counter | Received snapshots that the state machines have restored. |
 //! | `raft_rocks_driver_snapshot_failures` | gauge | Failures in a row to make or send a snapshot, summed over the groups. |
 //! | `raft_rocks_driver_requests_failed_total` | counter | Requests on this host that were refused or have an unknown outcome. |
-//! | `raft_rocks_driver_messages_dropped_total` | counter | Received messages that were dropped because a queue was full. |
+//! | `raft_rocks_driver_messages_dropped_total` | counter | Received messages that were dropped because a queue or the disk was full. |
 //! | `raft_rocks_driver_packets_refused_total` | counter | Refused packets of other clusters, replaced stores or removed nodes. |
 //! | `raft_rocks_driver_packets_dropped_total` | counter | Packets for groups that do not run on this host. |
 //!
@@ -43,6 +44,7 @@ pub(crate) struct Metrics {
     pub groups: Gauge,
     pub leaders: Gauge,
     pub groups_without_leader: Gauge,
+    pub groups_storage_full: Gauge,
     pub elections: Counter,
     pub leader_changes: Counter,
     pub commit_seconds: Histogram,
@@ -63,6 +65,7 @@ pub(crate) struct Sample {
     pub is_running: bool,
     pub is_leader: bool,
     pub lacks_leader: bool,
+    pub storage_full: bool,
     /// The current term if the node is a candidate or the leader, or else 0.
     pub campaign_term: u64,
     /// The current term if the node knows its leader, or else 0.
@@ -106,6 +109,10 @@ impl Metrics {
                 "raft_rocks_driver_groups_without_leader",
                 "Groups whose node knows no leader.",
             ),
+            groups_storage_full: gauge(
+                "raft_rocks_driver_groups_storage_full",
+                "Groups whose node has no disk space for commands.",
+            ),
             elections: counter(
                 "raft_rocks_driver_elections_total",
                 "Elections that the nodes have started, not counting pre-votes.",
@@ -144,7 +151,7 @@ impl Metrics {
             ),
             messages_dropped: counter(
                 "raft_rocks_driver_messages_dropped_total",
-                "Received messages that were dropped because a queue was full.",
+                "Received messages that were dropped because a queue or the disk was full.",
             ),
             packets_refused: counter(
                 "raft_rocks_driver_packets_refused_total",
@@ -195,6 +202,7 @@ impl Metrics {
         adjust(&self.groups, |s| s.is_running.into());
         adjust(&self.leaders, |s| s.is_leader.into());
         adjust(&self.groups_without_leader, |s| s.lacks_leader.into());
+        adjust(&self.groups_storage_full, |s| s.storage_full.into());
         adjust(&self.apply_lag_entries, |s| s.apply_lag);
         adjust(&self.snapshot_failures, |s| s.snapshot_failures.into());
         let growth = |value: fn(&Sample) -> u64| value(new).saturating_sub(value(old));

@@ -20,7 +20,7 @@ pub(crate) use self::destruction::has_machine_data;
 pub(crate) use self::error::{Error, Result, decode};
 pub(crate) use self::identity::Identity;
 pub(crate) use self::ids::{GroupId, NodeId, NodeNumber, RaftId, node_number, zone_of};
-pub(crate) use self::load::{GroupLoad, HostLoad, Load};
+pub(crate) use self::load::{GroupLoad, HostDisk, HostLoad, Load};
 pub(crate) use self::log_store::{DRIVER_FAMILY, LogStore, METADATA, Writes};
 pub(crate) use self::membership::{
     ADDRESS_BYTES_MAX, CHANGES_MAX, CONTEXT_BYTES_MAX, ChangeContext, MemberChange, Membership,

@@ -287,7 +287,8 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Returns whether inputs wait for capacity in [`MemoryLimits::unpersisted`], which other groups may free.
     pub fn is_holding(&self) -> bool {
-        self.admission.is_holding() || self.requests.has(Wait::DISK)
+        self.admission.is_holding()
+            || (self.requests.has(Wait::DISK) && !self.admission.lacks_space())
     }
 
     /// Returns when [`drain`](Self::drain) has work that waits for more of its kind.
@@ -300,6 +301,7 @@ impl<S: LogStore, R> Replica<S, R> {
             stalled_ticks: self.peer.persistence.stalled_ticks(&self.peer.core),
             leaders: u64::from(self.peer.core.is_leader()),
         });
+        self.admission.tick(&mut self.peer, &self.options, now);
         if self.lifecycle.is_quiet {
             self.peer.tick_quietly(now);
         } else {

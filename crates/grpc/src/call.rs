@@ -62,7 +62,7 @@ pub(crate) fn to_status(error: RequestError) -> Status {
         }
         RequestError::Dropped | RequestError::Stopped { .. } => Code::Unavailable,
         RequestError::OutcomeUnknown => Code::Unknown,
-        RequestError::Busy => Code::ResourceExhausted,
+        RequestError::Busy | RequestError::StorageFull => Code::ResourceExhausted,
         RequestError::ChangeInProgress => Code::Aborted,
         RequestError::StaleSequence => Code::AlreadyExists,
         RequestError::SessionExpired => Code::NotFound,

@@ -139,18 +139,30 @@ impl Space {
     /// As [`Disk::promise`] and [`Wal::check_poison`].
     #[inline]
     pub(crate) fn admit(&self, wal: &Wal, write: BulkWrite, bytes: u64) -> Result<()> {
-        let take = |credit: u64| credit.checked_sub(bytes);
-        if self
-            .credit
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
-            .is_ok()
-        {
+        if self.take_credit(bytes) {
             return Ok(());
         }
         self.budget.retry(Purpose::Write(write), || {
             wal.check_poison()?;
             self.decide(write, bytes, bytes)
         })
+    }
+
+    /// Accepts a write for which its caller has [checked](Self::check) the space. If other writes
+    /// have taken that space since, this one uses the margin.
+    pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
+        if !self.take_credit(bytes) && self.decide(write, bytes, bytes).is_err() {
+            let mut standing = self.standing.lock();
+            standing.cover(self.queued.fetch_add(bytes, Ordering::SeqCst) + bytes);
+        }
+    }
+
+    #[inline]
+    fn take_credit(&self, bytes: u64) -> bool {
+        let take = |credit: u64| credit.checked_sub(bytes);
+        self.credit
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
+            .is_ok()
     }
 
     /// Ends an accepted write, which is in a memtable now or was not written.
@@ -176,6 +188,27 @@ impl Space {
             self.compactions
                 .update_events(|events| events.lacks_space = true)
         })
+    }
+
+    /// Returns whether a copy of the state would hardly fit if it has grown by `new_bytes`. The rule
+    /// leaves space only for a snapshot of the largest one's size, and for no compaction of the
+    /// application's families.
+    pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
+        let snapshot = self
+            .budget
+            .snapshots
+            .get()
+            .map_or(0, |(_, files)| files.largest_and_new().0);
+        let state = snapshot + self.families.table_file_bytes().1;
+        // On a tight disk, a large state must not be written again for every few entries.
+        new_bytes >= state / 8
+            && self
+                .check(
+                    BulkWrite::Snapshot,
+                    state.saturating_add(new_bytes.saturating_mul(2)),
+                    false,
+                )
+                .is_err()
     }
 
     /// Repeats the check of the entries that were refused last, or checks the smallest ones.

@@ -342,7 +342,12 @@ fn describe(error: &RedisError) -> String {
 /// Returns whether the server guarantees that the command was not and will not be executed. Other
 /// errors may have that meaning too; treating them as unknown only weakens the check.
 fn was_not_executed(error: &RedisError) -> bool {
-    let refusals = [RequestError::Busy, RequestError::Removed].map(|e| e.to_string());
+    let refusals = [
+        RequestError::Busy,
+        RequestError::Removed,
+        RequestError::StorageFull,
+    ]
+    .map(|e| e.to_string());
     let detail = error.detail().unwrap_or_default();
     admin::redirect(error).is_some()
         || detail == LEADER_UNKNOWN

@@ -13,6 +13,7 @@ pub(crate) enum Fault {
     LossyNetwork,
     SlowDisk,
     FullDisk,
+    LackOfSpace,
     SlowMachine,
     FailedSync,
     Pause,
@@ -42,7 +43,7 @@ pub(crate) enum Fault {
 }
 
 /// The relative frequency of each fault.
-const WEIGHTS: [(Fault, usize); 36] = [
+const WEIGHTS: [(Fault, usize); 37] = [
     (Fault::Crash, 14),
     (Fault::CrashAtPoint, 10),
     (Fault::CrashAll, 2),
@@ -53,6 +54,7 @@ const WEIGHTS: [(Fault, usize); 36] = [
     (Fault::LossyNetwork, 6),
     (Fault::SlowDisk, 8),
     (Fault::FullDisk, 5),
+    (Fault::LackOfSpace, 8),
     (Fault::SlowMachine, 6),
     (Fault::FailedSync, 5),
     (Fault::Pause, 8),
@@ -106,6 +108,7 @@ impl Fault {
             Fault::LossyNetwork => "lossy network",
             Fault::SlowDisk => "slow disk",
             Fault::FullDisk => "no space for snapshots",
+            Fault::LackOfSpace => "no space for entries",
             Fault::SlowMachine => "slow machine",
             Fault::FailedSync => "failed sync",
             Fault::Pause => "paused process",
@@ -228,4 +231,9 @@ pub const COUNTED: &[&str] = &[
     "change without a live majority",
     "write next to a hanging disk",
     "entries met a full queue",
+    "no space for entries",
+    "command refused for a full disk",
+    "writes on small disks",
+    "write next to a full disk",
+    "election on full disks",
 ];

@@ -9,6 +9,8 @@ use super::network::Time;
 
 pub(crate) struct Host {
     pub memory: MemoryLimits,
+    /// The number of commands for which each log has space, and the end of this limit.
+    pub capacity: Option<(usize, Time)>,
     /// The number of its earlier addresses.
     pub moves: u64,
     pub recovery: Option<Recovery>,

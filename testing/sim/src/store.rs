@@ -14,7 +14,7 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks::Result;
 use raft_rocks::StoreOptions;
 use raft_rocks::internal::Reason;
-use raft_rocks::{SnapshotReader, SnapshotWriter, StagedSnapshot};
+use raft_rocks::{BulkWrite, SnapshotReader, SnapshotWriter, StagedSnapshot};
 use raft_rocks_driver::core::LogStore;
 use raft_rocks_driver::{Writes, store_options};
 use raft_rocks_testkit::MemoryLog;
@@ -38,6 +38,8 @@ pub(crate) trait SimStore: LogStore {
     fn fail(&self);
     /// Sets the result of [`LogStore::is_corrupt`] until the next crash.
     fn set_corrupt(&self, is_corrupt: bool);
+    /// Limits the log to about so many commands.
+    fn set_capacity(&self, commands: Option<usize>);
     /// Returns the store after a crash, with `kept` of its unsynced writes.
     fn after_crash(self, kept: usize) -> io::Result<Self>;
     /// Returns the term of a durable entry, or `Some(None)` if a snapshot contains it.
@@ -79,6 +81,10 @@ impl SimStore for MemoryLog {
         MemoryLog::set_corrupt(self, is_corrupt);
     }
 
+    fn set_capacity(&self, commands: Option<usize>) {
+        MemoryLog::set_capacity(self, commands);
+    }
+
     fn after_crash(self, kept: usize) -> io::Result<Self> {
         Ok(MemoryLog::after_crash(&self, kept))
     }
@@ -111,6 +117,7 @@ struct Held {
     waiting: std::collections::VecDeque<Box<dyn FnOnce(Result<()>) + Send>>,
     failed: bool,
     is_corrupt: bool,
+    capacity: Option<usize>,
 }
 
 fn poisoned() -> raft_rocks::Error {
@@ -176,6 +183,10 @@ impl SimStore for DurableLog {
 
     fn set_corrupt(&self, is_corrupt: bool) {
         self.held.lock().is_corrupt = is_corrupt;
+    }
+
+    fn set_capacity(&self, commands: Option<usize>) {
+        self.held.lock().capacity = commands;
     }
 
     fn after_crash(self, _kept: usize) -> io::Result<Self> {
@@ -253,6 +264,12 @@ impl LogStore for DurableLog {
 
     fn is_corrupt(&self) -> bool {
         self.held.lock().is_corrupt
+    }
+
+    fn has_space(&self, write: BulkWrite, _bytes: u64) -> bool {
+        let (capacity, entries) = (self.held.lock().capacity, self.storage.log_range().count());
+        let factor = if write == BulkWrite::Proposal { 1 } else { 2 };
+        capacity.is_none_or(|capacity| entries < factor * capacity)
     }
 
     fn submit_ready(

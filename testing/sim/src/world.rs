@@ -19,6 +19,7 @@ mod packets;
 mod recovery;
 mod routines;
 mod rules;
+mod space;
 mod steps;
 mod versions;
 

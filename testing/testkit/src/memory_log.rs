@@ -15,7 +15,7 @@ use raft::{GetEntriesContext, RaftState, Ready, StorageError};
 
 use raft_rocks::SnapshotReference;
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, Result};
+use raft_rocks::{BulkWrite, Error, Result};
 use raft_rocks_driver::Writes;
 use raft_rocks_driver::core::{LogStore, METADATA, OnFetched};
 
@@ -36,6 +36,8 @@ struct Inner {
     store_id: [u8; 16],
     failed: bool,
     is_corrupt: bool,
+    /// The number of commands in the log at which proposals are refused.
+    capacity: Option<usize>,
     /// Whether the log is compacted up to the stored snapshot only.
     needs_snapshots: bool,
 }
@@ -224,6 +226,7 @@ impl MemoryLog {
             store_id,
             failed: false,
             is_corrupt: false,
+            capacity: None,
             needs_snapshots: true,
         };
         MemoryLog {
@@ -294,6 +297,12 @@ impl MemoryLog {
     /// Sets the result of [`LogStore::is_corrupt`]. All data stays readable.
     pub fn set_corrupt(&self, is_corrupt: bool) {
         self.inner.lock().is_corrupt = is_corrupt;
+    }
+
+    /// Limits the log until the next crash. With this many commands it has no space for a proposal,
+    /// and with twice as many none for entries. A capacity of 0 is a disk that another program has filled.
+    pub fn set_capacity(&self, commands: Option<usize>) {
+        self.inner.lock().capacity = commands;
     }
 
     /// Returns the store after a crash, with the durable writes and the first `kept` unsynced ones.
@@ -464,6 +473,19 @@ impl LogStore for MemoryLog {
 
     fn is_corrupt(&self) -> bool {
         self.inner.lock().is_corrupt
+    }
+
+    fn has_space(&self, write: BulkWrite, _bytes: u64) -> bool {
+        let inner = self.inner.lock();
+        let commands = inner
+            .image
+            .entries
+            .iter()
+            .filter(|entry| !entry.data.is_empty());
+        let factor = if write == BulkWrite::Proposal { 1 } else { 2 };
+        inner
+            .capacity
+            .is_none_or(|capacity| commands.count() < factor * capacity)
     }
 
     fn submit_ready(

@@ -72,6 +72,9 @@ pub enum Failures {
     /// The outcome is unknown: the request may have taken effect, or may still.
     #[response(status = 504)]
     OutcomeUnknown(#[to_schema] Problem),
+    /// The disks of the cluster are full. Nothing was changed; retry when they have space.
+    #[response(status = 507)]
+    StorageFull(#[to_schema] Problem),
 }
 
 /// The leader's address for HTTP, `host:port`, in the extensions of a response.
@@ -126,6 +129,7 @@ impl From<RequestError> for ApiError {
             | RequestError::Busy
             | RequestError::Stopped { .. }
             | RequestError::Removed => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
             RequestError::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
             RequestError::ChangeInProgress
             | RequestError::InvalidChange(_)

@@ -123,6 +123,11 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
     if status.removed {
         return Some("removed: the node is no longer a member of its cluster".to_owned());
     }
+    if status.raft.storage_full {
+        return Some(
+            "disk full: the node stores no changes; free space or enlarge the disk".to_owned(),
+        );
+    }
     let limit = Duration::from_millis(served.frontend.settings().config.disk_stall_ms);
     if !limit.is_zero() && status.disk_stall >= limit {
         let seconds = status.disk_stall.as_secs_f64();

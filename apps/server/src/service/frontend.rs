@@ -301,7 +301,8 @@ impl Frontend {
                 {
                     return Err(FrontendError::NotLeader(leader));
                 }
-                error if !error.is_retryable() => {
+                // The leader has already waited for disk space.
+                error if !error.is_retryable() || error == RequestError::StorageFull => {
                     return Err(error.into());
                 }
                 error => last_error = error,

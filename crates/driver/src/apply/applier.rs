@@ -38,6 +38,8 @@ const SESSION_PREFIX: &[u8] = b"session/";
 const BATCH_ENTRIES: u64 = 64;
 /// Their bytes, but at least one entry.
 const BATCH_BYTES: u64 = 4 << 20;
+/// The bytes of applied entries between two looks at the free disk space.
+const SPACE_CHECK_BYTES: u64 = 1 << 20;
 const COMMITTED: &str = "committed entries";
 
 /// An entry that the state machine has applied.
@@ -73,6 +75,8 @@ pub struct Applier<S, M> {
     sessions: Sessions,
     limits: LogLimits,
     usage: LogUsage,
+    /// The multiple of [`SPACE_CHECK_BYTES`] that the entries since the last checkpoint have reached.
+    space_checks: u64,
     /// The store has a newer snapshot; nothing is applied until the machine is restored from it.
     overtaken: bool,
     digester: Digester,
@@ -91,6 +95,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             sessions: Sessions::default(),
             limits: LogLimits::default(),
             usage: LogUsage::default(),
+            space_checks: 0,
             overtaken: false,
             digester: Digester::default(),
             store,
@@ -170,19 +175,33 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         self.checkpoint()
     }
 
-    /// Returns the report about a batch or a restore. The applied index becomes a checkpoint if enough entries
-    /// or bytes follow the last one.
+    /// Returns the report about a batch or a restore.
     fn progress(&mut self, entries: Option<Vec<AppliedEntry>>) -> Result<Progress> {
-        let is_due = !self.overtaken && self.usage.is_due(self.applied, &self.limits);
-        if is_due {
-            self.usage.advance(self.applied, self.store.first_index()?);
-        }
         Ok(Progress {
             applied: self.applied,
             entries,
             digest: None,
-            checkpoint: is_due.then(|| self.checkpoint()),
+            checkpoint: self.next_checkpoint()?,
         })
+    }
+
+    /// Makes the applied index a checkpoint if enough entries or bytes follow the last one, or if
+    /// a later snapshot might not fit on the disk.
+    fn next_checkpoint(&mut self) -> Result<Option<Checkpoint>> {
+        let bytes = self.usage.new_bytes();
+        let checks = std::mem::replace(&mut self.space_checks, bytes / SPACE_CHECK_BYTES);
+        let is_tight = self.space_checks > checks && self.store.may_outgrow_disk(bytes);
+        if self.overtaken || !(is_tight || self.usage.is_due(self.applied, &self.limits)) {
+            return Ok(None);
+        }
+        let first = self.store.first_index()?;
+        self.usage.advance(self.applied, first);
+        let mut checkpoint = self.checkpoint();
+        if is_tight {
+            let kept = &mut checkpoint.limits.keep_entries;
+            *kept = (*kept).min(self.applied.saturating_sub(first) / 2);
+        }
+        Ok(Some(checkpoint))
     }
 
     fn checkpoint(&self) -> Checkpoint {

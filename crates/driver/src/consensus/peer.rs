@@ -18,6 +18,7 @@ mod priority;
 mod reads;
 mod ready;
 mod replication;
+mod space;
 mod stall;
 mod status;
 
@@ -36,6 +37,7 @@ use self::persistence::Persistence;
 use self::priority::{Condition, Priorities};
 use self::reads::Reads;
 use self::replication::Replication;
+use self::space::Space;
 use self::stall::Stall;
 use crate::model::{Error, LogStore, Membership, RaftId, Result};
 
@@ -48,6 +50,7 @@ pub struct Peer<S: LogStore> {
     pub core: Core<S>,
     pub(crate) persistence: Persistence,
     pub(crate) followers: Followers,
+    pub(crate) space: Space,
     pub(crate) replication: Replication,
     /// The rounds that confirm reads, and the lease.
     pub reads: Reads,
@@ -77,6 +80,7 @@ impl<S: LogStore> Peer<S> {
             core,
             persistence: Persistence::new(&initial.hard_state),
             followers: Followers::new(applied),
+            space: Space::default(),
             replication: Replication::default(),
             reads: Reads::default(),
             compaction: Compaction::default(),
@@ -124,6 +128,7 @@ impl<S: LogStore> Peer<S> {
         let (core, followers) = (&mut self.core, &self.followers);
         let condition = Condition {
             is_corrupt,
+            is_disk_full: self.space.stays_full(core),
             has_stalled: self.stall.has_left_stalled_disk(core)
                 || self.persistence.is_host_stalled(core),
             is_serving_snapshot: self.compaction.is_serving_snapshot(core, followers),
@@ -177,6 +182,10 @@ impl<S: LogStore> Peer<S> {
         self.core.count_tick();
         self.reads.set_time(now);
         self.followers.tick(&self.core);
+        if self.space.is_full() {
+            let spares_followers = self.space.spares_followers(&self.core);
+            self.compaction.make_space(&self.core, spares_followers);
+        }
     }
 
     /// Handles a message of another node, or ignores it.

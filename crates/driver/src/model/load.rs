@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -62,6 +63,44 @@ impl GroupLoad {
 impl Drop for GroupLoad {
     fn drop(&mut self) {
         self.update(Load::default());
+    }
+}
+
+/// The last measurement of a host's disk, so that its groups need only one per tick. A clone is
+/// another handle.
+#[derive(Clone, Debug)]
+pub(crate) struct HostDisk(Arc<Mutex<Measurement>>);
+
+#[derive(Debug, Default)]
+struct Measurement {
+    lifetime: Duration,
+    expires_at: Duration,
+    /// The largest write that any group has asked about. All groups must make space for it.
+    bytes: u64,
+    is_full: bool,
+}
+
+impl HostDisk {
+    pub(crate) fn new(tick: Duration) -> Self {
+        HostDisk(Arc::new(Mutex::new(Measurement {
+            lifetime: tick / 2,
+            ..Measurement::default()
+        })))
+    }
+
+    /// Returns whether the disk lacks space for a write of `bytes`, or for that of another group.
+    pub(crate) fn is_full(
+        &self,
+        now: Duration,
+        bytes: u64,
+        has_space: impl FnOnce(u64) -> bool,
+    ) -> bool {
+        let mut last = self.0.lock();
+        last.bytes = last.bytes.max(bytes);
+        if now >= last.expires_at {
+            (last.is_full, last.expires_at) = (!has_space(last.bytes), now + last.lifetime);
+        }
+        last.is_full
     }
 }
 

@@ -7,7 +7,8 @@ use raft::eraftpb::{ConfState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, Ready};
 use raft_rocks::rocksdb::PrefixRange;
 use raft_rocks::{
-    Batch, RaftMachineStorage, Result, SnapshotReader, SnapshotWriter, StagedSnapshot,
+    Batch, BulkWrite, ErrorKind, RaftMachineStorage, Result, SnapshotReader, SnapshotWriter,
+    StagedSnapshot,
 };
 
 /// Stands for a column family in the driver's own records, which are metadata of their group.
@@ -73,11 +74,21 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
         usize::MAX
     }
 
+    /// Returns whether the disk has space for entries of this size, without waiting.
+    fn has_space(&self, write: BulkWrite, bytes: u64) -> bool;
+
+    /// Returns whether the log should be compacted now, because a snapshot might not fit later.
+    /// `new_bytes` is the size of the entries since the last checkpoint. By default never.
+    fn may_outgrow_disk(&self, _new_bytes: u64) -> bool {
+        false
+    }
+
     /// Submits the content of a `Ready` as one atomic, synced write, with `staged` if it contains a
     /// snapshot; reads see it on return. `commit` is the current commit index, which an earlier,
     /// unsubmitted `Ready` may have raised. Unless this returns an error, `on_durable` is called
     /// once, in order of submission, and never with `Ok` after a failure. Neither this call nor the
-    /// callback may wait for the disk; the host limits the submitted bytes.
+    /// callback may wait for the disk; the host limits the submitted bytes. The caller has asked
+    /// [`has_space`](Self::has_space) for the entries, so the store does not refuse them.
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -178,6 +189,16 @@ impl LogStore for RaftMachineStorage {
         self.store().write_queue_bytes()
     }
 
+    fn has_space(&self, write: BulkWrite, bytes: u64) -> bool {
+        // A failed store stops the node at the write.
+        let checked = self.store().check_space(write, bytes);
+        !checked.is_err_and(|e| e.kind() == ErrorKind::StorageFull)
+    }
+
+    fn may_outgrow_disk(&self, new_bytes: u64) -> bool {
+        self.store().may_outgrow_disk(new_bytes)
+    }
+
     fn submit_ready(
         &self,
         ready: &Ready,
@@ -189,7 +210,7 @@ impl LogStore for RaftMachineStorage {
         if let Some(staged) = staged {
             batch = batch.staged_snapshot(staged);
         }
-        batch.submit_unbounded(on_durable)
+        batch.submit_checked(on_durable)
     }
 
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {

@@ -190,6 +190,12 @@ pub enum RequestError {
         /// The text of the [`Error`](crate::Error), with its remedy.
         cause: Arc<str>,
     },
+    /// Nothing has happened: the leader's disk is full although it has compacted its logs, or too few
+    /// voters have space for a majority. Commands are accepted again as soon as there is space.
+    #[error(
+        "disk full on the leader or on too many voters; free space or enlarge the disks, then retry"
+    )]
+    StorageFull,
 }
 
 impl From<MembershipError> for RequestError {
@@ -209,9 +215,11 @@ impl RequestError {
     /// Returns the kind of the error.
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::NotLeader { .. } | Self::Dropped | Self::Busy | Self::ChangeInProgress => {
-                ErrorKind::Unavailable
-            }
+            Self::NotLeader { .. }
+            | Self::Dropped
+            | Self::Busy
+            | Self::ChangeInProgress
+            | Self::StorageFull => ErrorKind::Unavailable,
             Self::OutcomeUnknown => ErrorKind::OutcomeUnknown,
             Self::InvalidChange(error) => error.kind(),
             Self::Rejected(_) | Self::StaleSequence | Self::SessionExpired => ErrorKind::Refused,

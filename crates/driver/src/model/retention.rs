@@ -15,6 +15,8 @@ pub(crate) fn bytes_of_entries(entries: &[Entry]) -> usize {
 }
 
 /// When snapshots are made, and how much of the log is kept.
+///
+/// A node whose disk is almost full makes snapshots earlier, and keeps fewer entries.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct LogLimits {
@@ -116,6 +118,11 @@ impl LogUsage {
     pub(crate) fn is_due(&self, applied: u64, limits: &LogLimits) -> bool {
         let entries = applied.saturating_sub(self.checkpoint);
         entries > 0 && (entries >= limits.snapshot_entries || self.bytes >= limits.snapshot_bytes)
+    }
+
+    /// Returns the bytes of data and context since the last checkpoint.
+    pub(crate) fn new_bytes(&self) -> u64 {
+        self.bytes
     }
 
     /// Makes `applied` the last checkpoint, and forgets the entries before the log's `first` one.

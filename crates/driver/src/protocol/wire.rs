@@ -182,6 +182,7 @@ mod tests {
             RequestError::TooLarge { bytes: 9, max: 8 },
             RequestError::Removed,
             RequestError::Stopped { cause },
+            RequestError::StorageFull,
         ];
         let invalid_changes = [
             MembershipError::RetiredId(NodeId(4)),

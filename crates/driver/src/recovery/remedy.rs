@@ -54,7 +54,7 @@ pub struct Report {
     pub promoted: Vec<RaftId>,
     /// The [zones](crate::PeerOptions::commit_zones) that apply while this member leads.
     pub commit_zones: BTreeMap<NodeId, u64>,
-    /// Whether its host neither suspects corruption in any group nor has a stalled disk.
+    /// Whether its host neither suspects corruption in any group nor has a stalled or full disk.
     pub is_intact: bool,
 }
 
@@ -69,7 +69,7 @@ impl Report {
             conf_state: status.conf_state.clone(),
             promoted,
             commit_zones: status.commit_zones.clone(),
-            is_intact: is_intact && !status.has_pending_change,
+            is_intact: is_intact && !status.has_pending_change && !status.storage_full,
         }
     }
 }

@@ -1,18 +1,24 @@
 //! The limits of the host for the entries that reach raft.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raft_rocks::BulkWrite;
 
 use super::messages::MemoryLimits;
 use crate::consensus::peer::Peer;
 use crate::model::{LogStore, Reservation, Share, SharedReservation};
+use crate::options::NodeOptions;
 use crate::protocol::{bytes_of, has_entries};
 
-/// One group's use of the [`MemoryLimits`].
+/// One group's use of the [`MemoryLimits`] and of the disk.
 ///
-/// Entries reach raft only while the host is below its limit of entries that are not durable.
-/// Heartbeats, votes, changes of the members and empty entries do not wait.
+/// Invariants:
+/// 1. Entries reach raft only while the host is below its limit of entries that are not durable.
+/// 2. Commands reach raft only if the disk has space for them and for the earlier ones of the turn.
+///    The store therefore need not refuse a Ready, which would block votes and heartbeats too.
+/// 3. Heartbeats and votes never wait. Changes of the members and empty entries need no disk space.
 pub(super) struct Admission {
     memory: MemoryLimits,
     /// This group's share of [`MemoryLimits::requests`].
@@ -22,6 +28,10 @@ pub(super) struct Admission {
     /// Appends that wait for the disk.
     held: VecDeque<(Message, Reservation)>,
     messages_dropped: u64,
+    /// The size of the entries that raft has accepted in this turn.
+    unsubmitted: usize,
+    /// Whether proposals wait for the next measurement of the disk.
+    lacks_space: bool,
 }
 
 impl Admission {
@@ -32,6 +42,8 @@ impl Admission {
             memory,
             held: VecDeque::new(),
             messages_dropped: 0,
+            unsubmitted: 0,
+            lacks_space: false,
         }
     }
 
@@ -44,13 +56,49 @@ impl Admission {
         self.memory.unpersisted.has_room()
     }
 
+    /// Measures the disk. It counts as full unless the largest command and the largest message fit.
+    pub(super) fn tick(
+        &mut self,
+        peer: &mut Peer<impl LogStore>,
+        options: &NodeOptions,
+        now: Duration,
+    ) {
+        let bytes = options
+            .peer
+            .message_bytes_max
+            .max(options.command_bytes_max as u64);
+        let has_space = |bytes| peer.core.store().has_space(BulkWrite::Proposal, bytes);
+        let is_full = self.memory.disk.is_full(now, bytes, has_space);
+        peer.space.tick(&peer.core, &peer.followers, is_full);
+        self.lacks_space = peer.space.blocks_proposals();
+    }
+
+    /// Returns whether a leader may propose a command of this size now.
+    pub(super) fn admits_proposal(&mut self, store: &impl LogStore, bytes: usize) -> bool {
+        if self.lacks_space || !self.has_capacity() {
+            return false;
+        }
+        self.lacks_space = !self.has_space(store, BulkWrite::Proposal, bytes);
+        !self.lacks_space
+    }
+
+    pub(super) fn lacks_space(&self) -> bool {
+        self.lacks_space
+    }
+
+    fn has_space(&self, store: &impl LogStore, write: BulkWrite, bytes: usize) -> bool {
+        store.has_space(write, (self.unsubmitted + bytes) as u64)
+    }
+
     /// Counts entries that raft has accepted in this turn.
     pub(super) fn add(&mut self, bytes: usize) {
+        self.unsubmitted += bytes;
         self.unpersisted.resize(self.unpersisted.bytes() + bytes);
     }
 
     /// Replaces the count by the size of the entries that are not durable at the end of a turn.
     pub(super) fn set_unpersisted(&mut self, bytes: usize) {
+        self.unsubmitted = 0;
         self.unpersisted.resize(bytes);
     }
 
@@ -71,7 +119,19 @@ impl Admission {
     }
 
     fn append(&mut self, peer: &mut Peer<impl LogStore>, message: Message) {
-        self.add(bytes_of(&message));
+        let is_command = |entry: &Entry| {
+            entry.get_entry_type() == EntryType::EntryNormal
+                && entry.data.len() + entry.context.len() > 0
+        };
+        let bytes = bytes_of(&message);
+        if message.entries.iter().any(is_command)
+            && !self.has_space(peer.core.store(), BulkWrite::Entries, bytes)
+        {
+            // The leader repeats it.
+            self.messages_dropped += 1;
+            return;
+        }
+        self.add(bytes);
         peer.step(message);
     }
 

@@ -9,7 +9,7 @@ use raft::{GetEntriesContext, SnapshotStatus};
 
 use crate::consensus::peer::{Committed, Consistency, RaftStatus, SnapshotOutcome};
 use crate::model::{
-    Budget, GroupId, HostLoad, Identity, Membership, NodeId, NodeNumber, RaftId, Request,
+    Budget, GroupId, HostDisk, HostLoad, Identity, Membership, NodeId, NodeNumber, RaftId, Request,
     RequestResult,
 };
 use crate::options::{HostOptions, NodeOptions};
@@ -50,6 +50,7 @@ pub struct MemoryLimits {
     /// Groups whose machines block leave a share for the others.
     pub(super) group_request_bytes: usize,
     pub(super) load: HostLoad,
+    pub(super) disk: HostDisk,
 }
 
 impl MemoryLimits {
@@ -61,6 +62,7 @@ impl MemoryLimits {
             unpersisted: Budget::new(options.unpersisted_bytes_max),
             group_request_bytes: options.request_bytes_max / options.apply_threads.max(1),
             load: HostLoad::default(),
+            disk: HostDisk::new(options.tick),
         }
     }
 }
@@ -188,7 +190,7 @@ pub struct NodeStatus {
     pub disk_stall: Duration,
     /// Requests in progress.
     pub requests: usize,
-    /// Messages of other nodes that were dropped at a memory limit.
+    /// Messages of other nodes that were dropped at a memory limit, or for lack of disk space.
     pub messages_dropped: u64,
     /// Refused packets: of another cluster, store or node.
     pub packets_refused: u64,

@@ -51,21 +51,37 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Starts a request, unless it is a proposal that has to wait for the disk.
     pub(super) fn start_in_order(&mut self, request: Request, mut waiting: Waiting<R>) {
-        let is_proposal = matches!(request, Request::Propose(_)) && self.peer.core.is_leader();
-        if is_proposal && (!self.admission.has_capacity() || self.requests.has(Wait::DISK)) {
+        if let Request::Propose(proposal) = &request
+            && self.peer.core.is_leader()
+            && (self.requests.has(Wait::DISK)
+                || !self
+                    .admission
+                    .admits_proposal(self.peer.core.store(), proposal.command.len()))
+        {
             waiting.request = Some(Box::new(request));
             return self.requests.insert(Wait::Disk, waiting);
         }
         self.start(request, waiting);
     }
 
-    /// Starts the proposals that have waited for the disk. Another leader has another disk.
+    /// Starts or refuses the proposals that have waited for the disk. Another leader has another disk.
     pub(super) fn release_proposals(&mut self) {
-        while (self.admission.has_capacity() || !self.peer.core.is_leader())
+        let is_leader = self.peer.core.is_leader();
+        let refuses = is_leader && self.peer.space.refuses_proposals(&self.peer.core);
+        while let Some(Request::Propose(proposal)) = self.requests.first(Wait::DISK)
+            && (!is_leader
+                || refuses
+                || self
+                    .admission
+                    .admits_proposal(self.peer.core.store(), proposal.command.len()))
             && let Some((_, mut waiting)) = self.requests.pop(Wait::DISK)
             && let Some(request) = waiting.request.take()
         {
-            self.start(*request, waiting);
+            if refuses {
+                waiting.finish(&mut self.outbox, Err(RequestError::StorageFull));
+            } else {
+                self.start(*request, waiting);
+            }
         }
     }
 

@@ -22,7 +22,7 @@ use crate::model::{
 /// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// Capacity for more entries that are not durable.
+    /// Capacity for more entries that are not durable, and disk space.
     Disk,
     /// The machine's result of the entry with this index and term.
     Entry(u64, u64),
@@ -153,6 +153,11 @@ impl<R> Requests<R> {
         self.waiting
             .range_mut(keys(waits))
             .map(|(key, waiting)| (key.0, waiting))
+    }
+
+    /// Returns the request that [`pop`](Self::pop) would remove, if it was kept.
+    pub(super) fn first(&self, waits: Waits) -> Option<&Request> {
+        self.waiting.range(keys(waits)).next()?.1.request.as_deref()
     }
 
     /// Removes the first request that waits for one of these.

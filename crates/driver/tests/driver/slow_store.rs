@@ -99,6 +99,10 @@ impl LogStore for SlowStore {
         self.inner.group_id()
     }
 
+    fn has_space(&self, _write: raft_rocks::BulkWrite, _bytes: u64) -> bool {
+        true
+    }
+
     fn submit_ready(
         &self,
         ready: &Ready,

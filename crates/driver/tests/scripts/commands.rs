@@ -97,6 +97,8 @@ pub enum Step {
     },
     /// Fails the unsynced and all later writes of a node.
     FailDisk(u64),
+    /// Limits the logs of nodes to so many commands, or lifts the limit: `capacity 1 2 commands=0`.
+    Capacity(Vec<u64>, #[arg(key = "commands")] Option<usize>),
     /// Ends nodes and their unsynced writes.
     Crash(Vec<u64>),
     /// Starts a node, after a crash if it runs: `restart 2 address=x2`.
@@ -360,6 +362,9 @@ impl Runner for Script {
                     .push_back(Mail::Packet(packet.into()));
             }
             Step::FailDisk(n) => cluster.node(n).store.fail(),
+            Step::Capacity(ref nodes, commands) => nodes
+                .iter()
+                .for_each(|n| cluster.node(*n).store.set_capacity(commands)),
             Step::Crash(ref nodes) => nodes.iter().for_each(|n| cluster.crash(*n)),
             Step::Restart(n, ref address) => {
                 cluster.crash(n);

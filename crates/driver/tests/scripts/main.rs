@@ -143,4 +143,11 @@ scripts! {
         lost_snapshot_is_sent_again
         snapshot_that_was_not_synced_is_sent_again
     }
+    space {
+        full_disks_refuse_commands_but_elect_and_read
+        full_leader_keeps_entries_for_a_follower_for_one_timeout
+        leader_refuses_commands_unless_a_majority_has_space
+        leader_with_a_full_disk_hands_over
+        proposal_waits_for_the_compaction_of_a_full_disk
+    }
 }

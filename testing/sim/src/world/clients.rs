@@ -193,6 +193,10 @@ impl<S: SimStore> World<S> {
                 self.again(client)
             }
             (Err(RequestError::Dropped | RequestError::Removed), _) => self.again(client),
+            (Err(RequestError::StorageFull), _) => {
+                self.count("command refused for a full disk");
+                self.again(client)
+            }
             (Err(RequestError::Busy), _) => {
                 self.count("request refused as busy");
                 self.again(client)

@@ -10,6 +10,7 @@ impl<S: SimStore> World<S> {
     pub(super) fn calm_down(&mut self) -> Step {
         self.calm = true;
         self.network.heal();
+        self.limit_all_disks(None);
         for own in &mut self.group.clients {
             // Some more operations observe the state after the faults.
             own.last_sequence = own.sequence + 5;

@@ -102,6 +102,7 @@ impl<S: SimStore> World<S> {
             | Fault::LongSync
             | Fault::Pause
             | Fault::ClockRate => self.hamper_host(id, fault, until)?,
+            Fault::LackOfSpace => self.take_space(id, until),
             Fault::Move => self.move_host(id)?,
             Fault::Corruption => return self.corrupt(id),
             Fault::TransferLeader => return self.transfer(),

@@ -15,6 +15,7 @@ impl<S: SimStore> World<S> {
         self.hosts.entry(host_of(id)).or_insert_with(|| Host {
             memory: MemoryLimits::new(&self.host_options),
             moves: 0,
+            capacity: None,
             recovery: None,
         })
     }

@@ -57,6 +57,7 @@ impl<S: SimStore> World<S> {
     /// Passes the waiting inputs to a replica, carries out its output, and checks the rules.
     fn turn(&mut self, id: u64) -> Step {
         self.acknowledge(id)?;
+        let full_at = self.limit_log(id);
         let now = self.now();
         let Some(running) = self.running(id, self.start_of(id)) else {
             return Ok(());
@@ -89,6 +90,7 @@ impl<S: SimStore> World<S> {
             self.count("turn at the memory limit");
         }
         self.check_log(id)?;
+        self.check_space(id, full_at)?;
         self.check_output_size(id, &output)?;
         self.carry_out(id, output)?;
         self.check_log_length(id)?;

@@ -12,10 +12,11 @@ use crate::store::SimStore;
 impl<S: SimStore> World<S> {
     /// Runs one of the routines, beginning with any group.
     pub(super) fn follow_a_routine(&mut self) -> Step {
-        let routine = match self.rng.u32(0..4) {
+        let routine = match self.rng.u32(0..5) {
             0 => Self::restart_hosts_in_turn,
             1 => Self::hang_a_disk_under_load,
             2 if self.group_count() > 1 => Self::hang_a_disk_under_load,
+            4 => Self::fill_the_disks,
             _ => Self::move_during_an_outage,
         };
         let group = self.rng.u64(0..self.group_count());

@@ -56,6 +56,8 @@ impl Backoff {
 #[derive(Default)]
 pub(crate) struct Compaction {
     checkpoint: Checkpoint,
+    /// Whether the machine's state is durable only in snapshots.
+    needs_snapshots: bool,
     /// Whether a checkpoint or a snapshot is newer than the last compaction.
     is_due: bool,
     /// Whether the application has asked for a snapshot.
@@ -76,6 +78,18 @@ impl Compaction {
     /// Reports a checkpoint of the applier: the last one at the start, and then each new one.
     pub(crate) fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
         self.checkpoint = checkpoint;
+        self.needs_snapshots = checkpoint.needs_snapshot;
+        self.is_due = true;
+    }
+
+    /// Makes the applied index a checkpoint that keeps no entries for later, because the disk is full.
+    pub(super) fn make_space(&mut self, core: &Core<impl LogStore>, spares_followers: bool) {
+        let checkpoint = &mut self.checkpoint;
+        (checkpoint.index, checkpoint.needs_snapshot) = (core.applied, self.needs_snapshots);
+        checkpoint.limits.keep_entries = 0;
+        if !spares_followers {
+            checkpoint.limits.keep_entries_max = 0;
+        }
         self.is_due = true;
     }
 

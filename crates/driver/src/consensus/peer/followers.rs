@@ -1,7 +1,8 @@
 //! A leader's knowledge of its followers beyond their logs, and the choice of its successor.
 //!
-//! Followers report their state in two fields that raft-rs reads only in rejections: `reject_hint` has the applied
-//! index plus one, or [`STALLED`], and `log_term` has the number of leaders on the follower's host.
+//! Followers report their state in fields that raft-rs ignores in these responses. `reject_hint` has
+//! the applied index plus one, or [`STALLED`]. `log_term` has the number of leaders on the follower's
+//! host, and `commit_term` is 1 if its disk is full.
 //!
 //! Invariants:
 //! 1. A report has no effect on a vote or a commit.
@@ -30,13 +31,19 @@ fn is_response(message: &Message) -> bool {
 }
 
 /// Adds the state of this node to its responses.
-pub(super) fn add_reports(core: &Core<impl LogStore>, is_stalled: bool, messages: &mut [Message]) {
+pub(super) fn add_reports(
+    core: &Core<impl LogStore>,
+    is_stalled: bool,
+    is_full: bool,
+    messages: &mut [Message],
+) {
     for message in messages {
         if is_response(message) && !message.reject {
             let is_restoring = core.applied + 1 < core.first_index();
             let applied = if is_restoring { 0 } else { core.applied };
             message.reject_hint = if is_stalled { STALLED } else { applied + 1 };
             message.log_term = core.host.leaders;
+            message.commit_term = is_full.into();
         }
     }
 }
@@ -48,10 +55,12 @@ struct Follower {
     responded_at: u64,
     /// The last roll call that the follower has answered.
     roll_call: u64,
-    /// The entries that its machine lacks; `None` if the machine has no state yet, or the disk hangs.
+    /// The entries that its machine lacks; `None` if the machine has no state yet, or the disk
+    /// hangs or is full.
     lag: Option<u64>,
     /// The number of leaders on its host.
     host_leaders: u64,
+    is_disk_full: bool,
 }
 
 /// The messages that a leader has received from the other nodes, which show whether they are live.
@@ -129,7 +138,9 @@ impl Followers {
         }
         let [expected, _] = self.applied_at_heartbeats;
         follower.host_leaders = message.log_term;
+        follower.is_disk_full = message.commit_term != 0;
         follower.lag = match message.reject_hint {
+            _ if follower.is_disk_full => None,
             0 | 1 | STALLED => None,
             next => Some(expected.saturating_sub(next - 1)),
         };
@@ -154,6 +165,25 @@ impl Followers {
     ) -> bool {
         let follower = self.followers.get(&id);
         id == core.id() || follower.is_some_and(|follower| follower.roll_call >= roll_call)
+    }
+
+    /// Returns whether full disks leave this leader without a majority that can store new entries.
+    pub(super) fn lack_space(&self, core: &Core<impl LogStore>) -> bool {
+        let is_full = |id: &RaftId| {
+            self.followers
+                .get(id)
+                .is_some_and(|known| known.is_disk_full)
+        };
+        let progress = core.raw.raft.prs();
+        let live = || {
+            progress
+                .iter()
+                .map(|(id, _)| *id)
+                .filter(|id| self.is_recent_active(core, *id))
+        };
+        core.is_leader()
+            && live().any(|id| is_full(&id))
+            && !progress.has_quorum(&live().filter(|id| !is_full(id)).collect())
     }
 
     /// Returns whether a follower's machine has a state, and lacks at most so many entries.

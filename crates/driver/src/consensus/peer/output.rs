@@ -114,6 +114,9 @@ pub struct RaftStatus {
     pub reads: usize,
     /// Ticks for which the oldest write that is not durable has been waiting.
     pub stalled_ticks: u64,
+    /// Whether this node's disk has been too full for commands for two election timeouts, although the
+    /// node has compacted its log. It still votes, and the state ends as soon as there is space.
+    pub storage_full: bool,
     /// Whether this node leads and has a membership change in progress. The change either waits for
     /// responses of the voters, or may be in the log without being applied.
     pub has_pending_change: bool,

@@ -1,4 +1,4 @@
-//! The handover of leadership to nodes with a higher priority, and away from corrupt stores.
+//! The handover of leadership to nodes with a higher priority, and away from corrupt or full stores.
 //!
 //! In raft-rs 0.7.0 a voter refuses candidates with a lower priority than its own (`Raft::step`),
 //! also in a transfer. So raft-rs gets no priorities; followers report them in heartbeat responses.
@@ -10,8 +10,9 @@
 //! 3. This time doubles with each attempt until a handover lasts, because a leader accepts no
 //!    proposals during one.
 //! 4. A leader completes its snapshots first. The preferred node may be unable to make one.
-//! 5. A node with a corrupt store has the lowest priority, so two of them never hand over to each other. Its first
-//!    attempt waits for one election timeout only, and for no snapshot or change of the members.
+//! 5. A node with a corrupt store or a full disk has the lowest priority, so two of them never hand
+//!    over to each other. Its first attempt waits for one election timeout only, and for no snapshot
+//!    or change of the members.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +29,7 @@ const DOUBLINGS_MAX: u32 = 6;
 #[derive(Clone, Copy)]
 pub(super) struct Condition {
     pub is_corrupt: bool,
+    pub is_disk_full: bool,
     /// Whether its disk hangs, or did so recently.
     pub has_stalled: bool,
     pub is_serving_snapshot: bool,
@@ -75,22 +77,22 @@ impl Priorities {
         members: &Members,
         condition: Condition,
     ) -> Option<RaftId> {
-        let is_corrupt = condition.is_corrupt;
-        let (own, elections) = if is_corrupt {
+        let is_unfit = condition.is_corrupt || condition.is_disk_full;
+        let (own, elections) = if is_unfit {
             (i64::MIN, 1)
         } else {
             (core.options.priority, HEALTHY_ELECTIONS)
         };
         let (commit, leader) = (core.commit(), core.leader());
         let id = core.id();
-        let can_change = if is_corrupt {
+        let can_change = if is_unfit {
             // A change of the members may wait for data that this node cannot send.
             core.is_leader() && core.raw.raft.lead_transferee.is_none()
         } else {
             members.can_change(core) && !condition.is_serving_snapshot
         };
         let earlier_commit = std::mem::replace(&mut self.commit, commit);
-        self.is_healthy = core.applied >= earlier_commit && !condition.has_stalled && !is_corrupt;
+        self.is_healthy = core.applied >= earlier_commit && !condition.has_stalled && !is_unfit;
         self.led_rounds += u64::from(leader.is_some() && leader == self.target);
         if self.led_rounds >= HEALTHY_ELECTIONS {
             self.attempts = 0;
@@ -102,7 +104,7 @@ impl Priorities {
             let progress = core.raw.raft.prs().get(*id);
             *priority > own
                 && (members.conf_state().get_voters().contains(id)
-                    || (is_corrupt && outgoing.contains(id)))
+                    || (is_unfit && outgoing.contains(id)))
                 && progress.is_some_and(|progress| progress.matched >= earlier_commit)
         });
         self.healthy_rounds
@@ -118,7 +120,9 @@ impl Priorities {
         self.healthy_rounds.clear();
         self.attempts = self.attempts.saturating_add(1);
         (self.target, self.led_rounds) = (Some(to), 0);
-        if is_corrupt {
+        if condition.is_disk_full {
+            log::warn!("node {id} hands over to node {to}, because its disk is full");
+        } else if condition.is_corrupt {
             log::warn!("node {id} hands over to node {to}, because its store is corrupt");
         } else {
             log::info!("node {id} hands over to node {to}, which has a higher priority");

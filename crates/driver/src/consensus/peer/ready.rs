@@ -92,7 +92,7 @@ impl<S: LogStore> Peer<S> {
         let mut messages = ready.take_messages();
         let mut held = ready.take_persisted_messages();
         let is_stalled = self.persistence.is_host_stalled(&self.core);
-        add_reports(&self.core, is_stalled, &mut held);
+        add_reports(&self.core, is_stalled, self.space.is_full(), &mut held);
         if self.core.raw.raft.term > self.persistence.durable_term() {
             held.append(&mut messages);
         }
