@@ -140,6 +140,7 @@ scripts! {
     }
     snapshots {
         lagging_follower_gets_a_snapshot
+        log_is_not_kept_for_a_silent_follower
         lost_snapshot_is_sent_again
         snapshot_that_was_not_synced_is_sent_again
     }

@@ -245,8 +245,9 @@ impl Compaction {
         let mut to = (stored + 1).saturating_sub(limits.keep_entries);
         let sent = std::mem::take(&mut self.sent);
         for (&id, follower) in core.raw.raft.prs().iter() {
+            // A stream has its own timeout, and its receiver is silent while it stores the snapshot.
             let is_live =
-                followers.is_recent_active(core, id) || follower.state != ProgressState::Probe;
+                followers.is_recent_active(core, id) || follower.state == ProgressState::Snapshot;
             if !core.is_leader() || id == core.id() || !is_live {
                 continue;
             }
