@@ -3,7 +3,7 @@
 //! Invariants:
 //! 1. Packets are sent in the order in which they were enqueued. When the stream breaks, all
 //!    packets in transit and in the queue are lost together.
-//! 2. The queue is bounded in packets and bytes.
+//! 2. The queue is bounded in packets and bytes. A packet is encoded only once it has a place.
 //! 3. After a failure the link refuses packets for a pause that doubles with each further failure,
 //!    and the node is notified: raft returns to probing, and a snapshot transfer fails at once.
 
@@ -99,6 +99,7 @@ impl LinkContext {
 
 type Queue = mpsc::Receiver<Vec<u8>>;
 
+#[derive(Clone)]
 pub(crate) struct Link {
     queue: mpsc::Sender<Vec<u8>>,
     state: Arc<LinkState>,
@@ -139,25 +140,29 @@ impl Link {
         self.queue.is_closed()
     }
 
-    pub(crate) fn send(&self, packet: Vec<u8>, bytes_max: usize) -> Result<(), SendError> {
+    /// Queues a packet of about `len` bytes. It calls `encode` only if the packet fits.
+    pub(crate) fn send(
+        &self,
+        len: usize,
+        bytes_max: usize,
+        encode: impl FnOnce() -> Result<Vec<u8>, SendError>,
+    ) -> Result<(), SendError> {
         if self.state.is_down.load(Ordering::Acquire) {
             return Err(SendError::Unreachable);
         }
-        let len = packet.len();
-        let queued = self.state.bytes.fetch_add(len, Ordering::AcqRel);
+        let place = self.queue.try_reserve().map_err(|e| match e {
+            mpsc::error::TrySendError::Full(()) => SendError::Full,
+            mpsc::error::TrySendError::Closed(()) => SendError::Unreachable,
+        })?;
         // An empty queue accepts a packet of any size.
-        let sent = if queued == 0 || queued + len <= bytes_max {
-            self.queue.try_send(packet).map_err(|e| match e {
-                mpsc::error::TrySendError::Full(_) => SendError::Full,
-                mpsc::error::TrySendError::Closed(_) => SendError::Unreachable,
-            })
-        } else {
-            Err(SendError::Full)
-        };
-        if sent.is_err() {
-            self.state.bytes.fetch_sub(len, Ordering::AcqRel);
-        }
-        sent
+        let add = |queued| (queued == 0 || queued + len <= bytes_max).then_some(queued + len);
+        let bytes = &self.state.bytes;
+        let reserved = bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+        reserved.map_err(|_| SendError::Full)?;
+        let packet = encode();
+        bytes.fetch_add(packet.as_ref().map_or(0, Vec::len), Ordering::AcqRel);
+        bytes.fetch_sub(len, Ordering::AcqRel);
+        packet.map(|packet| place.send(packet))
     }
 }
 
@@ -340,5 +345,28 @@ impl Stream for Packets {
             }
         }
         Poll::Ready(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Leaders encoded 1,719 MiB to send 256 MiB to a returning host.
+    #[test]
+    fn full_queue_refuses_a_packet_before_it_is_encoded() {
+        let ((queue, mut queued), state) = (mpsc::channel(2), Arc::default());
+        let link = Link { queue, state };
+        let never = || panic!("a refused packet was encoded");
+        assert_eq!(link.send(70, 100, || Ok(vec![0; 60])), Ok(()));
+        assert_eq!(link.send(41, 100, never), Err(SendError::Full));
+        assert_eq!(link.send(40, 100, || Ok(vec![0; 10])), Ok(()));
+        assert_eq!(link.send(1, 100, never), Err(SendError::Full));
+        while let Ok(packet) = queued.try_recv() {
+            link.state.remove_from_queue(&packet);
+        }
+        assert_eq!(link.send(200, 100, || Ok(vec![0; 200])), Ok(()));
+        link.state.is_down.store(true, Ordering::Release);
+        assert_eq!(link.send(1, 1000, never), Err(SendError::Unreachable));
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use raft_rocks_driver::{Lane, NodeNumber, Packet, SendError, Transport, TransportHandle};
+use raft_rocks_driver::{Lane, NodeId, NodeNumber, Packet, SendError, Transport, TransportHandle};
 use tokio::runtime::Handle;
 
 use crate::link::{Link, LinkContext, TransportOptions};
@@ -75,6 +75,32 @@ impl GrpcTransport {
     pub fn report_to(&self, handle: TransportHandle) {
         let _ = self.context.handle.set(handle);
     }
+
+    /// Returns the link to a receiver, and starts it if necessary.
+    fn link(&self, receiver: Receiver, to: NodeId) -> Result<Link, SendError> {
+        let address = &receiver.address;
+        let mut links = self.links.lock();
+        if let Some(link) = links.get(&receiver)
+            && !link.has_ended()
+        {
+            return Ok(link.clone());
+        }
+        links.retain(|_, link| !link.has_ended());
+        if links.len() >= LINKS_MAX {
+            self.refusals
+                .warn(|| format!("no stream to {address:?}: limit of {LINKS_MAX} reached"));
+            return Err(SendError::Unreachable);
+        }
+        let link =
+            Link::start(&self.context, address, receiver.number, receiver.lane).map_err(|e| {
+                self.refusals
+                    .warn(|| format!("invalid address {address:?} of node {to}: {e}"));
+                SendError::Unreachable
+            })?;
+
+        links.insert(receiver, link.clone());
+        Ok(link)
+    }
 }
 
 impl Transport for GrpcTransport {
@@ -105,35 +131,17 @@ impl Transport for GrpcTransport {
             lane: packet.lane(),
             is_urgent: packet.is_urgent(),
         };
-        let bytes = packet.encode().map_err(|e| {
-            log::warn!("cannot encode a packet for node {to}: {e}");
-            SendError::Full
-        })?;
         let options = &self.context.options;
         let bytes_max = match receiver.lane {
             Lane::Messages => options.message_bytes_max,
             Lane::Snapshots => options.snapshot_bytes_max,
         };
-        let mut links = self.links.lock();
-        if let Some(link) = links.get(&receiver)
-            && !link.has_ended()
-        {
-            return link.send(bytes, bytes_max);
-        }
-        links.retain(|_, link| !link.has_ended());
-        if links.len() >= LINKS_MAX {
-            self.refusals
-                .warn(|| format!("no stream to {address:?}: limit of {LINKS_MAX} reached"));
-            return Err(SendError::Unreachable);
-        }
-        let link =
-            Link::start(&self.context, address, receiver.number, receiver.lane).map_err(|e| {
-                self.refusals
-                    .warn(|| format!("invalid address {address:?} of node {to}: {e}"));
-                SendError::Unreachable
-            })?;
-        let sent = link.send(bytes, bytes_max);
-        links.insert(receiver, link);
-        sent
+        self.link(receiver, to)?
+            .send(packet.bytes(), bytes_max, || {
+                packet.encode().map_err(|e| {
+                    log::warn!("cannot encode a packet for node {to}: {e}");
+                    SendError::Full
+                })
+            })
     }
 }

@@ -176,8 +176,9 @@ impl Packet {
         !messages.is_empty()
     }
 
-    /// Returns the approximate size of the parts that can be large.
-    pub(crate) fn bytes(&self) -> usize {
+    /// Returns the approximate size in bytes, without encoding the packet. A transport can use it to
+    /// refuse a packet cheaply when its queue is full.
+    pub fn bytes(&self) -> usize {
         let content = match &self.body {
             Body::Raft(messages) => messages.iter().map(bytes_of).sum(),
             other => encoded_len(other),
