@@ -17,7 +17,7 @@ pub(crate) mod state_machine;
 
 pub(crate) use self::budget::{Budget, Reservation, Share, SharedReservation};
 pub(crate) use self::destruction::has_machine_data;
-pub(crate) use self::error::{Error, Result, decode};
+pub(crate) use self::error::{Error, Result, call_machine, decode};
 pub(crate) use self::identity::Identity;
 pub(crate) use self::ids::{GroupId, NodeId, NodeNumber, RaftId, node_number, zone_of};
 pub(crate) use self::load::{GroupLoad, HostDisk, HostLoad, Load};

@@ -26,7 +26,7 @@ use crate::consensus::peer::Committed;
 use crate::model::{
     Checkpoint, Command, CommandContext, CommandResult, Durability, Error, LogLimits, LogStore,
     LogUsage, METADATA, Membership, RequestKey, Result, SessionRecord, Sessions, StateMachine,
-    Writes, decode,
+    Writes, call_machine, decode,
 };
 use crate::options::NodeOptions;
 
@@ -321,16 +321,30 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
 
     /// Passes the commands of a batch to the machine, and completes their results.
     fn run_commands(&mut self, batch: &mut Batch<'_>) -> Result<()> {
-        if batch.commands.is_empty() {
+        let (Some(first), Some(last)) = (batch.commands.first(), batch.commands.last()) else {
             return Ok(());
-        }
-        let outputs = self.machine.apply_batch(&batch.commands, &mut batch.writes);
-        let outputs = outputs.map_err(Error::machine("apply commands"))?;
-        let (count, is_shared) = (batch.commands.len(), self.is_shared());
-        if outputs.len() != count {
-            let found = format!("{} outputs for {count} commands", outputs.len());
-            return Err(Error::machine("apply commands")(io::Error::other(found)));
-        }
+        };
+        let (group, count, is_shared) = (
+            self.store.group_id(),
+            batch.commands.len(),
+            self.is_shared(),
+        );
+        let operation = || {
+            format!(
+                "apply the entries {} to {} of group {group}",
+                first.index, last.index
+            )
+        };
+        let outputs = call_machine(operation, || {
+            let outputs = self
+                .machine
+                .apply_batch(&batch.commands, &mut batch.writes)?;
+            if outputs.len() != count {
+                let found = format!("{} outputs for {count} commands", outputs.len());
+                return Err(io::Error::other(found));
+            }
+            Ok(outputs)
+        })?;
         let mut results = batch.results.iter_mut();
         for (Command { index, .. }, output) in batch.commands.iter().zip(outputs) {
             self.digester.add_output(&output);

@@ -1,6 +1,7 @@
 //! The kinds of all errors, and the errors that stop a node.
 
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::model::ids::NodeId;
 
@@ -74,7 +75,7 @@ pub enum Error {
     #[error("state machine failed to {operation}: {cause}")]
     StateMachine {
         /// The failed operation.
-        operation: &'static str,
+        operation: String,
         /// Its error.
         cause: io::Error,
     },
@@ -255,7 +256,10 @@ impl Error {
     }
 
     pub(crate) fn machine(operation: &'static str) -> impl Fn(io::Error) -> Error {
-        move |cause| Error::StateMachine { operation, cause }
+        move |cause| Error::StateMachine {
+            operation: operation.to_owned(),
+            cause,
+        }
     }
 
     pub(crate) fn format(what: &'static str, found: impl ToString) -> Error {
@@ -263,6 +267,31 @@ impl Error {
         Error::Format { what, found }
     }
 }
+
+/// Calls the state machine. Its error or panic becomes an error that names the `operation`, which the
+/// operator needs to find the command or snapshot.
+pub(crate) fn call_machine<T>(
+    operation: impl FnOnce() -> String,
+    call: impl FnOnce() -> io::Result<T>,
+) -> Result<T> {
+    let result = catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+        Err(io::Error::other(format!(
+            "it panicked: {text}; correct the state machine, because it gets the same input after a restart"
+        )))
+    });
+    result.map_err(|cause| Error::StateMachine {
+        operation: operation(),
+        cause,
+    })
+}
+
+/// The remedy for a group that can never elect a leader. Its condition comes first, because the
+/// remedy loses data.
+pub(crate) const MAJORITY_LOST: &str = "only if too few voters still have their stores, as after the \
+    loss of a sole voter, force a new cluster on the most recent remaining member (a learner will \
+    do), and let the others join it with empty directories; writes that it lacks are lost";
 
 /// Decodes the stored record `what`.
 pub(crate) fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T> {

@@ -22,6 +22,7 @@ use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
 use crate::model::error::ErrorKind;
+use crate::model::error::MAJORITY_LOST;
 use crate::model::{
     Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, MembershipError,
     NodeId, NodeInfo, RequestError, StateMachine, destruction, encode_changes, identity,
@@ -119,7 +120,8 @@ fn join_advice(error: &RequestError) -> String {
              majority; the log messages of the transport name the seeds that it cannot reach"
                 .to_owned()
         }
-        RequestError::Rejected(reason) => format!("the group refuses this node: {reason}"),
+        RequestError::NotLeader { leader: None } => format!("the members have no leader; start a majority of the voters; {MAJORITY_LOST}"),
+RequestError::Rejected(reason) => format!("the group refuses this node: {reason}"),
         RequestError::InvalidChange(MembershipError::RetiredId(id)) => {
             format!(
                 "node id {id} belonged to a removed node; join as a new member, not as its replacement"

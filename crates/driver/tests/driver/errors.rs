@@ -53,7 +53,7 @@ fn error_texts_match_the_golden_file() {
             Error::Store(poisoned()),
             Error::Raft(raft::Error::ProposalDropped),
             Error::StateMachine {
-                operation: "apply commands",
+                operation: "apply commands".to_owned(),
                 cause: io(),
             },
             Error::UnsupportedLevel {

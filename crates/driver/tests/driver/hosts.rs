@@ -409,7 +409,7 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
         within_deadline("the panic", panicking.propose(PANIC)).await,
         Err(RequestError::OutcomeUnknown)
     );
-    assert!(matches!(*panicking.stopped().await, Error::Panicked(_)));
+    assert!(panicking.stopped().await.machine_error().is_some());
 
     hosts.propose(1, 4, &"y".repeat(90_000)).await;
     assert_eq!(hosts.commands(1, 4).await.len(), 1);

@@ -378,3 +378,40 @@ async fn second_voter_is_added_as_a_learner_first() {
     retried("the promotion", || node.promote(2)).await;
     cluster.propose("after").await;
 }
+
+/// The error said "retry after an election", which no remaining node can start.
+#[tokio::test]
+async fn learner_of_a_lost_sole_voter_begins_a_new_cluster() {
+    let mut cluster = Cluster::of(&[1]).await;
+    let mut as_learner = JoinOptions::default();
+    as_learner.promote = false;
+    let learner = cluster
+        .builder(2)
+        .start(Origin::Join(vec![address(1)], as_learner));
+    cluster.nodes.insert(2, learner.await.unwrap());
+    cluster.propose("before the loss").await;
+    cluster.agreed(1).await;
+    cluster.halt(1).await;
+    std::fs::remove_dir_all(cluster.dir(1)).unwrap();
+
+    cluster.adapt = Box::new(|options| options.join_timeout = 20 * options.host.tick);
+    until("the remedy", || async {
+        let mut replacing = JoinOptions::default();
+        replacing.replaces = Some(NodeId(1));
+        let origin = Origin::Join(vec![address(2), address(9)], replacing);
+        let refusal = cluster.builder(1).start(origin).await.err().unwrap();
+        refusal
+            .to_string()
+            .contains("force a new cluster")
+            .then_some(())
+    })
+    .await;
+
+    cluster.adapt = Box::new(|_| {});
+    cluster.halt(2).await;
+    let forced = cluster.builder(2).start(forced_origin()).await;
+    cluster.nodes.insert(2, forced.unwrap());
+    cluster.join(3, 2).await;
+    cluster.propose("after the loss").await;
+    assert_eq!(cluster.agreed(2).await[0], b"before the loss");
+}

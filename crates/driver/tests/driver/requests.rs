@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks_driver::{
-    Consistency, Error, JoinOptions, NodeId, Origin, Packet, RequestError, SendError, Session,
-    Transport,
+    Consistency, JoinOptions, NodeId, Origin, Packet, RequestError, SendError, Session, Transport,
 };
 use raft_rocks_testkit::{LocalNetwork, MemoryLog};
 
@@ -213,10 +212,12 @@ async fn panic_in_machine_stops_node_and_ends_requests() {
     .await;
     let lost = node.propose(PANIC).await;
     assert_eq!(lost, Err(RequestError::OutcomeUnknown));
-    assert!(matches!(
-        *node.stopped().await,
-        Error::Panicked("the state machine")
-    ));
+    let cause = node.stopped().await.to_string();
+    assert!(
+        cause.contains("the entries 3 to 3 of group 0: it panicked")
+            && cause.contains("on purpose"),
+        "{cause}"
+    );
 }
 
 fn accepts_entries(message: &Message) -> bool {

@@ -256,7 +256,7 @@ fn stage<S: SimStore>(store: &S, message: &Message, data: &[u8]) -> Result<S::St
     writer
         .write_all(data)
         .map_err(|cause| Error::StateMachine {
-            operation: "receive a snapshot",
+            operation: "receive a snapshot".to_owned(),
             cause,
         })?;
     Ok(store.finish_snapshot(writer)?)

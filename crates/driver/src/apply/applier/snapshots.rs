@@ -10,7 +10,7 @@ use raft_rocks::internal::Reason;
 use super::{Applier, Progress, put_session, session_key};
 use crate::model::{
     Error, LogStore, METADATA, Membership, Result, SnapshotHeader, SnapshotSource, StateMachine,
-    Writes, destruction, snapshot_data,
+    Writes, call_machine, destruction, snapshot_data,
 };
 
 /// A snapshot that is to be written on another thread.
@@ -74,8 +74,9 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             destruction::mark_machine_data(&self.store)?;
         }
         if index > self.skip_to {
-            let restored = self.machine.restore_from(&mut reader);
-            restored.map_err(Error::machine("restore a snapshot"))?;
+            let group = self.store.group_id();
+            let operation = || format!("restore the snapshot at {index} of group {group}");
+            call_machine(operation, || self.machine.restore_from(&mut reader))?;
             // The reader verifies the checksum at the end of the data.
             io::copy(&mut reader, &mut io::sink()).map_err(Error::machine("read a snapshot"))?;
         }

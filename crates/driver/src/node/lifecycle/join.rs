@@ -15,6 +15,7 @@ use crate::protocol::{AddressBook, Answer, Body, Packet, Question, node_at};
 
 /// Ticks after which a request without a response is repeated.
 const RESPONSE_TICKS: u32 = 10;
+const NO_LEADER: RequestError = RequestError::NotLeader { leader: None };
 
 impl Registration {
     /// Joins only the cluster with this id, or any if the id is empty. After a failure the group
@@ -53,7 +54,7 @@ impl Registration {
         };
         let begun = Instant::now();
         let has_time = |_: &_| begun.elapsed() < self.options.join_timeout;
-        let (mut last, mut leader) = (RequestError::NotLeader { leader: None }, None);
+        let (mut last, mut leader) = (RequestError::Dropped, None);
         for seed in seeds.iter().cycle().take_while(has_time) {
             let address = leader.take().unwrap_or_else(|| seed.clone());
             match self.ask(cluster_id, address, &node).await? {
@@ -66,7 +67,14 @@ impl Registration {
                     });
                 }
                 Ok(_) => {}
-                Err(RequestError::NotLeader { leader: Some(node) }) => leader = Some(node.address),
+                Err(RequestError::NotLeader { leader: Some(node) }) => {
+                    leader = Some(node.address);
+                    if last == NO_LEADER {
+                        last = RequestError::Dropped;
+                    }
+                }
+                // A silent seed must not hide the response of another one.
+                Err(RequestError::Dropped | RequestError::OutcomeUnknown) if last == NO_LEADER => {}
                 Err(
                     ref e @ RequestError::InvalidChange(
                         MembershipError::StoreMismatch(id) | MembershipError::RetiredId(id),
