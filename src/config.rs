@@ -356,7 +356,7 @@ pub const COLUMN_FAMILIES: [&str; 4] = [
 ];
 
 /// Returns whether a family holds segments.
-pub(crate) fn has_segments(family: &str) -> bool {
+pub fn has_segments(family: &str) -> bool {
     [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY].contains(&family)
 }
 

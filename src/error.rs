@@ -283,6 +283,20 @@ impl Error {
         self
     }
 
+    /// Returns the text, but not the remedy for corruption: that is for a node that has stopped.
+    pub(crate) fn evidence(&self) -> String {
+        match &self.0 {
+            Reason::Corruption {
+                kind,
+                key,
+                expected,
+                found,
+                ..
+            } => format!("{kind} corrupt at {key}: expected {expected}, found {found}"),
+            other => other.to_string(),
+        }
+    }
+
     pub(crate) fn in_batch(self, group: u64) -> Self {
         let source = Box::new(self);
         Error(Reason::BatchRefused { group, source })
@@ -410,8 +424,8 @@ pub enum Reason {
 
     /// Data on disk is corrupt or missing.
     #[error(
-        "{kind} corrupt at {key}: expected {expected}, found {found}; without automatic recovery, \
-         keep this node stopped; `raft-rocks-ctl doctor` lists the remedies"
+        "{kind} corrupt at {key}: expected {expected}, found {found}; if this node is down and \
+         does not recover by itself, `raft-rocks-ctl doctor` lists the remedies"
     )]
     Corruption {
         /// The kind of corruption.

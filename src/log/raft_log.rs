@@ -69,6 +69,8 @@ struct KnownCorruption {
     cause: Option<String>,
     /// The number of reads that have failed for corruption.
     findings: u64,
+    /// How often the group has turned from intact to corrupt.
+    episodes: u64,
 }
 
 /// The fields of a [`RaftLog`] that the acknowledgements of submitted writes use as well.

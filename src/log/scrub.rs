@@ -298,7 +298,7 @@ impl Worker {
                     forget_cached_pages(&self.snapshots);
                     return Ok(());
                 }
-                self.status.lock().corruption.get_or_insert(e.to_string());
+                self.status.lock().corruption.get_or_insert(e.evidence());
                 self.skip()
             }
             Err(e) if self.suspect.replace(self.position.clone()) == self.suspect => {
@@ -425,7 +425,7 @@ impl Worker {
             && logs.all(|log| log.corruption().is_none());
         if is_repaired {
             log::warn!(
-                "the store is intact on the disk; unless the corrupt data was deleted, check the memory of this machine"
+                "the store is intact on the disk; unless the corrupt data was deleted or replaced, check the memory of this machine"
             );
         }
         let mut status = self.status.lock();

@@ -141,4 +141,10 @@ impl RaftMachineStorage {
     pub fn corruption(&self) -> Option<String> {
         self.group.log.corruption()
     }
+
+    /// Returns how often this group has turned from intact to corrupt since the open.
+    #[doc(hidden)]
+    pub fn corruption_episodes(&self) -> u64 {
+        self.group.log.corruption_episodes()
+    }
 }

@@ -18,6 +18,10 @@ impl RaftLog {
         self.corruption.read().cause.clone()
     }
 
+    pub(crate) fn corruption_episodes(&self) -> u64 {
+        self.corruption.read().episodes
+    }
+
     /// Records the error of a read if it is corruption. The caller holds no lock of the group.
     pub(super) fn note(&self, error: &Error) {
         if matches!(error, Error(Reason::Rocks { .. } | Reason::Io { .. })) {
@@ -32,7 +36,10 @@ impl RaftLog {
         corruption.with_upgraded(|corruption| corruption.findings += 1);
         let is_new = corruption.cause.is_none();
         if is_new {
-            corruption.with_upgraded(|corruption| corruption.cause = Some(error.to_string()));
+            corruption.with_upgraded(|corruption| {
+                corruption.cause = Some(error.to_string());
+                corruption.episodes += 1;
+            });
             log::error!("group {}: {error}", self.group);
             self.shared.snapshots.mark_corrupt(self.group);
         }

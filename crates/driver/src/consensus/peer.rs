@@ -126,6 +126,7 @@ impl<S: LogStore> Peer<S> {
     /// Hands over to a better leader, or works around corruption. Runs once in an election timeout.
     fn end_round(&mut self, is_corrupt: bool) {
         let (core, followers) = (&mut self.core, &self.followers);
+        self.compaction.renew_snapshot(core, is_corrupt);
         let condition = Condition {
             is_corrupt,
             is_disk_full: self.space.stays_full(core),

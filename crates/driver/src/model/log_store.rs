@@ -158,6 +158,14 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Reports that a snapshot could not be made or read because of corruption. It does not block.
     fn report_corruption(&self) {}
 
+    /// Starts to read the store again, because corrupt data may be gone. It does not block.
+    fn request_scrub(&self) {}
+
+    /// Returns how often the group has turned from intact to corrupt.
+    fn corruption_episodes(&self) -> u64 {
+        0
+    }
+
     /// Removes the entries before `to`.
     fn compact(&self, to: u64) -> Result<()>;
 
@@ -319,6 +327,14 @@ impl LogStore for RaftMachineStorage {
 
     fn report_corruption(&self) {
         self.store().suspect_corruption();
+    }
+
+    fn request_scrub(&self) {
+        self.store().request_scrub();
+    }
+
+    fn corruption_episodes(&self) -> u64 {
+        RaftMachineStorage::corruption_episodes(self)
     }
 
     fn compact(&self, to: u64) -> Result<()> {

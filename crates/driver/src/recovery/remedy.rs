@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::eraftpb::ConfState;
 
 use crate::consensus::peer::RaftStatus;
+use crate::model::error::MAJORITY_LOST;
 use crate::model::ids::{GroupId, NodeId, RaftId, node_number, zone_of};
 use crate::model::membership::contains;
 
@@ -139,49 +140,32 @@ pub enum Remedy {
 ///
 /// The message names the remedy. The variants are not part of the API.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}; {}", self.reason(), self.advice())]
 #[non_exhaustive]
 pub enum Obstacle {
     /// Recovery is switched off.
     #[doc(hidden)]
-    #[error(
-        "recovery is switched off, so the store is kept as it is; switch it on, or run `raft-rocks-ctl doctor`"
-    )]
     Disabled,
     /// The daily limit is reached.
     #[doc(hidden)]
-    #[error(
-        "the store was replaced too often within a day; check the disk, then wait a day or raise replacements_max"
-    )]
     TooManyReplacements,
     /// The record lists no group.
     #[doc(hidden)]
-    #[error("no members are known to copy the data from")]
     NoGroups,
     /// A group has no other members, or the record does not know them.
     #[doc(hidden)]
-    #[error(
-        "group {group} has no other members to copy the data from; restore a backup, or give the group up with Store::destroy"
-    )]
     NoPeers {
         /// The group.
         group: GroupId,
     },
     /// No member of a group has served a linearizable read.
     #[doc(hidden)]
-    #[error(
-        "the other members of group {group} have no leader; start a majority of them, or call Store::destroy if the group has \
-         ended; if all of them have moved, move the store away and start with a new address in NodeOptions::seeds"
-    )]
     NoLeader {
         /// The group.
         group: GroupId,
     },
     /// Too few voters of a group are intact.
     #[doc(hidden)]
-    #[error(
-        "the intact voters {intact:?} are no majority of {voters:?} in group {group}; start or add other members, \
-         or restart those that serve with corruption"
-    )]
     NoMajority {
         /// The group.
         group: GroupId,
@@ -192,10 +176,6 @@ pub enum Obstacle {
     },
     /// The intact voters of a group are a majority, but its commit zones also need another voter.
     #[doc(hidden)]
-    #[error(
-        "the intact voters {intact:?} of group {group} do not span two commit zones; start a voter of another zone, \
-         or remove the zones on the members"
-    )]
     NoSecondZone {
         /// The group.
         group: GroupId,
@@ -204,18 +184,12 @@ pub enum Obstacle {
     },
     /// A member neither has this node in its configuration nor reports its removal, so it lags.
     #[doc(hidden)]
-    #[error(
-        "a member of group {group} knows neither this node nor its removal; try again when it has caught up"
-    )]
     UnknownToMember {
         /// The group.
         group: GroupId,
     },
     /// All replicas of the store have ended, so a replacement would copy nothing.
     #[doc(hidden)]
-    #[error(
-        "neither group {group} nor any other has this node as a member; join again with an empty directory"
-    )]
     NotMember {
         /// The first group.
         group: GroupId,
@@ -223,6 +197,75 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
+    pub(super) fn reason(&self) -> String {
+        match self {
+            Self::Disabled => "recovery is switched off, so the store is kept as it is".into(),
+            Self::TooManyReplacements => "the store was replaced too often within a day".into(),
+            Self::NoGroups => "no members are known to copy the data from".into(),
+            Self::NoPeers { group } => {
+                format!("group {group} has no other members to copy the data from")
+            }
+            Self::NoLeader { group } => {
+                format!("the other members of group {group} have no leader")
+            }
+            Self::NoMajority {
+                group,
+                intact,
+                voters,
+            } => format!(
+                "the intact voters {intact:?} are no majority of {voters:?} in group {group}"
+            ),
+            Self::NoSecondZone { group, intact } => format!(
+                "the intact voters {intact:?} of group {group} do not span two commit zones"
+            ),
+            Self::UnknownToMember { group } => {
+                format!("a member of group {group} knows neither this node nor its removal")
+            }
+            Self::NotMember { group } => {
+                format!("neither group {group} nor any other has this node as a member")
+            }
+        }
+    }
+
+    /// Returns the remedy for a store that is closed.
+    fn advice(&self) -> String {
+        match self {
+            Self::Disabled => "switch it on, or run `raft-rocks-ctl doctor`".into(),
+            Self::TooManyReplacements => {
+                "check the disk, then wait a day or raise replacements_max".into()
+            }
+            Self::NoGroups => "run `raft-rocks-ctl doctor`".into(),
+            Self::NoPeers { .. } => {
+                "restore a backup, or give the group up with Store::destroy".into()
+            }
+            Self::NoLeader { .. } => format!(
+                "start a majority of them, or call Store::destroy if the group has ended; if all of \
+                 them have moved, move the store away and start with a new address in \
+                 NodeOptions::seeds; {MAJORITY_LOST}"
+            ),
+            Self::UnknownToMember { .. } => "try again when it has caught up".into(),
+            Self::NoMajority { .. } | Self::NoSecondZone { .. } | Self::NotMember { .. } => {
+                self.advice_while_serving().into()
+            }
+        }
+    }
+
+    /// Returns the remedy for a host that still serves. It may have the only usable copy of the
+    /// state, and might not start again.
+    pub(super) fn advice_while_serving(&self) -> &'static str {
+        match self {
+            Self::Disabled => "add a member in its place before you stop this host",
+            Self::TooManyReplacements => "move its groups to a host with another disk",
+            Self::NoGroups | Self::NoPeers { .. } => "add two members before you stop this host",
+            Self::NoLeader { .. } | Self::NoMajority { .. } => "start or add other members",
+            Self::NoSecondZone { .. } => {
+                "start a voter of another zone, or remove the zones on the members"
+            }
+            Self::UnknownToMember { .. } => "wait until it has caught up",
+            Self::NotMember { .. } => "join again with an empty directory",
+        }
+    }
+
     /// Returns the group that lacks intact members, if later reports can remove the obstacle.
     pub fn awaited_group(&self) -> Option<GroupId> {
         match self {

@@ -81,6 +81,19 @@ impl Replicas {
             .collect()
     }
 
+    /// Returns the running members that have not replaced their snapshots since corruption was found.
+    pub async fn with_suspect_snapshots(&self) -> Vec<NodeStatus> {
+        let nodes: Vec<_> = self.0.lock().values().cloned().collect();
+        let statuses = nodes
+            .into_iter()
+            .map(|node| async move { node.status().await });
+        let statuses = statuses.collect::<JoinSet<_>>().join_all().await;
+        let running = statuses.into_iter().flatten();
+        running
+            .filter(|status| status.raft.is_snapshot_suspect && !status.removed)
+            .collect()
+    }
+
     pub fn is_any_running(&self) -> bool {
         self.0
             .lock()

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_rocks::internal::has_segments;
 use raft_rocks::tools::{self, describe};
 use tokio::time::{Instant, sleep};
 
@@ -211,9 +212,11 @@ impl<'a> Supervisor<'a> {
 
     /// Waits until the store must close. Returns the corruption, and whether any node still runs.
     async fn await_close(&mut self) -> Result<(Finding, bool)> {
+        let mut scrubs = None;
         loop {
             sleep(POLL_INTERVAL).await;
             let Some(finding) = self.site.examine().await? else {
+                scrubs = None;
                 continue;
             };
             if !self.site.replicas.is_any_running() {
@@ -223,7 +226,9 @@ impl<'a> Supervisor<'a> {
                 }
                 return Ok((finding, false));
             }
-            if Instant::now() < self.paused_until {
+            let may_heal = finding.corruption == Corruption::Latent
+                && !self.outlasts_new_snapshots(&mut scrubs).await;
+            if may_heal || Instant::now() < self.paused_until {
                 continue;
             }
             let decide =
@@ -236,25 +241,54 @@ impl<'a> Supervisor<'a> {
             let Remedy::KeepRunning(obstacle) = decision else {
                 return Ok((finding, true));
             };
-            self.log_obstacle(&finding, obstacle);
+            self.log_obstacle(&finding, obstacle).await;
             sleep(ASK_INTERVAL.saturating_sub(POLL_INTERVAL)).await;
         }
     }
 
-    fn log_obstacle(&mut self, finding: &Finding, obstacle: Obstacle) {
+    /// Returns whether corruption has outlasted the new snapshots of the nodes and a scrub after them.
+    /// `scrubs` keeps the number of passes before that scrub.
+    async fn outlasts_new_snapshots(&self, scrubs: &mut Option<u64>) -> bool {
+        let nodes = self.site.replicas.with_suspect_snapshots().await;
+        if nodes.iter().any(|node| node.raft.snapshot_failures == 0) {
+            *scrubs = None;
+            return false;
+        }
+        let Some(store) = self.site.open_store() else {
+            return false;
+        };
+        let health = store.health();
+        let before = *scrubs.get_or_insert_with(|| {
+            store.request_scrub();
+            health.scrub_passes
+        });
+        health.scrub_passes > before && health.confirmed_corruption.is_some()
+    }
+
+    /// Returns whether only entries are corrupt, which the next start copies or discards. With other
+    /// corruption, the host might not start again.
+    async fn restart_repairs(&self, corruption: Corruption) -> bool {
+        let families = self.site.open_store().map(|store| store.sst_corruption());
+        let mut families = families
+            .into_iter()
+            .flatten()
+            .filter_map(|report| report.family);
+        self.decide(corruption, false, Tried::default(), &[]) == Remedy::Repair
+            && families.all(|family| has_segments(&family))
+            && self.site.replicas.with_suspect_snapshots().await.is_empty()
+    }
+
+    async fn log_obstacle(&mut self, finding: &Finding, obstacle: Obstacle) {
         let last = self.logged.as_ref();
         if last.is_none_or(|(last, at)| *last != obstacle || at.elapsed() >= LOG_INTERVAL) {
-            // Only a closed store shows whether its repair succeeds, so the operator chooses the moment.
-            let advice = match self.decide(finding.corruption, false, Tried::default(), &[]) {
-                Remedy::Repair => {
-                    "; a restart repairs corrupt entries: restart the corrupt hosts one at a time"
-                }
-                _ => "",
+            // A restart can interrupt a group, so the operator chooses the moment.
+            let advice = if self.restart_repairs(finding.corruption).await {
+                "a restart repairs corrupt entries: restart the corrupt hosts one at a time"
+            } else {
+                obstacle.advice_while_serving()
             };
-            log::error!(
-                "the store is corrupt: {}; it is not replaced: {obstacle}{advice}",
-                finding.cause
-            );
+            let (cause, reason) = (&finding.cause, obstacle.reason());
+            log::error!("the store is corrupt: {cause}; it is not replaced: {reason}; {advice}");
             self.logged = Some((obstacle, Instant::now()));
         }
     }

@@ -213,7 +213,7 @@ async fn lost_record_is_completed_with_groups_that_are_not_started() {
 
 /// The background scrub is off, so only the stream can find the corruption.
 #[tokio::test(flavor = "multi_thread")]
-async fn corruption_in_a_snapshot_for_a_follower_starts_the_remedies() {
+async fn corruption_in_a_snapshot_for_a_follower_is_healed_in_place() {
     let [first, second, third, mut fourth] = start_hosts(&[(1, &[1, 2, 3, 4])]).await;
     fourth.stop().await;
     let node = first.voter(1).await;
@@ -229,9 +229,13 @@ async fn corruption_in_a_snapshot_for_a_follower_starts_the_remedies() {
     corrupt_snapshot(&first, 1).await;
     fourth.start();
     fourth.assert_complete(4).await;
-    until("a remedy", async || (first.calls() > 1).then_some(())).await;
-    first.assert_complete(REPLACED + 1).await;
-    assert_eq!((second.calls(), third.calls()), (1, 1));
+    let storage = first.store().group(1).await.unwrap();
+    until("an intact store", async || {
+        storage.store().health().is_ok().then_some(())
+    })
+    .await;
+    first.assert_complete(1).await;
+    assert_eq!([first.calls(), second.calls(), third.calls()], [1; 3]);
 }
 
 /// Its certificate stays valid, so the members have to refuse it.

@@ -3,11 +3,11 @@
 use std::fs;
 
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
-use raft_rocks_driver::{Error, GroupId, MemberList, NodeId, Origin};
+use raft_rocks_driver::{Consistency, Error, GroupId, MemberList, NodeId, Origin};
 use raft_rocks_testkit::until;
 
 use crate::groups::{REPLACED, THREE, obstacle};
-use crate::hosts::{LOGGED, corrupt_database, start_hosts};
+use crate::hosts::{COMMANDS, LOGGED, TestHost, corrupt_database, start_hosts};
 use crate::starts::{join, start, with_store};
 
 async fn logged(text: &str) {
@@ -152,4 +152,59 @@ async fn store_is_replaced_after_the_start_of_a_voter_of_another_zone() {
     fourth.start();
     until("a remedy", async || fifth.was_replaced().then_some(())).await;
     fifth.assert_complete(REPLACED + 5).await;
+}
+
+/// Flips a bit in the snapshot files of a running host, and waits until the store is intact again.
+async fn corrupt_snapshot_and_wait(host: &TestHost, group: u64) {
+    let storage = host.store().group(group).await.unwrap();
+    let (store, mut corrupted) = (storage.store(), Vec::new());
+    for file in fs::read_dir(host.dir.path().join("store/snapshots")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_some_and(|found| found == "snap") {
+            let mut bytes = fs::read(&path).unwrap();
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
+            fs::write(&path, &bytes).unwrap();
+            corrupted.push((path, bytes));
+        }
+    }
+    assert!(!corrupted.is_empty() && store.request_scrub());
+    until("a new snapshot", async || {
+        let is_gone = corrupted
+            .iter()
+            .all(|(path, bytes)| fs::read(path).ok().as_ref() != Some(bytes));
+        (is_gone && store.health().is_ok()).then_some(())
+    })
+    .await;
+}
+
+/// The logs advised restarts, after which neither host had its state, and the group no quorum.
+#[tokio::test(flavor = "multi_thread")]
+async fn running_hosts_replace_their_corrupt_snapshots() {
+    let [first, second, third] = start_hosts(&[(63, THREE)]).await;
+    tokio::join!(
+        corrupt_snapshot_and_wait(&second, 63),
+        corrupt_snapshot_and_wait(&third, 63)
+    );
+    // The group could spare this host. Its second snapshot has the index of the corrupt one.
+    for _ in 0..2 {
+        corrupt_snapshot_and_wait(&first, 63).await;
+    }
+    for mut host in [first, second, third] {
+        assert_eq!(host.calls(), 1);
+        host.stop().await;
+        host.start();
+        let journal = host
+            .voter(63)
+            .await
+            .query(Consistency::Stale, |journal| journal.0.len())
+            .await;
+        assert_eq!((journal, host.was_replaced()), (Ok(COMMANDS.into()), false));
+    }
+    assert!(
+        !LOGGED
+            .lock()
+            .iter()
+            .any(|line| line.contains("group 63; a restart"))
+    );
 }

@@ -52,6 +52,16 @@ impl Backoff {
     }
 }
 
+/// The replacement of the stored snapshot while the store is corrupt; see `corruption.rs`.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Renewal {
+    #[default]
+    NotBegun,
+    Wanted,
+    /// With the result of [`LogStore::corruption_episodes`] at that time.
+    Done(u64),
+}
+
 /// The snapshots and compactions of one node.
 #[derive(Default)]
 pub(crate) struct Compaction {
@@ -64,8 +74,7 @@ pub(crate) struct Compaction {
     is_requested: bool,
     /// Whether a follower was found in this turn that needs a newer snapshot.
     is_needed: bool,
-    /// Whether a leader with a corrupt store has asked for a snapshot in place of the stored one.
-    has_renewed: bool,
+    renewal: Renewal,
     is_making: bool,
     making: Backoff,
     /// The failures of streams, by receiver.
@@ -102,11 +111,14 @@ impl Compaction {
     pub(crate) fn on_snapshot(&mut self, core: &Core<impl LogStore>, outcome: SnapshotOutcome) {
         self.is_making = false;
         match outcome {
-            SnapshotOutcome::Stored => (self.making, self.is_due) = (Backoff::default(), true),
-            SnapshotOutcome::Skipped => {
-                (self.making.until, self.has_renewed) =
-                    (self.making.until.max(core.ticks() + 1), false);
+            SnapshotOutcome::Stored => {
+                (self.making, self.is_due) = (Backoff::default(), true);
+                if self.renewal == Renewal::Wanted {
+                    self.renewal = Renewal::Done(core.store().corruption_episodes());
+                    core.store().request_scrub();
+                }
             }
+            SnapshotOutcome::Skipped => self.making.until = self.making.until.max(core.ticks() + 1),
             SnapshotOutcome::Failed => {
                 self.making
                     .fail(core.ticks(), core.options.election_ticks, 0)
@@ -208,7 +220,7 @@ impl Compaction {
 
     /// Outputs the compaction and the snapshot that are due.
     pub(super) fn plan(&mut self, core: &mut Core<impl LogStore>, followers: &Followers) {
-        let is_needed = std::mem::take(&mut self.is_needed);
+        let is_needed = std::mem::take(&mut self.is_needed) || self.renewal == Renewal::Wanted;
         if self.is_making {
             return;
         }

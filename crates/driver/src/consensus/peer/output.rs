@@ -108,6 +108,8 @@ pub struct RaftStatus {
     /// Attempts in a row that failed to make a snapshot or to send it, for instance on a full disk.
     /// The pauses between them grow from 2 to 64 election timeouts.
     pub snapshot_failures: u32,
+    /// Whether the store is corrupt, and the node has not replaced its snapshot since.
+    pub(crate) is_snapshot_suspect: bool,
     /// Proposals in progress.
     pub proposals: usize,
     /// Reads in progress.

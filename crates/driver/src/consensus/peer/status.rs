@@ -31,6 +31,7 @@ impl<S: LogStore> Peer<S> {
             snapshot_failures: self
                 .compaction
                 .snapshot_failures(&self.core, &self.followers),
+            is_snapshot_suspect: self.compaction.is_snapshot_suspect(&self.core),
             proposals: 0,
             reads: 0,
             stalled_ticks: self.persistence.stalled_ticks(&self.core),

@@ -1,4 +1,7 @@
-//! Leaders with a corrupt store that no intact voter can relieve; `priority.rs` has the handover.
+//! Nodes with a corrupt store; `priority.rs` has the handover of their leadership.
+//!
+//! The stored snapshot may be the corrupt part, and a restart would then fail. Each node therefore
+//! stores its state again while it still has it. The scrub then finds out whether corruption is left.
 //!
 //! A follower that needs a corrupt entry cannot catch up, and so cannot take over. If another node is down, the group
 //! commits nothing meanwhile. The leader therefore sends its state in place of the entry.
@@ -10,12 +13,28 @@
 
 use raft::{GetEntriesContext, StorageError};
 
-use super::Compaction;
+use super::{Compaction, Renewal};
 use crate::consensus::peer::core::Core;
 use crate::consensus::peer::followers::Followers;
 use crate::model::LogStore;
 
 impl Compaction {
+    /// Asks for one new snapshot after corruption was found.
+    pub(crate) fn renew_snapshot(&mut self, core: &Core<impl LogStore>, is_corrupt: bool) {
+        if !is_corrupt {
+            self.renewal = Renewal::NotBegun;
+        } else if self.is_snapshot_suspect(core) {
+            self.renewal = Renewal::Wanted;
+        }
+    }
+
+    /// Returns whether the store is corrupt, and this node has not replaced its snapshot since.
+    pub(crate) fn is_snapshot_suspect(&self, core: &Core<impl LogStore>) -> bool {
+        self.renewal != Renewal::Done(core.store().corruption_episodes())
+            && core.store().is_corrupt()
+            && core.snapshot_index() > 0
+    }
+
     /// Takes the next step for followers that wait for corrupt data. Runs once in an election timeout.
     pub(crate) fn lead_despite_corruption(
         &mut self,
@@ -24,13 +43,7 @@ impl Compaction {
         is_corrupt: bool,
     ) {
         if !is_corrupt || !core.is_leader() {
-            self.has_renewed = false;
             return;
-        }
-        let mut streams = self.streams.values();
-        if streams.any(|stream| stream.failures > 0) && !self.has_renewed {
-            // The stored snapshot may be the corrupt part.
-            (self.is_needed, self.has_renewed) = (true, true);
         }
         let progress = core.raw.raft.prs().iter();
         let live =
