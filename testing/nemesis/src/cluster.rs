@@ -196,22 +196,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a node exits with an error.
-    ///
-    /// # Errors
-    /// The node is stopped, does not exit in time, or exits without an error.
-    pub async fn wait_for_failure(&mut self, at: usize) -> Result<()> {
-        // The dialer stays until then: without connections a follower writes nothing that can fail.
-        let status = self.take_process(at)?.wait().await?;
-        self.dialers.remove(at);
-        ensure!(
-            !status.success(),
-            "node {} exited without an error in spite of a fault: {status}",
-            at + 1
-        );
-        Ok(())
-    }
-
     /// Returns the client addresses of all nodes.
     pub fn clients(&self) -> Vec<SocketAddr> {
         let nodes = self.nodes.iter();

@@ -192,41 +192,61 @@ impl Error {
     }
 }
 
-/// Returns the corruption that an error or one of its sources proves; a failed read is of the kind `read`.
-pub(super) fn corruption_of(
-    error: &(dyn StdError + 'static),
-    read: Corruption,
-) -> Option<Corruption> {
-    successors(Some(error), |error| (*error).source()).find_map(|error| {
-        // These wrappers do not return the wrapped error as their source.
+/// Returns an error and its causes, also those that a wrapper does not return as its source.
+fn causes<'a>(
+    error: &'a (dyn StdError + 'static),
+) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    successors(Some(error), |&error| {
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return corruption_of(error.get_ref()?, read);
+            return Some(error.get_ref()?);
         }
         if let Some(StartError::Node(error)) = error.downcast_ref() {
-            return corruption_of(error, read);
+            return Some(error);
         }
         match error.downcast_ref() {
-            Some(Error::StateMachine { cause, .. }) => return corruption_of(cause, read),
+            Some(Error::Store(cause)) => return Some(cause),
+            Some(Error::StateMachine { cause, .. }) => return Some(cause),
             Some(Error::Raft(raft::Error::Store(raft::StorageError::Other(cause)))) => {
-                return corruption_of(&**cause, read);
+                return Some(&**cause);
             }
             _ => {}
         }
         match error.downcast_ref() {
-            Some(RecoveryError::Io { cause, .. }) => return corruption_of(cause, read),
-            Some(RecoveryError::Store(error)) => return corruption_of(error, read),
-            Some(RecoveryError::Start(error)) => return corruption_of(error, read),
-            Some(RecoveryError::Replaced { .. }) => return Some(Corruption::Unusable),
-            _ => {}
+            Some(RecoveryError::Io { cause, .. }) => Some(cause),
+            Some(RecoveryError::Store(cause)) => Some(cause),
+            Some(RecoveryError::Start(cause)) => Some(cause),
+            _ => error.source(),
         }
-        if error.downcast_ref().is_some_and(Error::needs_new_store) {
+    })
+}
+
+/// Returns the corruption that an error or one of its causes proves; a failed read is of the kind `read`.
+pub(super) fn corruption_of(
+    error: &(dyn StdError + 'static),
+    read: Corruption,
+) -> Option<Corruption> {
+    causes(error).find_map(|error| {
+        let is_replaced = matches!(error.downcast_ref(), Some(RecoveryError::Replaced { .. }));
+        if is_replaced || error.downcast_ref().is_some_and(Error::needs_new_store) {
             return Some(Corruption::Unusable);
         }
-        let is_corruption = error.downcast_ref().is_some_and(Error::is_corruption)
-            || error
-                .downcast_ref()
-                .is_some_and(raft_rocks::Error::is_corruption);
-        is_corruption.then_some(read)
+        error
+            .downcast_ref::<raft_rocks::Error>()?
+            .is_corruption()
+            .then_some(read)
+    })
+}
+
+/// Returns whether a full disk or quota has caused an error.
+pub(super) fn is_storage_full(error: &(dyn StdError + 'static)) -> bool {
+    causes(error).any(|error| {
+        let kind = error.downcast_ref().map(io::Error::kind);
+        matches!(
+            kind,
+            Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+        ) || error
+            .downcast_ref()
+            .is_some_and(raft_rocks::Error::is_storage_full)
     })
 }
 

@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message;
@@ -14,7 +15,7 @@ use tokio::sync::RwLock;
 
 use super::abandoned::Abandoned;
 use super::directory::STORE_DIR;
-use super::error::{Result, blocking, corruption_of};
+use super::error::{Result, blocking, corruption_of, is_storage_full};
 use super::exchange::Exchange;
 use super::options::RecoveryOptions;
 use super::record::{GroupRecord, RecordFile};
@@ -26,6 +27,19 @@ use crate::model::identity::Identity;
 use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::LogStore;
 use crate::model::membership::Membership;
+
+/// The time within which an error of the application counts as caused by a refusal for lack of space.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
+
+/// A failed write, after which the store has to close.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WriteFailure {
+    /// The disk was full. The store can be opened again when there is space.
+    #[error("{0}")]
+    DiskFull(String),
+    #[error(transparent)]
+    Other(raft_rocks::Error),
+}
 
 /// Corruption with its description.
 #[derive(Clone, Debug)]
@@ -53,6 +67,8 @@ pub(super) struct Site {
     pub editor: Mutex<Weak<Editor>>,
     /// The worst corruption since the store was opened.
     pub finding: Mutex<Option<Finding>>,
+    /// The last operation of the application that has failed for lack of space, and its time.
+    refusal: Mutex<Option<(String, Instant)>>,
     pub repairs: AtomicU64,
     /// Threads that use the store hold this for reading.
     threads: Arc<RwLock<()>>,
@@ -71,6 +87,7 @@ impl Site {
             store: Mutex::default(),
             editor: Mutex::default(),
             finding: Mutex::default(),
+            refusal: Mutex::default(),
             repairs: AtomicU64::new(0),
             threads: Arc::default(),
         }
@@ -120,10 +137,37 @@ impl Site {
         })
     }
 
-    /// Keeps the corruption that an error proves, if any; a failed read is of the kind `read`.
+    /// Keeps the corruption or the lack of space that an error proves; a failed read is of the kind `read`.
     pub fn note_error(&self, error: &(dyn StdError + 'static), read: Corruption) {
         if let Some(corruption) = corruption_of(error, read) {
             self.note(corruption, describe(error));
+        } else if is_storage_full(error) {
+            *self.refusal.lock() = Some((describe(error), Instant::now()));
+        }
+    }
+
+    /// Returns and forgets a recent refusal for lack of space.
+    pub fn take_refusal(&self) -> Option<WriteFailure> {
+        let (cause, at) = self.refusal.lock().take()?;
+        (at.elapsed() < REFUSAL_MEMORY).then_some(WriteFailure::DiskFull(cause))
+    }
+
+    /// Returns the write that has poisoned the store, or has stopped a node for lack of space.
+    pub fn write_failure(&self) -> Option<WriteFailure> {
+        match self.open_store().and_then(|store| store.health().failure) {
+            Some(error) if error.is_storage_full() => {
+                Some(WriteFailure::DiskFull(describe(&error)))
+            }
+            Some(error) => Some(WriteFailure::Other(error)),
+            None => {
+                let mut causes = self
+                    .replicas
+                    .stop_causes()
+                    .into_iter()
+                    .filter_map(|(_, cause)| cause);
+                let cause = causes.find(|cause| is_storage_full(&**cause))?;
+                Some(WriteFailure::DiskFull(describe(&*cause)))
+            }
         }
     }
 

@@ -45,7 +45,7 @@ const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// running. Later operations on its group wait for that, and so does the close of the store. They also wait until a
 /// stopped node has released its machine, so call [`group`](Self::group) before loading the machine of the next one.
 ///
-/// An error that proves corruption also reaches the supervisor.
+/// An error that proves corruption or a full disk also reaches the supervisor.
 #[derive(Clone)]
 pub struct Store {
     site: Arc<Site>,
@@ -68,7 +68,7 @@ struct Run {
     opened: tokio::sync::Mutex<Option<RaftStore>>,
     /// The groups that are being started or destroyed.
     busy: Mutex<BTreeSet<GroupId>>,
-    /// The corruption for which the store closes.
+    /// The reason for which the store closes.
     closing: watch::Sender<Option<String>>,
     is_notified: AtomicBool,
 }
@@ -272,14 +272,14 @@ impl Store {
     }
 
     /// Reports an error that the application has met in the store, for instance when it opened a state machine.
-    /// Has no effect unless the error or one of its sources proves corruption.
+    /// Has no effect unless the error or one of its sources proves corruption or a full disk.
     pub fn report(&self, error: &(dyn StdError + 'static)) {
         self.site.note_error(error, Corruption::AtStart);
     }
 
-    /// Returns a future that completes with a description of the corruption when the store must close.
+    /// Returns a future that completes with a description of the cause when the store must close.
     ///
-    /// By default the supervisor cancels the application's function on corruption. After this call it
+    /// By default the supervisor cancels the application's function then. After this call it
     /// waits for the function to return instead, and ignores the result.
     pub fn closing(&self) -> impl Future<Output = String> + Send + use<> {
         self.run.is_notified.store(true, Ordering::Relaxed);

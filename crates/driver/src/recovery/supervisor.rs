@@ -14,7 +14,7 @@ use super::error::{RecoveryError, Result, blocking};
 use super::options::RecoveryOptions;
 use super::record::{add_now, count_recent};
 use super::remedy::{Corruption, GroupReports, Limits, Obstacle, Remedy, Situation, Tried, remedy};
-use super::site::{Finding, Site};
+use super::site::{Finding, Site, WriteFailure};
 use super::store::Store;
 use super::{repair, reports, responder};
 use crate::host::state::Host;
@@ -29,6 +29,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// Time for which a host serves with its corrupt store after its remedies have failed. It doubles with each
 /// failure, up to 256 times.
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
+/// The pause before a store is opened again on a disk that was full.
+const SPACE_PAUSE: Duration = Duration::from_secs(1);
 /// Corruption at a start within this time after a reread counts as the same.
 const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 
@@ -38,6 +40,9 @@ const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 /// [notified](Store::closing), and all nodes are shut down. The application must then drop its other handles of the
 /// store within 30 s. The host and its transport keep running.
 ///
+/// If another program fills the disk, a write can fail. The supervisor then closes the store in the same
+/// way, and calls `run` about once a second until it no longer fails for lack of space.
+///
 /// If `run` returns `Ok`, so does this function: the nodes keep running and help corrupt members, but the store gets
 /// no more remedies. If the future is dropped, the supervisor drops its handles of the nodes.
 ///
@@ -45,9 +50,9 @@ const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 /// that was set aside in `store.corrupt`. A host has at most one supervisor.
 ///
 /// # Errors
-/// Returns the error of `run`, unless corruption caused it. Also fails if an
-/// [obstacle](RecoveryError::obstacle) prevents the replacement of a corrupt store, or if the store
-/// cannot be closed or set aside. All nodes have stopped by then.
+/// Returns the error of `run`, unless corruption or a full disk caused it. Also fails if a write or sync
+/// fails for another reason, if an [obstacle](RecoveryError::obstacle) prevents the replacement of a
+/// corrupt store, or if the store cannot be closed or set aside. All nodes have stopped by then.
 pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
     host: &Host,
     dir: impl AsRef<Path>,
@@ -109,8 +114,8 @@ async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<
                 biased;
                 result = &mut running => Err(result),
                 due = supervisor.await_close() => {
-                    let (finding, was_serving) = due?;
-                    if store.notify(&finding.cause) {
+                    let (cause, was_serving) = due?;
+                    if store.notify(&cause) {
                         drop(running.await);
                     }
                     Ok(was_serving)
@@ -126,18 +131,30 @@ async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<
                 return Ok(value);
             }
         };
-        let finding = supervisor.close(&store).await?;
-        // Corruption that stops no node has not caused the error.
-        let finding =
-            finding.filter(|found| error.is_none() || found.corruption != Corruption::Latent);
-        match (finding, error) {
-            (Some(finding), error) => {
-                // It may hold a handle of the store.
+        let (finding, failure) = supervisor.close(&store).await?;
+        let failure = failure.or(site.take_refusal().filter(|_| error.is_some()));
+        // Corruption that stops no node has caused neither of these.
+        let has_failed = error.is_some() || failure.is_some();
+        let finding = finding.filter(|found| !has_failed || found.corruption != Corruption::Latent);
+        // An error may hold a handle of the store, so it is dropped before a remedy.
+        match (finding, failure, error) {
+            (Some(finding), _, error) => {
                 drop(error);
                 supervisor.treat(&finding, was_serving).await?;
             }
-            (None, Some(error)) => return Err(error),
-            (None, None) => repair::await_closed(site).await?,
+            (None, Some(WriteFailure::DiskFull(cause)), error) => {
+                drop(error);
+                log::error!(
+                    "the disk is full, and the store opens again when it has space: {cause}"
+                );
+                repair::await_closed(site).await?;
+                sleep(SPACE_PAUSE).await;
+            }
+            (None, _, Some(error)) => return Err(error),
+            (None, Some(WriteFailure::Other(error)), None) => {
+                return Err(RecoveryError::from(error).into());
+            }
+            (None, None, None) => repair::await_closed(site).await?,
         }
     }
 }
@@ -210,11 +227,14 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Waits until the store must close. Returns the corruption, and whether any node still runs.
-    async fn await_close(&mut self) -> Result<(Finding, bool)> {
+    /// Waits until the store must close. Returns the cause, and whether any node still runs.
+    async fn await_close(&mut self) -> Result<(String, bool)> {
         let mut scrubs = None;
         loop {
             sleep(POLL_INTERVAL).await;
+            if let Some(failure) = self.site.write_failure() {
+                return Ok((failure.to_string(), false));
+            }
             let Some(finding) = self.site.examine().await? else {
                 scrubs = None;
                 continue;
@@ -224,7 +244,7 @@ impl<'a> Supervisor<'a> {
                     // The application starts or ends.
                     continue;
                 }
-                return Ok((finding, false));
+                return Ok((finding.cause, false));
             }
             let may_heal = finding.corruption == Corruption::Latent
                 && !self.outlasts_new_snapshots(&mut scrubs).await;
@@ -239,7 +259,7 @@ impl<'a> Supervisor<'a> {
                 decision = decide(&reports::gather(self.site).await);
             }
             let Remedy::KeepRunning(obstacle) = decision else {
-                return Ok((finding, true));
+                return Ok((finding.cause, true));
             };
             self.log_obstacle(&finding, obstacle).await;
             sleep(ASK_INTERVAL.saturating_sub(POLL_INTERVAL)).await;
@@ -293,15 +313,15 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Stops all nodes, and returns the worst corruption; they may have found more meanwhile.
-    async fn close(&self, store: &Store) -> Result<Option<Finding>> {
+    /// Stops all nodes, and returns the worst corruption and a failed write; they may have met more meanwhile.
+    async fn close(&self, store: &Store) -> Result<(Option<Finding>, Option<WriteFailure>)> {
         store.stop().await;
-        let finding = self.site.examine().await?;
+        let found = (self.site.examine().await?, self.site.write_failure());
         self.site.replicas.clear();
         std::mem::take(&mut *self.site.store.lock());
         self.site.finding.lock().take();
         store.release().await?;
-        Ok(finding)
+        Ok(found)
     }
 
     /// Applies remedies to the closed store until it can be opened again.

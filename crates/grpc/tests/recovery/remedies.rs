@@ -4,7 +4,7 @@ use std::fs;
 
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
 use raft_rocks_driver::{Consistency, Error, GroupId, MemberList, NodeId, Origin};
-use raft_rocks_testkit::until;
+use raft_rocks_testkit::{fail_wal_writes, until};
 
 use crate::groups::{REPLACED, THREE, obstacle};
 use crate::hosts::{COMMANDS, LOGGED, TestHost, corrupt_database, start_hosts};
@@ -207,4 +207,14 @@ async fn running_hosts_replace_their_corrupt_snapshots() {
             .iter()
             .any(|line| line.contains("group 63; a restart"))
     );
+}
+
+/// The supervisor continued with a store that no node could use.
+#[tokio::test(flavor = "multi_thread")]
+async fn supervisor_returns_a_failed_write_on_a_disk_with_space() {
+    let [mut host] = start_hosts(&[(1, &[1])]).await;
+    fail_wal_writes(host.store().group(1).await.unwrap().store()).unwrap();
+    host.voter(1).await.propose([0]).await.unwrap_err();
+    let failure = host.failure().await;
+    assert!(failure.store_error().unwrap().is_fatal(), "{failure}");
 }

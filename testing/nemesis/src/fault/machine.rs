@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use nix::errno::Errno;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -79,7 +79,7 @@ impl Injector<'_> {
         Ok(self.count_on(&[leader], Counter::DelayedSyncs)? > before)
     }
 
-    /// The node must exit, name the reason in its log, and restart when there is space again.
+    /// The node must name the reason in its log, and continue by itself when there is space again.
     pub(super) async fn fill_disk(&mut self, error: Errno) -> Result<bool> {
         let logged = match error {
             Errno::EDQUOT => "Disk quota exceeded",
@@ -87,20 +87,23 @@ impl Injector<'_> {
         };
         let at = self.leader_or_any().await?;
         let control = self.cluster.node(at)?.control()?;
+        let node = self.cluster.node(at)?;
+        let before = node.log().len();
         control.refuse_writes(Some(error))?;
-        let before = self.cluster.node(at)?.log().len();
-        self.cluster.wait_for_failure(at).await?;
-        let log = self.cluster.node(at)?.log();
-        let log = log.get(before..).unwrap_or_default();
-        ensure!(
-            log.contains(logged),
-            "node {} did not log the full disk: {log}",
-            at + 1
-        );
+        until("the node logs the full disk", || async {
+            let log = node.log();
+            let log = log.get(before..)?;
+            (log.contains(logged) && log.contains("opens again when it has space")).then_some(())
+        })
+        .await?;
         self.wait_for_progress().await?;
         let refused = self.count_on(&[at], Counter::RefusedWrites)?;
         self.cluster.node(at)?.control()?.refuse_writes(None)?;
-        self.cluster.restart(at)?;
+        let (client, address) = (
+            admin::StatsClient::default(),
+            self.cluster.node(at)?.addresses.client,
+        );
+        until("the node serves again", || client.stats(address)).await?;
         Ok(refused > 0)
     }
 

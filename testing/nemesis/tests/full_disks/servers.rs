@@ -1,0 +1,183 @@
+//! Three servers with default options.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+
+use raft_rocks_driver::RequestError;
+use raft_rocks_nemesis::admin;
+use raft_rocks_nemesis::history::{Action, Outcome, Recorder};
+use raft_rocks_testkit::environment::{seed, var};
+use raft_rocks_testkit::{DEADLINE, Server, command, free_address, until_blocking};
+use raft_storage_conformance::linearizability;
+use redis::AsyncCommands;
+use tokio::task::{JoinSet, LocalSet};
+
+use crate::disk::Disk;
+use crate::{MIB, VALUE_BYTES, leave_free, noise, three_disks};
+
+/// The fixed part of `docs/guide/sizing.md`, and 256 MiB.
+const DISK_MIB: u64 = 648 + 256;
+const CLIENTS: u64 = 6;
+const KEYS: u64 = 4;
+
+/// Starts a server on each disk, and returns it with its address for HTTP.
+fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
+    let address = || free_address().unwrap();
+    let peers = [address(), address(), address()];
+    let members = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
+    let mut servers = Vec::new();
+    for (at, disk) in disks.iter().enumerate() {
+        let (mut command, http) = (
+            command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None),
+            address(),
+        );
+        command.args([
+            "server",
+            "--",
+            "--id",
+            &(at + 1).to_string(),
+            "--members",
+            &members,
+        ]);
+        command.args(["--http-listen", &http.to_string()]);
+        // The output of the process must not share its disk.
+        let dir = disk.outside("data");
+        std::fs::create_dir(disk.store()).unwrap();
+        std::os::unix::fs::symlink(disk.store(), &dir).unwrap();
+        servers.push((
+            Server::start_at(
+                &mut command,
+                &dir,
+                &address().to_string(),
+                &peers[at].to_string(),
+            ),
+            http,
+        ));
+    }
+    for (server, _) in &servers {
+        server.until_reply("SET first 1", "+OK\r\n");
+    }
+    servers
+}
+
+/// Writes so many values, and reads one after every fourth. The history has the number of each value.
+async fn overwrite(recorder: Arc<Recorder>, node: SocketAddr, seed: u64, mut writes: u64) {
+    let mut connection = admin::connect(node, DEADLINE).await.unwrap();
+    let (mut rng, mut failures) = (fastrand::Rng::with_seed(seed), 0);
+    let value = |number: u64| [&number.to_be_bytes(), &noise(number)[8..]].concat();
+    while writes > 0 {
+        let (number, key, invoked) = (recorder.start(), rng.u64(..KEYS), recorder.now());
+        let (action, result) = if rng.u8(..5) == 0 {
+            let read = connection.get::<_, Option<Vec<u8>>>(key).await;
+            let seen = read.as_ref().ok().and_then(Option::as_ref).map(|bytes| {
+                let number = u64::from_be_bytes(*bytes.first_chunk().unwrap());
+                assert!(*bytes == value(number), "value {number} has changed");
+                number.to_string().into()
+            });
+            (Action::Get(seen), read.map(drop))
+        } else {
+            let written = connection.set(key, value(number)).await;
+            if written.is_ok() {
+                (writes, failures) = (writes - 1, 0);
+            }
+            (Action::Set(number.to_string().into()), written)
+        };
+        let outcome = match result {
+            Ok(()) => Outcome::Done(action),
+            Err(error) => {
+                recorder.record_error(error.to_string());
+                if error.detail() == Some(&RequestError::StorageFull.to_string()) {
+                    // A busy machine can take longer for a compaction than a command waits.
+                    let probe =
+                        || async move { admin::execute(node, &["SET", "first", "1"]).await.ok() };
+                    raft_rocks_testkit::until("space", probe).await;
+                    continue;
+                }
+                failures += 1;
+                assert!(failures < 10, "{error}");
+                Outcome::Unknown(action)
+            }
+        };
+        recorder.record(key, invoked, outcome);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_overwrite_keys_with_more_than_the_disk_holds() {
+    let Some(disks) = three_disks(DISK_MIB) else {
+        return;
+    };
+    let (mut servers, seed, mib) = (
+        start(&disks),
+        seed(),
+        var("RAFT_ROCKS_OVERWRITE_MIB").unwrap_or(1200),
+    );
+    let (recorder, mut clients) = (Arc::new(Recorder::default()), JoinSet::new());
+    let local = LocalSet::new();
+    let entered = local.enter();
+    for (client, (server, _)) in (0..CLIENTS).zip(servers.iter().cycle()) {
+        let (node, writes) = (
+            server.clients.parse().unwrap(),
+            mib * MIB / VALUE_BYTES / CLIENTS,
+        );
+        clients.spawn_local(overwrite(
+            Arc::clone(&recorder),
+            node,
+            seed + client,
+            writes,
+        ));
+    }
+    drop(entered);
+    local.run_until(clients.join_all()).await;
+    for (server, _) in &mut servers {
+        assert_eq!(server.exit_status(), None);
+        assert!(!server.log().contains("the node has stopped"));
+    }
+    let checked = linearizability::check(&recorder.operations());
+    assert_eq!(checked.map_err(|(key, _)| key), Ok(()));
+    let (counts, gap) = (recorder.counts(), recorder.longest_gap_ms());
+    eprintln!("{mib} MiB, no exit, linearizable; longest pause {gap} ms; {counts:?}");
+}
+
+/// Repeats a request until its response has this status and text.
+fn until_response(http: SocketAddr, request: &str, status: &str, text: &str) {
+    until_blocking(&format!("{status} for {request}"), || {
+        let (mut stream, mut response) = (TcpStream::connect(http).ok()?, String::new());
+        let request = format!("{request} HTTP/1.0\r\nHost: {http}\r\nContent-Length: 0\r\n\r\n");
+        stream.write_all(request.as_bytes()).ok()?;
+        stream.read_to_string(&mut response).ok()?;
+        (response.split(' ').nth(1) == Some(status) && response.contains(text)).then_some(())
+    });
+}
+
+#[test]
+fn servers_report_full_disks_and_continue_when_space_returns() {
+    let Some(disks) = three_disks(256) else {
+        return;
+    };
+    let servers = start(&disks);
+    for disk in &disks {
+        leave_free(disk, 4 * MIB);
+    }
+    for (server, http) in &servers {
+        until_response(*http, "GET /readyz", "503", "disk full");
+        until_response(
+            *http,
+            "GET /metrics",
+            "200",
+            "raft_rocks_driver_groups_storage_full 1",
+        );
+        until_response(*http, "PUT /kv/key", "507", "disk full");
+        server.until_reply(
+            "SET key 1",
+            &format!("-ERR {}\r\n", RequestError::StorageFull),
+        );
+        server.until_reply("GET first", "$1\r\n1\r\n");
+    }
+    disks.iter().for_each(|disk| disk.make_room(0));
+    for (server, http) in &servers {
+        until_response(*http, "GET /readyz", "200", "ok");
+        server.until_reply("SET key 2", "+OK\r\n");
+    }
+}
