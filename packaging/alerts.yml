@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: only {{ $value | humanize1024 }}B are free"
           description: Free space now. A node with a full disk stores no changes.
-          runbook: docs/reference/stores.md#full-disk
+          runbook: docs/reference/operations.md#full-disks
 
       - alert: RaftRocksDiskFull
         expr: raft_rocks_driver_groups_storage_full > 0
@@ -100,7 +100,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the disk is too full for changes, although the log is compacted"
           description: Free space or enlarge the disk. The node then continues without a restart.
-          runbook: docs/reference/stores.md#full-disk
+          runbook: docs/reference/operations.md#full-disks
 
       - alert: RaftRocksStoreCorrupt
         expr: raft_rocks_server_store_corrupt == 1

@@ -115,6 +115,7 @@ impl<M: StateMachine> Node<M> {
     /// If [`RequestError::is_retryable`], the command has no effect. After
     /// [`RequestError::OutcomeUnknown`] it may have one. [`RequestError::Busy`]: the host is at its
     /// [memory limit](crate::HostOptions::request_bytes_max).
+    /// [`RequestError::StorageFull`]: the disks are full even after a compaction.
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Applied, RequestError> {
         let request = Request::Propose(Proposal::new(None, command.into()));
         self.request(request).await

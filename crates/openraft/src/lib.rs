@@ -90,7 +90,7 @@
 //!   openraft stops the node, and no node starts on the group while its store stays open. Shut down
 //!   the nodes of all groups, drop all handles of the store, and open it again; that fails with
 //!   [`Locked`](raft_rocks::ErrorKind::Locked) until the tasks of openraft have ended. Each storage
-//!   error contains the error of raft-rocks.
+//!   error contains an [`Error`].
 //!
 //! [`save_committed`]: openraft::storage::RaftLogStorage::save_committed
 //! [`purge`]: openraft::storage::RaftLogStorage::purge

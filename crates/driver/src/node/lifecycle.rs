@@ -232,6 +232,8 @@ impl Host {
 
     /// Prepares the node of the group in `store`. Groups may have different kinds of machines.
     ///
+    /// `store` is a [`RaftMachineStorage`](raft_rocks::RaftMachineStorage); its trait is sealed.
+    ///
     /// # Errors
     /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): an option is invalid, or the store was opened without
     ///   [`store_options`](crate::store_options).
