@@ -575,6 +575,15 @@ impl RaftMachineStorage {
         self.store_own(snapshot)
     }
 
+    /// Deletes the stored snapshot if it has this index. Earlier writes to this store must contain
+    /// the state at that index or a later one.
+    #[doc(hidden)]
+    pub fn discard_snapshot(&self, index: u64) -> Result<()> {
+        let mut write = Write::default();
+        write.rest().discard = Some(index);
+        self.group.log.write_beside(write)
+    }
+
     /// Installs a snapshot from the leader, which replaces the whole log.
     ///
     /// The applied and commit indexes move to the index of the snapshot. Repeating the call with

@@ -23,6 +23,7 @@ use smallvec::SmallVec;
 use self::ready::Expectations;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::writer::StagedSnapshot;
+use crate::format::keys;
 use crate::format::record::{
     self, AppliedConfState, ConfState, CreationId, FirstIndex, HardState, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
@@ -141,6 +142,8 @@ pub(crate) struct Rest<'a> {
     pub conf_state: Option<(Box<ConfState>, u64)>,
     pub applied: Option<u64>,
     pub create: Option<Box<IncomingSnapshot>>,
+    /// The index of the stored snapshot to delete. One with another index stays.
+    pub discard: Option<u64>,
     pub compact: Option<Compact>,
     /// The initial configuration, refused if the group has a configuration or a log.
     pub initialize: Option<Box<ConfState>>,
@@ -239,6 +242,7 @@ impl<'a> Write<'a> {
             conf_state: None,
             applied: None,
             create: None,
+            discard: None,
             compact: _,
             initialize: None,
             metadata: _,
@@ -273,6 +277,7 @@ impl<'a> Write<'a> {
             conf_state: rest.conf_state,
             applied: rest.applied,
             create: rest.create,
+            discard: rest.discard,
             compact: rest.compact,
             initialize: rest.initialize,
             metadata: rest.metadata,
@@ -560,6 +565,9 @@ impl Draft<'_> {
         if let Some(snapshot) = &rest.create {
             self.create(snapshot.record.clone())?;
         }
+        self.next
+            .snapshot
+            .take_if(|stored| Some(stored.index) == rest.discard);
         if let Some(compact) = rest.compact {
             self.compact(compact)?;
         }
@@ -919,12 +927,13 @@ impl Draft<'_> {
                 creation_id: next.creation_id,
             })?;
         }
-        if next.snapshot != old.snapshot
-            && let Some(snapshot) = &next.snapshot
-        {
-            metas.put(snapshot.as_ref())?;
+        match &next.snapshot {
+            same if *same == old.snapshot => Ok(()),
+            Some(snapshot) => metas.put(snapshot.as_ref()),
+            None => db
+                .tables
+                .delete_record(changes, &keys::meta(*group, SnapshotRecord::META)),
         }
-        Ok(())
     }
 }
 

@@ -271,6 +271,8 @@ impl<S: LogStore, R> Replica<S, R> {
             || self.requests.has(Wait::MACHINE);
         let collected = self.delays.take_collected(is_awaited, now);
         self.outbox.extend(collected.map(Action::Apply));
+        self.outbox
+            .extend(output.discard.map(Action::DiscardSnapshot));
         self.outbox.extend(output.compact.map(Action::Compact));
         self.outbox
             .extend(output.snapshot_wanted.then_some(Action::MakeSnapshot));

@@ -217,6 +217,7 @@ pub const COUNTED: &[&str] = &[
     "snapshot failed",
     "output continued",
     "snapshot stored",
+    "snapshot discarded",
     "snapshot streamed",
     "snapshot broken off",
     "compacted without a snapshot",

@@ -333,6 +333,11 @@ impl LogStore for DurableLog {
         LogStore::create_snapshot(&self.storage, staged)
     }
 
+    fn discard_snapshot(&self, index: u64) -> Result<()> {
+        self.check()?;
+        self.storage.discard_snapshot(index)
+    }
+
     fn begin_with(&self, staged: StagedSnapshot) -> Result<()> {
         self.storage.begin_with(staged)
     }

@@ -108,6 +108,7 @@ struct LogWrite {
     commit: u64,
     applied: Option<(u64, ConfState)>,
     create: Option<Stored>,
+    discard: Option<u64>,
     compact: Option<u64>,
     writes: Writes,
 }
@@ -178,6 +179,8 @@ impl Image {
             }
             self.snapshot = Some(stored.clone());
         }
+        self.snapshot
+            .take_if(|stored| Some(stored.metadata.index) == change.discard);
         if let Some(to) = change.compact {
             self.compact(to);
         }
@@ -586,6 +589,13 @@ impl LogStore for MemoryLog {
         }
         self.submit_synced(LogWrite {
             create: Some(stored),
+            ..LogWrite::default()
+        })
+    }
+
+    fn discard_snapshot(&self, index: u64) -> Result<()> {
+        self.submit_synced(LogWrite {
+            discard: Some(index),
             ..LogWrite::default()
         })
     }

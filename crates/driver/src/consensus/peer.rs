@@ -83,7 +83,7 @@ impl<S: LogStore> Peer<S> {
             space: Space::default(),
             replication: Replication::default(),
             reads: Reads::default(),
-            compaction: Compaction::default(),
+            compaction: Compaction::new(applied),
             stall: Stall::default(),
             priorities: Priorities::default(),
             staged: None,
@@ -134,7 +134,10 @@ impl<S: LogStore> Peer<S> {
                 || self.persistence.is_host_stalled(core),
             is_serving_snapshot: self.compaction.is_serving_snapshot(core, followers),
         };
-        match self.priorities.end_round(core, &self.members, condition) {
+        match self
+            .priorities
+            .end_round(core, followers, &self.members, condition)
+        {
             Some(to) => self.transfer_leader(to),
             // The pauses after failed handovers leave rounds for this.
             None => self
@@ -186,6 +189,8 @@ impl<S: LogStore> Peer<S> {
         if self.space.is_full() {
             let spares_followers = self.space.spares_followers(&self.core);
             self.compaction.make_space(&self.core, spares_followers);
+            self.compaction
+                .discard_spare_snapshot(&mut self.core, &self.followers);
         }
     }
 
@@ -200,6 +205,11 @@ impl<S: LogStore> Peer<S> {
         if !self.is_unwelcome(&message) && message.get_msg_type() != MessageType::MsgSnapshot {
             if self.core.is_leader() && message.get_msg_type() == MessageType::MsgReadIndex {
                 self.reads.tag_question(&mut message);
+            }
+            if message.get_msg_type() == MessageType::MsgHeartbeatResponse
+                && self.followers.is_disk_full(message.from)
+            {
+                return replication::step_without_resending(&mut self.core, message);
             }
             // raft refuses stale messages and those of strangers.
             let _ = self.core.raw.step(message);

@@ -91,6 +91,9 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
                 }
                 Action::MakeSnapshot => self.call(Queue::Machine, Self::make_snapshot),
                 Action::Compact(to) => self.call(Queue::Store, move |group| group.compact(to)),
+                Action::DiscardSnapshot(index) => self.call(Queue::Store, move |group| {
+                    Ok(group.store.discard_snapshot(index)?)
+                }),
                 Action::SendSnapshot(message, envelope) => self.send_snapshot(*message, envelope),
                 Action::SnapshotFrame(stream, frame, reply) => self.on_frame(stream, frame, reply),
                 Action::SaveIdentity(new) => self.call(Queue::Identity, move |group| {

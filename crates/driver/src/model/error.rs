@@ -291,7 +291,8 @@ pub(crate) fn call_machine<T>(
 /// remedy loses data.
 pub(crate) const MAJORITY_LOST: &str = "only if too few voters still have their stores, as after the \
     loss of a sole voter, force a new cluster on the most recent remaining member (a learner will \
-    do), and let the others join it with empty directories; writes that it lacks are lost";
+    do), and let the others join it with empty directories and new ids; writes that it lacks \
+    are lost";
 
 /// Decodes the stored record `what`.
 pub(crate) fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T> {

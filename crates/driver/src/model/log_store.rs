@@ -128,6 +128,9 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Stores a snapshot of this node's own state.
     fn create_snapshot(&self, staged: Self::Staged) -> Result<()>;
 
+    /// Deletes the stored snapshot if it has this index. The machine has this state in the store.
+    fn discard_snapshot(&self, index: u64) -> Result<()>;
+
     /// Makes a snapshot the beginning of an empty log.
     fn begin_with(&self, staged: Self::Staged) -> Result<()>;
 
@@ -288,6 +291,10 @@ impl LogStore for RaftMachineStorage {
     fn create_snapshot(&self, staged: StagedSnapshot) -> Result<()> {
         self.trust_conf_states();
         self.create_snapshot_from(staged)
+    }
+
+    fn discard_snapshot(&self, index: u64) -> Result<()> {
+        RaftMachineStorage::discard_snapshot(self, index)
     }
 
     fn begin_with(&self, staged: StagedSnapshot) -> Result<()> {

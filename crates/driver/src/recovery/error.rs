@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tokio::task::JoinError;
 
 use super::remedy::{Corruption, Obstacle};
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::{Error, ErrorKind, MAJORITY_LOST};
 use crate::model::ids::{GroupId, NodeId};
 use crate::node::lifecycle::StartError;
 
@@ -28,7 +28,10 @@ pub enum RecoveryError {
     Start(#[from] StartError),
     /// The store is corrupt, and no remedy is left. It is closed, and has not been set aside.
     #[doc(hidden)]
-    #[error("the store is corrupt: {corruption}; it is not replaced: {obstacle}")]
+    #[error(
+        "the store is corrupt: {corruption}; it is not replaced: {obstacle}{}",
+        last_resort(obstacle)
+    )]
     NotReplaced {
         /// The description of the corruption.
         corruption: String,
@@ -113,6 +116,13 @@ pub enum RecoveryError {
 }
 
 pub(super) type Result<T, E = RecoveryError> = std::result::Result<T, E>;
+
+fn last_resort(obstacle: &Obstacle) -> String {
+    match obstacle {
+        Obstacle::NoLeader { .. } => format!("; {MAJORITY_LOST}"),
+        _ => String::new(),
+    }
+}
 
 impl RecoveryError {
     /// Returns the kind of the error.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft::eraftpb::ConfState;
 
 use crate::consensus::peer::RaftStatus;
-use crate::model::error::MAJORITY_LOST;
 use crate::model::ids::{GroupId, NodeId, RaftId, node_number, zone_of};
 use crate::model::membership::contains;
 
@@ -228,24 +227,22 @@ impl Obstacle {
     }
 
     /// Returns the remedy for a store that is closed.
-    fn advice(&self) -> String {
+    fn advice(&self) -> &'static str {
         match self {
-            Self::Disabled => "switch it on, or run `raft-rocks-ctl doctor`".into(),
+            Self::Disabled => "switch it on, or run `raft-rocks-ctl doctor`",
             Self::TooManyReplacements => {
-                "check the disk, then wait a day or raise replacements_max".into()
+                "check the disk, then wait a day or raise replacements_max"
             }
-            Self::NoGroups => "run `raft-rocks-ctl doctor`".into(),
-            Self::NoPeers { .. } => {
-                "restore a backup, or give the group up with Store::destroy".into()
-            }
-            Self::NoLeader { .. } => format!(
+            Self::NoGroups => "run `raft-rocks-ctl doctor`",
+            Self::NoPeers { .. } => "restore a backup, or give the group up with Store::destroy",
+            Self::NoLeader { .. } => {
                 "start a majority of them, or call Store::destroy if the group has ended; if all of \
                  them have moved, move the store away and start with a new address in \
-                 NodeOptions::seeds; {MAJORITY_LOST}"
-            ),
-            Self::UnknownToMember { .. } => "try again when it has caught up".into(),
+                 NodeOptions::seeds"
+            }
+            Self::UnknownToMember { .. } => "try again when it has caught up",
             Self::NoMajority { .. } | Self::NoSecondZone { .. } | Self::NotMember { .. } => {
-                self.advice_while_serving().into()
+                self.advice_while_serving()
             }
         }
     }

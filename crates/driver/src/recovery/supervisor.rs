@@ -301,8 +301,14 @@ impl<'a> Supervisor<'a> {
     async fn log_obstacle(&mut self, finding: &Finding, obstacle: Obstacle) {
         let last = self.logged.as_ref();
         if last.is_none_or(|(last, at)| *last != obstacle || at.elapsed() >= LOG_INTERVAL) {
-            // A restart can interrupt a group, so the operator chooses the moment.
-            let advice = if self.restart_repairs(finding.corruption).await {
+            let is_full = self
+                .site
+                .open_store()
+                .is_some_and(|store| store.health().storage_full.is_some());
+            let advice = if is_full {
+                "free disk space, which every remedy needs"
+            } else if self.restart_repairs(finding.corruption).await {
+                // A restart can interrupt a group, so the operator chooses the moment.
                 "a restart repairs corrupt entries: restart the corrupt hosts one at a time"
             } else {
                 obstacle.advice_while_serving()

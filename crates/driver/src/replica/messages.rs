@@ -154,6 +154,8 @@ pub enum Action<R> {
     MakeSnapshot,
     /// Remove the entries before this index.
     Compact(u64),
+    /// Delete the stored snapshot if it has this index.
+    DiscardSnapshot(u64),
     /// Stream the snapshot of this message, in packets like this one.
     SendSnapshot(Box<Message>, Envelope),
     /// Pass a frame of the snapshot stream with this id to its side on this node, which replies like this.

@@ -159,6 +159,10 @@ impl LogStore for SlowStore {
         LogStore::create_snapshot(&self.inner, staged)
     }
 
+    fn discard_snapshot(&self, _index: u64) -> raft_rocks::Result<()> {
+        unreachable!("its disk is never full")
+    }
+
     fn begin_with(&self, staged: Self::Staged) -> Result<()> {
         self.inner.begin_with(staged)
     }

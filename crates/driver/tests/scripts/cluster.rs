@@ -194,6 +194,7 @@ impl Cluster {
                     self.node(n).store.compact(to).unwrap();
                     self.print(n, format!("compacts its log to {to}"));
                 }
+                Action::DiscardSnapshot(_) => panic!("a machine in memory needs its snapshot"),
                 Action::SaveIdentity(identity) => {
                     save_identity(&self.node(n).store, &identity).unwrap();
                     let (removed, lost) = (identity.removed, identity.lost.unwrap_or(0));

@@ -283,7 +283,7 @@ async fn writes_resume_after_another_program_has_filled_the_disks() {
             let mut filling = File::create(disk.filling()).unwrap();
             until("a failed write", async || {
                 io::copy(&mut io::repeat(1), &mut filling).unwrap_err();
-                storage.batch().put_metadata("key", [1; 4096]).write().err()
+                (0..256).find_map(|_| storage.batch().put_metadata("key", [1; 4096]).write().err())
             })
             .await;
         }

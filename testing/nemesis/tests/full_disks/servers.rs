@@ -181,3 +181,28 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
         server.until_reply("SET key 2", "+OK\r\n");
     }
 }
+
+/// The snapshot for a returning follower stayed on the disk, and with it the margin for another one.
+#[test]
+fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
+    let Some(disks) = three_disks(256) else {
+        return;
+    };
+    let (mut server, _) = start(&disks).remove(0);
+    let snapshots = || {
+        let files = std::fs::read_dir(disks[0].store().join("store/snapshots")).unwrap();
+        files
+            .flatten()
+            .filter(|file| file.path().extension() == Some("snap".as_ref()))
+            .count()
+    };
+    assert_eq!(snapshots(), 1);
+    leave_free(&disks[0], 4 * MIB);
+    until_blocking("the deletion", || (snapshots() == 0).then_some(()));
+    server.kill();
+    let mut again = command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None);
+    again.args(["server", "--", "--consistency", "low"]);
+    let server = Server::start_at(&mut again, &server.dir, &server.clients, &server.peers);
+    server.until_reply("GET first", "$1\r\n1\r\n");
+    assert!(!server.log().contains("corrupt"));
+}

@@ -207,6 +207,12 @@ impl<S: SimStore> World<S> {
                     self.push_to_apply(id, ToApply::Snapshot);
                 }
                 Action::Compact(to) => failure = failure.or(self.compact(id, to).err()),
+                Action::DiscardSnapshot(index) => {
+                    self.count("snapshot discarded");
+                    let store = self.group.nodes.get(&id).and_then(Node::log);
+                    let error = store.and_then(|log| log.discard_snapshot(index).err());
+                    failure = failure.or(error.map(Error::from));
+                }
                 Action::SaveIdentity(identity) => {
                     self.follow_identity(id, &identity)?;
                     let store = self.group.nodes.get(&id).and_then(Node::log);

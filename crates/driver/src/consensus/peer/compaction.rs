@@ -11,7 +11,7 @@ mod corruption;
 
 use std::collections::HashMap;
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Entry, Message};
 use raft::{Progress, ProgressState, SnapshotStatus};
 
 use super::core::Core;
@@ -68,6 +68,8 @@ pub(crate) struct Compaction {
     checkpoint: Checkpoint,
     /// Whether the machine's state is durable only in snapshots.
     needs_snapshots: bool,
+    /// No committed entry after this index has data.
+    last_data: u64,
     /// Whether a checkpoint or a snapshot is newer than the last compaction.
     is_due: bool,
     /// Whether the application has asked for a snapshot.
@@ -84,6 +86,21 @@ pub(crate) struct Compaction {
 }
 
 impl Compaction {
+    pub(super) fn new(applied: u64) -> Self {
+        Compaction {
+            last_data: applied,
+            ..Compaction::default()
+        }
+    }
+
+    pub(super) fn on_committed(&mut self, entries: &[Entry]) {
+        let has_data = |entry: &&Entry| !entry.data.is_empty() || !entry.context.is_empty();
+        self.last_data = entries
+            .iter()
+            .rfind(has_data)
+            .map_or(self.last_data, |entry| entry.index);
+    }
+
     /// Reports a checkpoint of the applier: the last one at the start, and then each new one.
     pub(crate) fn on_checkpoint(&mut self, checkpoint: Checkpoint) {
         self.checkpoint = checkpoint;
@@ -91,15 +108,38 @@ impl Compaction {
         self.is_due = true;
     }
 
-    /// Makes the applied index a checkpoint that keeps no entries for later, because the disk is full.
+    /// Plans a compaction that keeps no applied commands for later, because the disk is full.
+    ///
+    /// The empty entries of later elections stay. They take no space, and a member that has missed
+    /// one would otherwise need a snapshot, which may not fit.
     pub(super) fn make_space(&mut self, core: &Core<impl LogStore>, spares_followers: bool) {
         let checkpoint = &mut self.checkpoint;
-        (checkpoint.index, checkpoint.needs_snapshot) = (core.applied, self.needs_snapshots);
-        checkpoint.limits.keep_entries = 0;
+        checkpoint.index = checkpoint.index.max(core.applied.min(self.last_data));
+        (checkpoint.needs_snapshot, checkpoint.limits.keep_entries) = (self.needs_snapshots, 0);
         if !spares_followers {
-            checkpoint.limits.keep_entries_max = 0;
+            checkpoint.first_kept = checkpoint.index + 1;
         }
         self.is_due = true;
+    }
+
+    /// Deletes the snapshot of a machine that has its state in the store, unless a follower needs it.
+    pub(super) fn discard_spare_snapshot(
+        &self,
+        core: &mut Core<impl LogStore>,
+        followers: &Followers,
+    ) {
+        let (stored, first, raft) = (core.snapshot_index(), core.first_index(), &core.raw.raft);
+        let needs_it = |(id, follower): (&u64, &Progress)| {
+            let waits = follower.matched + 1 < first && followers.is_recent_active(core, *id);
+            follower.pending_snapshot > 0
+                || (waits && self.snapshot_for(core, *id, first).is_some())
+        };
+        let is_needed =
+            self.needs_snapshots || (core.is_leader() && raft.prs().iter().any(needs_it));
+        // The machine reads its state from a received snapshot, and the peer the membership.
+        if !is_needed && (1..=core.applied.min(raft.raft_log.applied)).contains(&stored) {
+            core.out.discard = Some(stored);
+        }
     }
 
     /// Asks for a snapshot, also during the pause after a failed one.
@@ -276,7 +316,10 @@ impl Compaction {
             to = to.min(needed);
             let lags = follower.matched.saturating_add(limits.keep_entries) < last;
             if let Some(index) = snapshot.filter(|_| lags || follower.matched + 1 < first) {
-                first_kept = first_kept.min(needed);
+                // A full follower may never catch up.
+                if !followers.is_disk_full(id) {
+                    first_kept = first_kept.min(needed);
+                }
                 self.sent.insert(id, index);
             }
         }

@@ -167,13 +167,14 @@ impl Followers {
         id == core.id() || follower.is_some_and(|follower| follower.roll_call >= roll_call)
     }
 
+    pub(super) fn is_disk_full(&self, id: RaftId) -> bool {
+        self.followers
+            .get(&id)
+            .is_some_and(|known| known.is_disk_full)
+    }
+
     /// Returns whether full disks leave this leader without a majority that can store new entries.
     pub(super) fn lack_space(&self, core: &Core<impl LogStore>) -> bool {
-        let is_full = |id: &RaftId| {
-            self.followers
-                .get(id)
-                .is_some_and(|known| known.is_disk_full)
-        };
         let progress = core.raw.raft.prs();
         let live = || {
             progress
@@ -182,8 +183,8 @@ impl Followers {
                 .filter(|id| self.is_recent_active(core, *id))
         };
         core.is_leader()
-            && live().any(|id| is_full(&id))
-            && !progress.has_quorum(&live().filter(|id| !is_full(id)).collect())
+            && live().any(|id| self.is_disk_full(id))
+            && !progress.has_quorum(&live().filter(|id| !self.is_disk_full(*id)).collect())
     }
 
     /// Returns whether a follower's machine has a state, and lacks at most so many entries.

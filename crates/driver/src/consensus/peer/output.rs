@@ -79,6 +79,8 @@ pub(crate) struct Output {
     pub confirmed: Vec<(u64, u64)>,
     /// The index before which to remove the entries of the log.
     pub compact: Option<u64>,
+    /// The index of the stored snapshot, if it is to be deleted.
+    pub discard: Option<u64>,
     /// Whether to make a snapshot, with a call of `Compaction::on_snapshot` at its end.
     pub snapshot_wanted: bool,
 }

@@ -11,14 +11,15 @@
 //!    proposals during one.
 //! 4. A leader completes its snapshots first. The preferred node may be unable to make one.
 //! 5. A node with a corrupt store or a full disk has the lowest priority, so two of them never hand
-//!    over to each other. Its first attempt waits for one election timeout only, and for no snapshot
-//!    or change of the members.
+//!    over to each other. Its first attempt waits for one election timeout only, and for no change
+//!    of the members. A corrupt node does not wait for its snapshots either.
 
 use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
 use super::core::Core;
+use super::followers::Followers;
 use super::members::Members;
 use crate::model::{LogStore, RaftId};
 
@@ -74,6 +75,7 @@ impl Priorities {
     pub(super) fn end_round(
         &mut self,
         core: &Core<impl LogStore>,
+        followers: &Followers,
         members: &Members,
         condition: Condition,
     ) -> Option<RaftId> {
@@ -88,6 +90,8 @@ impl Priorities {
         let can_change = if is_unfit {
             // A change of the members may wait for data that this node cannot send.
             core.is_leader() && core.raw.raft.lead_transferee.is_none()
+// If a snapshot has filled the disk, the next leader would fill its own with another one.
+&& (condition.is_corrupt || !condition.is_serving_snapshot)
         } else {
             members.can_change(core) && !condition.is_serving_snapshot
         };
@@ -103,6 +107,7 @@ impl Priorities {
         preferred.retain(|id, priority| {
             let progress = core.raw.raft.prs().get(*id);
             *priority > own
+                && !followers.is_disk_full(*id)
                 && (members.conf_state().get_voters().contains(id)
                     || (is_unfit && outgoing.contains(id)))
                 && progress.is_some_and(|progress| progress.matched >= earlier_commit)

@@ -204,6 +204,7 @@ impl<S: LogStore> Peer<S> {
         let Some(last) = entries.last().map(|entry| entry.index) else {
             return Ok(());
         };
+        self.compaction.on_committed(&entries);
         let mut changes = BTreeMap::new();
         for entry in &entries {
             if let Some((change, context)) = decode_change(entry)? {

@@ -152,3 +152,19 @@ fn discard_appends(core: &mut Core<impl LogStore>, to: RaftId) {
     let messages = &mut core.raw.raft.msgs;
     messages.retain(|message| message.to != to || message.get_msg_type() != MessageType::MsgAppend);
 }
+
+/// Handles the heartbeat response of a follower whose disk is full. raft-rs would answer each one with
+/// a whole message of entries, which the follower drops. It gets one entry per election timeout instead.
+pub(super) fn step_without_resending(core: &mut Core<impl LogStore>, response: Message) {
+    let is_due = core.ticks() % core.election_ticks() < core.options.heartbeat_ticks as u64;
+    let (to, earlier) = (response.from, core.raw.raft.msgs.len());
+    core.raw.raft.max_msg_size = 0;
+    // raft refuses stale messages and those of strangers.
+    let _ = core.raw.step(response);
+    let raft = &mut core.raw.raft;
+    raft.max_msg_size = core.options.message_bytes_max;
+    let is_skipped = |message: &mut Message| {
+        !is_due && message.to == to && message.get_msg_type() == MessageType::MsgAppend
+    };
+    raft.msgs.extract_if(earlier.., is_skipped).for_each(drop);
+}

@@ -5,8 +5,8 @@
 //!
 //! | election timeouts | step |
 //! |---|---|
-//! | 0 | Proposals wait. The node deletes the applied entries that no live follower needs. |
-//! | 1 | It also deletes those of slow followers, which get a snapshot later. |
+//! | 0 | Proposals wait. The node deletes the applied entries and the spare snapshot that no live follower needs. |
+//! | 1 | It also deletes the entries of slow followers, which get a snapshot later. |
 //! | 2 | Proposals fail, the status shows the full disk, and a leader hands over if it can. |
 //!
 //! Votes, heartbeats, reads and changes of the members continue throughout. Only the first step is
@@ -47,7 +47,7 @@ impl Space {
         let group = core.store().group_id();
         match (was_reported, self.stays_full(core)) {
             (false, true) => log::error!(
-                "the disk is too full for group {group}; free space or enlarge it, without a restart"
+                "the disk is too full for group {group}; enlarge it or delete files outside the store"
             ),
             (true, false) => log::info!("the disk has space for group {group} again"),
             _ => {}
