@@ -77,6 +77,27 @@ fn own_entries_are_refused_until_a_compaction() {
     });
 }
 
+/// Other groups can take the space between the check of a driver and its Ready.
+#[test]
+fn checked_entries_are_accepted_after_others_have_taken_their_space() {
+    on_disks(64, |disk| {
+        let store = RaftStore::create(disk.store(), options()).unwrap();
+        store.check_space(BulkWrite::Entries, 2 * MIB).unwrap();
+        let (log, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+        fill(&other);
+        let (entries, (sender, outcome)) =
+            ([entry(1, 1, vec![7; 2 << 20])], std::sync::mpsc::channel());
+        assert!(!fits(log.append(&entries)));
+        log.batch()
+            .append(&entries)
+            .submit_checked(move |result| sender.send(result).unwrap())
+            .unwrap();
+        outcome.recv().unwrap().unwrap();
+        compact_keeping(&other, 0);
+        until_blocking("space", || append_kib(&log, 256).then_some(()));
+    });
+}
+
 /// RocksDB did not count all of such a write, its SST file raised the margin so that no snapshot
 /// fitted, and its recycled WAL kept the space.
 #[test]

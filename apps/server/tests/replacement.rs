@@ -344,7 +344,12 @@ fn store_that_is_intact_again_is_not_replaced() {
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
     let (table, original) = corrupt_table(&cluster.nodes[2].dir, false);
-    cluster.nodes[2].wait_for_line("it is not replaced", 1);
+    let line = cluster.nodes[2].wait_for_line("it is not replaced", 1);
+    // No restart repairs the data of the state machine.
+    assert!(
+        line.ends_with("have no leader; start or add other members"),
+        "{line}"
+    );
     let table = fs::File::options().write(true).open(table).unwrap();
     table.write_all_at(&original, 0).unwrap();
     cluster.restart(0);
