@@ -136,15 +136,10 @@ impl RaftStore {
 }
 
 impl RaftMachineStorage {
-    /// Returns the cause of this group's report in [`Health::corruption`].
+    /// Returns `None` unless [`Health::corruption`] reports this group. The number rises each time
+    /// the group turns from intact to corrupt.
     #[doc(hidden)]
-    pub fn corruption(&self) -> Option<String> {
-        self.group.log.corruption()
-    }
-
-    /// Returns how often this group has turned from intact to corrupt since the open.
-    #[doc(hidden)]
-    pub fn corruption_episodes(&self) -> u64 {
-        self.group.log.corruption_episodes()
+    pub fn corruption_episode(&self) -> Option<u64> {
+        self.group.log.corruption_episode()
     }
 }

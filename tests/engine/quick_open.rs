@@ -111,16 +111,15 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
     assert_eq!(group.read_entries(78..END, None).unwrap().len(), 923);
-    assert_eq!(group.corruption(), None);
+    assert_eq!(group.corruption_episode(), None);
     let read = |can_async| group.entries(70, 80, None, GetEntriesContext::empty(can_async));
     let Err(raft::Error::Store(StorageError::Other(_))) = read(false) else {
         panic!("the corruption is hidden from a read that cannot wait");
     };
     let report = reports.try_recv().unwrap();
-    assert_eq!(
-        (report.group, Some(report.cause)),
-        (Some(1), group.corruption())
-    );
+    assert_eq!(report.group, Some(1));
+    assert_eq!(report.cause, store.health().corruption[0].cause);
+    assert_eq!(group.corruption_episode(), Some(1));
     let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
     assert_eq!(read(true), Err(later));
     let confirmed = || store.health().confirmed_corruption;
@@ -176,7 +175,11 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
         common::compact_keeping(group, 10);
     }
     assert_eq!(scrub(&store).confirmed_corruption, None);
-    assert!(groups.iter().all(|group| group.corruption().is_none()));
+    assert!(
+        groups
+            .iter()
+            .all(|group| group.corruption_episode().is_none())
+    );
     drop(groups);
     store.close().unwrap();
     lose_entry(dir.path(), 0, END - 5);

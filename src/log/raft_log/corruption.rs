@@ -18,8 +18,9 @@ impl RaftLog {
         self.corruption.read().cause.clone()
     }
 
-    pub(crate) fn corruption_episodes(&self) -> u64 {
-        self.corruption.read().episodes
+    pub(crate) fn corruption_episode(&self) -> Option<u64> {
+        let corruption = self.corruption.read();
+        corruption.cause.is_some().then_some(corruption.episodes)
     }
 
     /// Records the error of a read if it is corruption. The caller holds no lock of the group.

@@ -164,9 +164,9 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Starts to read the store again, because corrupt data may be gone. It does not block.
     fn request_scrub(&self) {}
 
-    /// Returns how often the group has turned from intact to corrupt.
-    fn corruption_episodes(&self) -> u64 {
-        0
+    /// Returns how often the group has turned from intact to corrupt, or `None` while it is intact.
+    fn corruption_episode(&self) -> Option<u64> {
+        None
     }
 
     /// Removes the entries before `to`.
@@ -329,7 +329,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn is_corrupt(&self) -> bool {
-        self.corruption().is_some() || !self.store().sst_corruption().is_empty()
+        self.corruption_episode().is_some() || !self.store().sst_corruption().is_empty()
     }
 
     fn report_corruption(&self) {
@@ -340,8 +340,8 @@ impl LogStore for RaftMachineStorage {
         self.store().request_scrub();
     }
 
-    fn corruption_episodes(&self) -> u64 {
-        RaftMachineStorage::corruption_episodes(self)
+    fn corruption_episode(&self) -> Option<u64> {
+        RaftMachineStorage::corruption_episode(self)
     }
 
     fn compact(&self, to: u64) -> Result<()> {

@@ -28,7 +28,7 @@ impl Play {
         self.compare_application()?;
         for (id, group) in &self.groups {
             let storage = self.storage(*id)?;
-            self.same("corruption()", &None, &storage.corruption())?;
+            self.same("corruption_episode()", &None, &storage.corruption_episode())?;
             self.compare_keys(*id, group)?;
             self.compare_bounds(&storage, group)?;
             self.compare_states(&storage, group)?;

@@ -58,8 +58,8 @@ enum Renewal {
     #[default]
     NotBegun,
     Wanted,
-    /// With the result of [`LogStore::corruption_episodes`] at that time.
-    Done(u64),
+    /// With the result of [`LogStore::corruption_episode`] at that time.
+    Done(Option<u64>),
 }
 
 /// The snapshots and compactions of one node.
@@ -154,7 +154,7 @@ impl Compaction {
             SnapshotOutcome::Stored => {
                 (self.making, self.is_due) = (Backoff::default(), true);
                 if self.renewal == Renewal::Wanted {
-                    self.renewal = Renewal::Done(core.store().corruption_episodes());
+                    self.renewal = Renewal::Done(core.store().corruption_episode());
                     core.store().request_scrub();
                 }
             }

@@ -30,7 +30,7 @@ impl Compaction {
 
     /// Returns whether the store is corrupt, and this node has not replaced its snapshot since.
     pub(crate) fn is_snapshot_suspect(&self, core: &Core<impl LogStore>) -> bool {
-        self.renewal != Renewal::Done(core.store().corruption_episodes())
+        self.renewal != Renewal::Done(core.store().corruption_episode())
             && core.store().is_corrupt()
             && core.snapshot_index() > 0
     }
