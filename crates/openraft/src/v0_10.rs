@@ -142,7 +142,7 @@ impl<C: SupportedConfig> Types for TypesOf<C> {
 /// Votes and truncations are durable when the call returns. Entries are durable when openraft's
 /// callback runs. openraft 0.10 does not wait for one append before the next, so appends share
 /// syncs, also with other groups of the store. Each [`io::Error`] of the storage contains an
-/// [`Error`].
+/// [`Error`](crate::Error).
 #[derive(Clone, Debug)]
 pub struct LogStorage<C: SupportedConfig> {
     log: GroupLog<TypesOf<C>>,
