@@ -92,7 +92,7 @@ async fn copied_log_equals_the_source() {
     copy.copy_from(&mut source).await.unwrap();
     let refused = copy.copy_from(&mut source).await.unwrap_err();
     assert!(
-        refused.to_string().contains("already initialised"),
+        refused.to_string().contains("copy into an empty group"),
         "{refused}"
     );
     drop(copy);
