@@ -5,8 +5,9 @@
 //! which loses power with the first one, before it, or alone. One more thread writes batches of several groups,
 //! which must be whole. Another keeps the store sealing, moving and dropping segments.
 //!
-//! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (5), and `RAFT_ROCKS_SEED` repeats the random
-//! choices. `RAFT_ROCKS_CUT_FS` selects `ext4` (the default), `xfs` or `btrfs`.
+//! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (5; at least 20 for the control), and
+//! `RAFT_ROCKS_SEED` repeats the random choices.
+//! `RAFT_ROCKS_CUT_FS` selects `ext4` (the default), `xfs` or `btrfs`.
 //! `RAFT_ROCKS_CUT_MEMTABLE` sets the memtable size, and `RAFT_ROCKS_CUT_KEEP=1` counts failures
 //! instead of stopping at the first.
 
@@ -35,6 +36,8 @@ const DISK_BYTES: u64 = 320 << 20;
 const CUTS_PER_DISK: u64 = 20;
 /// Pending writes per group, which may exceed the reported ones.
 const UNDER_WAY_MAX: u64 = 8;
+/// The fewest cuts of the control. At most half of them hit a recovery, and do not count.
+const CONTROL_CUTS_MIN: u64 = 20;
 
 /// The group whose large entries fill memtables of the default size.
 const BULK: u64 = 600;
@@ -326,6 +329,10 @@ impl Reports {
         self.file.write_all_at(&bytes, slot * 8).unwrap();
     }
 
+    fn has_asked_for_cut(&self) -> bool {
+        self.total.load(Ordering::Relaxed) >= self.cut_after
+    }
+
     fn acknowledged(&self, group: u64, done: u64) {
         self.record(group, done);
         if self.total.fetch_add(1, Ordering::Relaxed) + 1 == self.cut_after {
@@ -341,6 +348,12 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
     let (ended, ends) = mpsc::channel();
     let mut under_way = 0;
     loop {
+        // Further writes of the control would lead to a WAL switch, which syncs under every policy.
+        // So would the close that follows a return.
+        while setup.syncs.may_lose() && to.has_asked_for_cut() {
+            std::thread::park();
+        }
+
         done += 1;
         let op = workload.next();
         if setup.application && done.is_multiple_of(16) {
@@ -458,13 +471,27 @@ struct Seen {
 }
 
 impl Seen {
+    fn cuts_after_writes(&self) -> u64 {
+        self.cuts - self.cuts_in_recovery
+    }
+
+    /// Returns whether too many cuts of the control have lost nothing.
+    ///
+    /// The kernel may write dirty pages at any time, for example when another program calls `sync`,
+    /// so no single loss is certain. A share alone would tolerate no such cut in a short run.
+    fn is_weak_control(&self) -> bool {
+        let cuts = self.cuts_after_writes();
+        let tolerated = (cuts / 20).max(3);
+        cuts - self.lost > tolerated
+    }
+
     /// Appends the counts to the report of `make crash`.
     fn figures(&self, syncs: Syncs) {
         if syncs.may_lose() {
-            let rounds = self.cuts - self.cuts_in_recovery;
             return report::figures(&[
-                ("control_rounds", rounds),
+                ("control_rounds", self.cuts_after_writes()),
                 ("control_rounds_with_loss", self.lost),
+                ("weak_controls", u64::from(self.is_weak_control())),
             ]);
         }
         report::figures(&[
@@ -604,8 +631,8 @@ impl Run {
             .collect();
         for _ in 0..cuts {
             setup.write_acknowledged(&groups.iter().map(|group| group.done).collect::<Vec<_>>());
-            // A control needs enough writes to lose some.
-            let at_least = if self.syncs.may_lose() { 20 } else { 1 };
+            // A control needs so many dirty pages that `write_back_some` cannot draw them all.
+            let at_least = if self.syncs.may_lose() { 100 } else { 1 };
             setup.cut_after = at_least + self.random.u64(..40 * (1 + setup.groups / 2));
             let (acknowledged, reported) = self.cut(&mut disks, &setup);
             if self.random.u8(..4) == 0 {
@@ -727,7 +754,11 @@ fn run(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) 
         return None;
     }
     let mut run = Run::new(test, syncs, recycle_wal, has_wal_disk);
-    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
+    let mut cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
+    if syncs.may_lose() {
+        cuts = CONTROL_CUTS_MIN.max(cuts);
+    }
+
     if let Err(error) = run.cut_many(cuts) {
         skip(
             "power cuts need root, the file system and loop devices",
@@ -784,7 +815,24 @@ nothing_is_lost!(
 fn unsynced_writes_are_lost() {
     if let Some(seen) = run(test_name!(), Syncs::Never, false, false) {
         assert_eq!((seen.wrong, seen.refused), (0, 0), "{seen:?}");
-        let cuts = seen.cuts - seen.cuts_in_recovery;
-        assert!(seen.lost * 20 > cuts * 19, "{seen:?}");
+        assert!(!seen.is_weak_control(), "too few losses: {seen:?}");
     }
+}
+
+#[test]
+fn control_tolerates_only_a_few_cuts_without_loss() {
+    let is_weak = |cuts, lost| {
+        let seen = Seen {
+            cuts,
+            lost,
+            ..Seen::default()
+        };
+        seen.is_weak_control()
+    };
+
+    assert!(is_weak(CONTROL_CUTS_MIN / 2, 0));
+    assert!(!is_weak(20, 17));
+    assert!(is_weak(20, 16));
+    assert!(!is_weak(100, 95));
+    assert!(is_weak(100, 94));
 }

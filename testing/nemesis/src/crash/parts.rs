@@ -10,8 +10,6 @@ pub struct Part {
     pub environment: Vec<(&'static str, String)>,
 }
 
-/// Minimum for a meaningful share of control rounds with loss.
-const CONTROL_ROUNDS_MIN: u64 = 20;
 /// Number of power cuts from which every I/O point is tested.
 const ALL_POINTS_FROM: u64 = 1_000;
 /// Cases of corruption per power cut: a case takes a fiftieth of the time. A quarter of the cases
@@ -78,7 +76,7 @@ pub fn all(rounds: u64) -> Vec<Part> {
         cut(
             "control without syncs",
             "power_cut::unsynced_writes_are_lost",
-            (rounds / 10).max(CONTROL_ROUNDS_MIN),
+            rounds / 10,
             None,
         ),
         Part {

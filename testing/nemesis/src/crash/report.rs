@@ -10,7 +10,7 @@ use super::parts::Part;
 use super::run::PartResult;
 
 /// The names and labels of the counts of every report, in order.
-const COUNTS: [(&str, &str); 18] = [
+const COUNTS: [(&str, &str); 19] = [
     ("power_cuts", "power cuts, also during recovery"),
     ("cut_refused", "  stores refused"),
     ("acknowledged", "  writes acknowledged"),
@@ -19,6 +19,7 @@ const COUNTS: [(&str, &str); 18] = [
     ("holes", "  logs with gaps"),
     ("control_rounds", "control: power cuts without syncs"),
     ("control_rounds_with_loss", "  with the expected loss"),
+    ("weak_controls", "  runs with too few losses"),
     ("io_points", "I/O calls made to fail"),
     ("io_point_runs", "  runs"),
     ("io_point_violations", "  violations"),
@@ -32,11 +33,12 @@ const COUNTS: [(&str, &str); 18] = [
 ];
 
 /// The counts that must be zero.
-const VIOLATIONS: [&str; 10] = [
+const VIOLATIONS: [&str; 11] = [
     "cut_refused",
     "lost",
     "hard_state_regressed",
     "holes",
+    "weak_controls",
     "io_point_violations",
     "corruption_silent",
     "torn_refused",
@@ -44,10 +46,6 @@ const VIOLATIONS: [&str; 10] = [
     "power_cut_wrong",
     "failed_parts",
 ];
-
-/// Minimum share of control rounds that lose writes, in percent. With fewer the power cuts are too
-/// weak a test.
-const CONTROL_PERCENT_MIN: u64 = 95;
 
 /// The sums of all counts.
 #[derive(Default)]
@@ -71,17 +69,10 @@ impl Report {
         VIOLATIONS
             .iter()
             .all(|name| self.get(name).unwrap_or(0) == 0)
-            && self.control_loses_writes()
     }
 
     fn get(&self, name: &str) -> Option<u64> {
         self.counts.get(name).copied()
-    }
-
-    fn control_loses_writes(&self) -> bool {
-        let rounds = self.get("control_rounds").unwrap_or(0);
-        let with_loss = self.get("control_rounds_with_loss").unwrap_or(0);
-        with_loss * 100 >= rounds * CONTROL_PERCENT_MIN
     }
 
     /// Formats the report as JSON; missing counts are `null`.
@@ -107,13 +98,6 @@ impl Report {
             let is_violation = value > 0 && VIOLATIONS.contains(&name);
             let mark = if is_violation { "  VIOLATION" } else { "" };
             let _ = writeln!(text, "{label:34} {value:>10}{mark}");
-        }
-        if !self.control_loses_writes() {
-            let _ = writeln!(
-                text,
-                "less than {CONTROL_PERCENT_MIN} % of the control rounds lost writes; the power \
-                 cuts are too weak a test"
-            );
         }
         text
     }
@@ -165,10 +149,6 @@ mod tests {
             );
         }
         assert!(!report(vec![result(false, &[])]).is_clean());
-        let control = |lost| {
-            let counts = [("control_rounds", 100), ("control_rounds_with_loss", lost)];
-            report(vec![result(true, &counts)]).is_clean()
-        };
-        assert!(control(95) && !control(94));
+        assert!(!report(vec![result(true, &[("weak_controls", 1)])]).is_clean());
     }
 }
