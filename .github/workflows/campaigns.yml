@@ -40,6 +40,7 @@ jobs:
           shared-key: tests
           cache-directories: ~/.cache/raft-rocks
           save-if: false
+      - run: .ci/hosted scripts/setup
       - run: .ci/hosted scripts/setup test
       - run: .ci/hosted ${{ matrix.command }}
       - uses: actions/upload-artifact@v4

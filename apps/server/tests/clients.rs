@@ -1,7 +1,7 @@
 //! Third-party clients, at the leader and at a follower.
 //!
 //! `scripts/setup clients` installs them. Tests without their client are skipped, but fail under
-//! `CI=true`.
+//! `RAFT_ROCKS_FORBID_SKIPS=true`.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

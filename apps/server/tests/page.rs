@@ -1,7 +1,7 @@
 //! The status page, in a browser.
 //!
 //! `scripts/setup clients` installs `chromedriver` and Chromium. Without them the tests are skipped,
-//! but fail under `CI=true`.
+//! but fail under `RAFT_ROCKS_FORBID_SKIPS=true`.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

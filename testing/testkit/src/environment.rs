@@ -33,10 +33,14 @@ pub fn some_of<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T>
 /// these lines in the file `SKIPPED_TESTS_FILE`.
 ///
 /// # Panics
-/// Under `CI=true`, where every test has to run.
+/// Under `RAFT_ROCKS_FORBID_SKIPS=true`, which `.ci/run` sets.
 pub fn skip(needs: &str, error: impl Display) {
-    let is_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
-    assert!(!is_ci, "{needs}: {error}");
+    let is_forbidden = var("RAFT_ROCKS_FORBID_SKIPS").unwrap_or(false);
+    assert!(
+        !is_forbidden,
+        "{needs}: {error} (RAFT_ROCKS_FORBID_SKIPS is set)"
+    );
+
     let thread = std::thread::current();
     let name = thread.name().unwrap_or("a test");
     let line = format!("SKIPPED {name} ({needs}: {error})").replace('\n', " ") + "\n";

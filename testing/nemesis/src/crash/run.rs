@@ -74,7 +74,7 @@ pub fn run(part: &Part, program: &Path, seed: u64, out: &Path) -> Result<PartRes
         .env("RAFT_ROCKS_SEED", seed.to_string())
         .env("RAFT_ROCKS_REPORT", &counts_path)
         // Makes tests fail where they would skip for a missing tool.
-        .env("CI", "true")
+        .env("RAFT_ROCKS_FORBID_SKIPS", "true")
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let bar = progress_bar(part)?;
