@@ -83,7 +83,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "slow variants of tests" scripts/test --variants --workspace $(FEATURES)
 	@$(STAGE) "tests, prost codec" scripts/test $(PROST) $(PROST_TESTS)
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(FEATURES) -- --test
-	@scripts/test-alerts
+	@cluster/scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps $(FEATURES) --features openraft-0-10,raft-rocks/docs
 	@$(STAGE) "contents of packages" scripts/check-packages
@@ -95,7 +95,7 @@ book: ## Builds the book in target/book, and checks the links of all documents
 
 openapi: setup ## Tests a server against its OpenAPI document with schemathesis (OPENAPI passes flags)
 	@$(STAGE) "server" cargo build --workspace $(FEATURES) --bin raft-rocks-server --test shim
-	@$(STAGE) "answers against the document" scripts/schemathesis $(OPENAPI)
+	@$(STAGE) "answers against the document" cluster/scripts/schemathesis $(OPENAPI)
 
 fuzz: setup ## Runs each fuzz target for FUZZ_SECONDS (60); stops at the first finding
 	@scripts/setup fuzz

@@ -26,11 +26,11 @@ const LEVELS: [&str; 12] = [
 /// The same for the driver and the server.
 const ROOMS: [(&str, &str); 2] = [
     (
-        "crates/driver/src",
+        "cluster/driver/src",
         "model metrics consensus options apply protocol replica host node recovery",
     ),
     (
-        "apps/server/src",
+        "cluster/server/src",
         "hex kv settings telemetry service resp http store scrub start instance disk_stall certs cli testing",
     ),
 ];
@@ -80,6 +80,15 @@ const FORBIDDEN: [(&str, &[&str], &str); 2] = [
         &["raft-rocks-", "tonic", "axum", "hyper"],
         "the driver knows no protocol",
     ),
+];
+
+/// The folders of the libraries and programs that users get in addition to the engine.
+const SHIPPED: [&str; 5] = [
+    "apps",
+    "crates",
+    "cluster/driver",
+    "cluster/grpc",
+    "cluster/server",
 ];
 
 /// A compiled unit of the workspace: a library, a program, a test.
@@ -246,7 +255,7 @@ fn crates_have_no_forbidden_dependencies() {
 fn shipped_crates_construct_no_errors_of_the_engine() {
     let is_shipped = |target: &Target| {
         let path = target.root.strip_prefix(workspace()).unwrap();
-        (path.starts_with("crates") || path.starts_with("apps"))
+        SHIPPED.iter().any(|folder| path.starts_with(folder))
             && path.iter().any(|part| part == "src")
     };
     for target in targets().into_iter().filter(is_shipped) {

@@ -15,8 +15,8 @@ fn main() -> io::Result<()> {
     pinned.for_each(|line| line.hash(&mut hasher));
     for sources in [
         "src/kv",
-        "../../crates/driver/src/apply",
-        "../../crates/driver/src/model/sessions.rs",
+        "../driver/src/apply",
+        "../driver/src/model/sessions.rs",
     ] {
         println!("cargo:rerun-if-changed={sources}");
         add(Path::new(sources), &mut hasher)?;

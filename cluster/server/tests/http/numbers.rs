@@ -73,8 +73,8 @@ async fn metrics_cover_store_and_server() {
     cluster.shutdown().await;
 }
 
-const ALERTS: &str = include_str!("../../../../packaging/alerts.yml");
-const DASHBOARD: &str = include_str!("../../../../packaging/grafana.json");
+const ALERTS: &str = include_str!("../../../packaging/alerts.yml");
+const DASHBOARD: &str = include_str!("../../../packaging/grafana.json");
 
 /// Words of PromQL, and names that Prometheus adds.
 const PROMQL: &str =

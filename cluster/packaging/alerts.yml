@@ -1,5 +1,5 @@
 # Prometheus alerts for raft-rocks-server. Each cluster is a scrape job whose name begins with raft-rocks.
-# Test: promtool test rules packaging/alerts_test.yml
+# Test: promtool test rules cluster/packaging/alerts_test.yml
 groups:
   - name: raft-rocks
     rules:

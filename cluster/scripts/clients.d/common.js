@@ -1,4 +1,4 @@
-// Carries out a task of scripts/clients.
+// Carries out a task of cluster/scripts/clients.
 async function run(task, connect, checks) {
   const client = await connect();
   if (task === "basics") {

@@ -3,7 +3,7 @@
 //! Each history has new hosts. The seed determines all random choices, but not the timing.
 
 mod client;
-#[path = "../../../crates/grpc/examples/sharded_counter.rs"]
+#[path = "../../grpc/examples/sharded_counter.rs"]
 #[expect(dead_code, reason = "the example's `main`")]
 mod counter;
 mod history;

@@ -2,7 +2,7 @@ import time
 
 
 def run(task, client, checks):
-    """Carries out a task of scripts/clients."""
+    """Carries out a task of cluster/scripts/clients."""
     if task == "basics":
         for check in checks:
             try:
