@@ -221,7 +221,9 @@ async fn snapshot_waits_for_creation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_refuse_wrong_address_or_options() {
     let cluster = Cluster::of(1).await;
-    let free = raft_rocks_testkit::free_address().unwrap().to_string();
+    let free = raft_rocks_cluster_testkit::free_address()
+        .unwrap()
+        .to_string();
     let output = ask_at(&free, &["status"]).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     assert_eq!(output.stdout, "");

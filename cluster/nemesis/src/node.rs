@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _};
+use raft_rocks_cluster_testkit::{command, free_address};
 use raft_rocks_server::settings::config::{self, Config, Settings};
-use raft_rocks_testkit::{command, free_address};
 
 use crate::process::{Process, Program};
 use crate::shim::{Control, Shim};

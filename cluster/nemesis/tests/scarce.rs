@@ -5,9 +5,10 @@ use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
+use raft_rocks_cluster_testkit::{Server, command};
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::shim::{Control, Shim};
-use raft_rocks_testkit::{DEADLINE, Server, command};
+use raft_rocks_testkit::DEADLINE;
 use tempfile::TempDir;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-nemesis");

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_cluster_testkit::{Member, Nodes, free_address};
 use raft_rocks_driver::{Node, store_options};
-use raft_rocks_testkit::{Member, Nodes, free_address, small_files, until};
+use raft_rocks_testkit::{small_files, until};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::instance::Instance;

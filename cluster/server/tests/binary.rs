@@ -14,10 +14,11 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use expect_test::expect_file;
+use raft_rocks_cluster_testkit::{Server, Signal, command, free_address};
 use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_testkit::{Server, Signal, command, free_address, until_blocking};
+use raft_rocks_testkit::until_blocking;
 use tempfile::TempDir;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_raft-rocks-server");

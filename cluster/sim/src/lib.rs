@@ -23,7 +23,7 @@ mod world;
 pub use faults::COUNTED;
 pub use report::{Options, Report, Violation};
 
-use raft_rocks_testkit::MemoryLog;
+use raft_rocks_cluster_testkit::MemoryLog;
 
 /// Simulates one run.
 ///

@@ -15,9 +15,9 @@ use raft_rocks::Result;
 use raft_rocks::StoreOptions;
 use raft_rocks::internal::Reason;
 use raft_rocks::{BulkWrite, SnapshotReader, SnapshotWriter, StagedSnapshot};
+use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::LogStore;
 use raft_rocks_driver::{Writes, store_options};
-use raft_rocks_testkit::MemoryLog;
 use raft_rocks_testkit::model::draw_options;
 
 /// A log store with simulated syncs and crashes.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::time::ClockId;
-use raft_rocks_testkit::Process;
+use raft_rocks_cluster_testkit::Process;
 use tokio::runtime::Runtime;
 
 use self::etcd::Etcd;

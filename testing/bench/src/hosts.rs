@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nix::unistd::Pid;
-use raft_rocks_testkit::free_address;
+use raft_rocks_cluster_testkit::free_address;
 
 pub use self::child::serve;
 use self::child::{Order, Progress};

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_cluster_testkit::{Faults, LocalNetwork, Nodes};
 use raft_rocks_driver::core::LogStore;
 use raft_rocks_driver::{
     Builder, Host, HostOptions, JoinOptions, MembershipError, Node, NodeId, NodeInfo, NodeOptions,
@@ -16,7 +17,6 @@ use raft_rocks_driver::{
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
-use raft_rocks_testkit::{Faults, LocalNetwork, Nodes};
 
 use crate::machines::{FAMILY, Journal};
 

@@ -2,9 +2,10 @@
 
 use raft::Storage;
 use raft_rocks::internal::Reason;
+use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::LogStore;
 use raft_rocks_driver::{Consistency, Error, JoinOptions, NodeId, Origin, StartError, Writes};
-use raft_rocks_testkit::{MemoryLog, fail_wal_writes};
+use raft_rocks_testkit::fail_wal_writes;
 
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, commands, forced_origin, retried};
 

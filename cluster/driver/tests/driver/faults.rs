@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use raft_rocks_cluster_testkit::Faults;
 use raft_rocks_driver::Session;
-use raft_rocks_testkit::Faults;
 
 use crate::cluster::{Cluster, address, seed, until};
 

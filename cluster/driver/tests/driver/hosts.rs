@@ -13,12 +13,13 @@ use std::thread::ThreadId;
 use parking_lot::Mutex;
 use raft::eraftpb::MessageType;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::{
     Builder, Command, Consistency, Error, GroupId, Host, HostOptions, JoinOptions, Lane, Node,
     NodeId, NodeOptions, Origin, Packet, RequestError, SendError, SnapshotSource, StartError,
     StateMachine, Transport, Writes, destroy_replica,
 };
-use raft_rocks_testkit::{LocalNetwork, scratch, until_blocking};
+use raft_rocks_testkit::{scratch, until_blocking};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 

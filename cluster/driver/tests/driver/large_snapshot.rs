@@ -3,11 +3,11 @@
 use std::io::{self, Read, Write};
 
 use raft_rocks::RaftMachineStorage;
+use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::{
     Command, Consistency, JoinOptions, MemoryMachine, NodeId, Origin, SnapshotSource, StateMachine,
     Writes, store_options,
 };
-use raft_rocks_testkit::LocalNetwork;
 
 use crate::cluster::{Options, prepare, retried, status_when, unsynced, until};
 

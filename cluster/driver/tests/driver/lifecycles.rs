@@ -4,11 +4,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_rocks::RaftMachineStorage;
+use raft_rocks_cluster_testkit::Faults;
 use raft_rocks_driver::{
     Consistency, Error, JoinOptions, MemoryMachine, NodeId, NodeInfo, NodeStatus, Origin,
     StartError,
 };
-use raft_rocks_testkit::{Faults, until};
+use raft_rocks_testkit::until;
 
 use crate::cluster::{
     CLUSTER_ID, Cluster, TICK, address, commands, forced_origin, node_options, prepare, retried,

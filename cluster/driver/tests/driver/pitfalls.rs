@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use raft_rocks_cluster_testkit::{Faults, LocalNetwork, MemoryLog};
 use raft_rocks_driver::{
     Builder, Consistency, Lane, NodeId, NodeInfo, Origin, RequestError, StartError,
 };
-use raft_rocks_testkit::{Faults, LocalNetwork, MemoryLog};
 
 use crate::cluster::{
     CLUSTER_ID, Cluster, TestNode, address, commands, node_options, prepare, retried, status_when,

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks_cluster_testkit::{LocalNetwork, MemoryLog};
 use raft_rocks_driver::{
     Consistency, JoinOptions, NodeId, Origin, Packet, RequestError, SendError, Session, Transport,
 };
-use raft_rocks_testkit::{LocalNetwork, MemoryLog};
 
 use crate::cluster::{
     Cluster, DEADLINE, address, commands, node_options, prepare, retried, status_when, until,

@@ -4,13 +4,13 @@ use std::error::Error;
 use std::time::Duration;
 
 use goldenscript::{Command, Context, Runner};
+use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::{
     Body, Envelope, Input, Proposal, Request, RequestKey, Response, load_identity, save_identity,
 };
 use raft_rocks_driver::{
     Consistency, Identity, MemberChange, NodeId, NodeInfo, Packet, RequestError,
 };
-use raft_rocks_testkit::MemoryLog;
 
 use crate::cluster::{Cluster, Part};
 use crate::describe;

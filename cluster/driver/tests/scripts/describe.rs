@@ -2,9 +2,9 @@
 
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
 use raft::{GetEntriesContext, Storage};
+use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::{Body, Request, RequestResult, Response};
 use raft_rocks_driver::{Applied, Membership, NodeInfo, NodeStatus, RequestError};
-use raft_rocks_testkit::MemoryLog;
 
 pub fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();

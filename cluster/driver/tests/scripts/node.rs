@@ -6,13 +6,13 @@ use std::sync::{Arc, mpsc};
 
 use raft::Storage;
 use raft::eraftpb::{ConfState, Message};
+use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::{
     Action, Applier, Envelope, LogStore, MemoryLimits, Replica, ReplicaConfig, load_identity,
 };
 use raft_rocks_driver::{
     Error, GroupId, Leadership, Membership, MemoryMachine, NodeOptions, Packet,
 };
-use raft_rocks_testkit::MemoryLog;
 
 /// The applied commands, without their padding.
 #[derive(Default)]

@@ -12,13 +12,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft_rocks::{FsyncPolicy, RaftMachineStorage};
+use raft_rocks_cluster_testkit::Nodes;
 use raft_rocks_driver::{
     Builder, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeNumber, NodeOptions,
     Origin, store_options,
 };
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
-use raft_rocks_testkit::Nodes;
 pub use raft_rocks_testkit::{DEADLINE, until};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -27,7 +27,9 @@ use tokio::task::JoinHandle;
 const TICK: Duration = Duration::from_millis(30);
 
 pub fn free_address() -> String {
-    raft_rocks_testkit::free_address().unwrap().to_string()
+    raft_rocks_cluster_testkit::free_address()
+        .unwrap()
+        .to_string()
 }
 
 /// Records the commands, one byte each.

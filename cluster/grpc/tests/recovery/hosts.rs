@@ -10,11 +10,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{FsyncPolicy, keys};
+use raft_rocks_cluster_testkit::free_address;
 use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
 use raft_rocks_driver::{
     Consistency, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions, Origin,
 };
-use raft_rocks_testkit::{DEADLINE, free_address, until};
+use raft_rocks_testkit::{DEADLINE, until};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_rocks_cluster_testkit::free_address;
 use raft_rocks_driver::recovery::{RecoveryError, Store};
 use raft_rocks_driver::{
     Consistency, Host, HostOptions, JoinFilter, JoinOptions, MemberChange, MembershipError, Node,
@@ -12,7 +13,7 @@ use raft_rocks_driver::{
 };
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls, listen};
-use raft_rocks_testkit::{free_address, scratch, until};
+use raft_rocks_testkit::{scratch, until};
 
 use crate::groups::REPLACED;
 use crate::hosts::Journal;

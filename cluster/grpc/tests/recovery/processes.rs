@@ -3,7 +3,8 @@
 use std::env;
 use std::path::PathBuf;
 
-use raft_rocks_testkit::{Process, command, free_address, until_blocking};
+use raft_rocks_cluster_testkit::{Process, command, free_address};
+use raft_rocks_testkit::until_blocking;
 use tempfile::TempDir;
 
 use crate::application;

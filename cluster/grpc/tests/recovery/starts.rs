@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use raft_rocks::RaftStore;
 use raft_rocks::internal::Reason;
+use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::recovery::{
     RecoveryError, RecoveryOptions, Store, supervise, supervise_until,
 };
@@ -19,7 +20,7 @@ use raft_rocks_driver::{
     Consistency, Error, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions,
     Origin, StartError, store_options,
 };
-use raft_rocks_testkit::{DEADLINE, LocalNetwork, fail_wal_writes, scratch, small_files, until};
+use raft_rocks_testkit::{DEADLINE, fail_wal_writes, scratch, small_files, until};
 use tokio::sync::{Notify, oneshot};
 
 use crate::hosts::Journal;

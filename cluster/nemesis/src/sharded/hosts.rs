@@ -9,10 +9,11 @@ use fastrand::Rng;
 use nix::sys::signal::Signal;
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{RaftStore, keys};
+use raft_rocks_cluster_testkit::{Process, command, free_address};
 use raft_rocks_driver::{NodeNumber, store_options};
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_testkit::{Process, command, free_address, small_files};
+use raft_rocks_testkit::small_files;
 
 use super::client::Client;
 use crate::dialer::Dialers;

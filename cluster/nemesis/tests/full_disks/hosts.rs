@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use raft_rocks::StoreOptions;
+use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
 use raft_rocks_driver::{
     Consistency, Host, HostOptions, MemoryMachine, Node, NodeOptions, Origin, RequestError, Session,
 };
-use raft_rocks_testkit::{LocalNetwork, until};
+use raft_rocks_testkit::until;
 use tokio::task::{JoinSet, LocalSet};
 
 use crate::disk::Disk;

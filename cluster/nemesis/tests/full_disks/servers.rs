@@ -4,11 +4,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
+use raft_rocks_cluster_testkit::{Server, command, free_address};
 use raft_rocks_driver::RequestError;
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::history::{Action, Outcome, Recorder};
 use raft_rocks_testkit::environment::{seed, var};
-use raft_rocks_testkit::{DEADLINE, Server, command, free_address, until_blocking};
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 use raft_storage_conformance::linearizability;
 use redis::AsyncCommands;
 use tokio::task::{JoinSet, LocalSet};

@@ -149,7 +149,9 @@ mod tests {
     /// A restart failed if another thread was starting a program at that moment.
     #[tokio::test]
     async fn bind_waits_for_a_port_that_is_released_soon() {
-        let address = raft_rocks_testkit::free_address().unwrap().to_string();
+        let address = raft_rocks_cluster_testkit::free_address()
+            .unwrap()
+            .to_string();
         let inherited = TcpListener::bind(&address).await.unwrap();
         let release = async { drop(inherited) };
         let (bound, ()) = tokio::join!(biased; bind(&address, "--listen"), release);

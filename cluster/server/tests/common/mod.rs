@@ -13,10 +13,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use raft_rocks_cluster_testkit::{Server, Servers};
 use raft_rocks_server::settings::config::Settings;
 use raft_rocks_server::settings::tokens::Tokens;
 pub use raft_rocks_server::testing::Cluster;
-pub use raft_rocks_testkit::{DEADLINE, Server, Servers, until, until_blocking};
+pub use raft_rocks_testkit::{DEADLINE, until, until_blocking};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisResult};
 use tempfile::TempDir;
@@ -25,7 +26,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 pub fn free_address() -> String {
-    raft_rocks_testkit::free_address().unwrap().to_string()
+    raft_rocks_cluster_testkit::free_address()
+        .unwrap()
+        .to_string()
 }
 
 /// Checks a time to live that was set after `start`. It shrinks while the test runs, and `TTL` rounds it to seconds.

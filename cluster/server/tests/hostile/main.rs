@@ -15,13 +15,14 @@ use std::net::TcpStream;
 
 use common::{PROGRAM, free_address, processes, processes_with};
 use proxy::Proxy;
+use raft_rocks_cluster_testkit::{Server, command};
 use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::Frame;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
 use raft_rocks_grpc::{PROTOCOL, PROTOCOL_KEY};
-use raft_rocks_testkit::{DEADLINE, Server, command, until_blocking as until};
+use raft_rocks_testkit::{DEADLINE, until_blocking as until};
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::Result;
 use serde::Serialize;
 
-use raft_rocks_testkit::Process;
+use raft_rocks_cluster_testkit::Process;
 
 const SWITCHES: &str = "context-switches";
 const CALLS: &str = "raw_syscalls:sys_enter";

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use raft_rocks_testkit::{DEADLINE, Servers};
+use raft_rocks_cluster_testkit::Servers;
+use raft_rocks_testkit::DEADLINE;
 use redis::aio::MultiplexedConnection;
 
 use crate::args::ClusterArgs;

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fastrand::Rng;
+use raft_rocks_cluster_testkit::{Faults, LocalNetwork, MemoryLog};
 use raft_rocks_driver::core::load_identity;
 use raft_rocks_driver::{
     Consistency, Host, HostOptions, MemberList, NodeOptions, Origin, StartError,
 };
 use raft_rocks_testkit::environment::var;
-use raft_rocks_testkit::{Faults, LocalNetwork, MemoryLog};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, interval};
 

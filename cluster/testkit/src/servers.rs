@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 use tempfile::TempDir;
 
 use crate::process::{Process, command};
-use crate::wait::{DEADLINE, until_blocking};
 
 /// The process of a node.
 pub struct Server {

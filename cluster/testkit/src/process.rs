@@ -8,8 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 pub use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-
-use crate::wait::until_blocking;
+use raft_rocks_testkit::until_blocking;
 
 /// Returns a command without the caller's `RAFT_ROCKS_` variables, which the server reads as options.
 /// `files_max` limits the file descriptors of the process.
@@ -87,7 +86,7 @@ impl Process {
     /// Waits until the process exits by itself.
     ///
     /// # Panics
-    /// It did not within [`DEADLINE`](crate::DEADLINE).
+    /// It did not within [`DEADLINE`](raft_rocks_testkit::DEADLINE).
     pub fn wait(&mut self) -> ExitStatus {
         until_blocking("the end of the process", || self.exit_status())
     }
@@ -106,7 +105,7 @@ impl Process {
     /// Waits for the `count`-th complete line of the output that contains `text`, and returns it.
     ///
     /// # Panics
-    /// There was none within [`DEADLINE`](crate::DEADLINE).
+    /// There was none within [`DEADLINE`](raft_rocks_testkit::DEADLINE).
     pub fn wait_for_line(&self, text: &str, count: usize) -> String {
         until_blocking(&format!("{text:?} in {}", self.log.display()), || {
             let log = self.log();

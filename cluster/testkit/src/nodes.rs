@@ -5,10 +5,8 @@ use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
 use raft_rocks_driver::{Consistency, Node, StateMachine};
+use raft_rocks_testkit::{scratch, until};
 use tempfile::TempDir;
-
-use crate::scratch::scratch;
-use crate::wait::until;
 
 /// A running node: that of the driver, or an application around it.
 pub trait Member {
@@ -28,7 +26,7 @@ impl<M: StateMachine> Member for Node<M> {
 }
 
 /// The running nodes by number, and the directories of all nodes. The tests of each crate start their own
-/// kind of node. Every method panics after [`DEADLINE`](crate::DEADLINE).
+/// kind of node. Every method panics after [`DEADLINE`](raft_rocks_testkit::DEADLINE).
 pub struct Nodes<N> {
     running: BTreeMap<u64, N>,
     dirs: TempDir,
