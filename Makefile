@@ -146,8 +146,8 @@ bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COM
 	@$(STAGE) "comparison" cargo run --release $(LOCKED) --package raft-rocks-bench -- compare $(COMPARE)
 
 clusterbench: setup ## Compares three nodes of raft-rocks-server with three of etcd; CLUSTER passes flags
-	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-server --package raft-rocks-bench
-	@$(STAGE) "cluster benchmark" $(CARGO_TARGET_DIR)/release/raft-rocks-bench cluster --etcd "$$(scripts/setup bench)" $(CLUSTER)
+	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-server --package raft-rocks-cluster-bench
+	@$(STAGE) "cluster benchmark" $(CARGO_TARGET_DIR)/release/raft-rocks-cluster-bench cluster --etcd "$$(scripts/setup bench)" $(CLUSTER)
 
 large: setup ## Measures the memory for a snapshot of 1 GiB, and for a restart with 250 MiB of unapplied entries
 	@$(STAGE) "large snapshot and log" cargo test --release $(LOCKED) --package raft-rocks-driver --test driver -- --ignored --nocapture --test-threads 1

@@ -46,56 +46,6 @@ pub struct CompareArgs {
     pub smoke: bool,
 }
 
-/// Arguments of `cluster`.
-#[derive(Args)]
-pub struct ClusterArgs {
-    /// Directories on the disks to measure, one after the other; all files are removed afterwards
-    #[arg(
-        long = "dir",
-        value_name = "DIR",
-        value_delimiter = ',',
-        default_value = "target/bench/data,/dev/shm"
-    )]
-    pub dirs: Vec<PathBuf>,
-
-    /// Directory for the report
-    #[arg(long, value_name = "DIR", default_value = "target/bench")]
-    pub out: PathBuf,
-
-    /// Path of raft-rocks-server [default: in the directory of this program]
-    #[arg(long, value_name = "PROGRAM")]
-    pub server: Option<PathBuf>,
-
-    /// Path of etcd; skipped if it does not run
-    #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
-    pub etcd: PathBuf,
-
-    /// Numbers of concurrent clients, each with one connection and one put in flight
-    #[arg(
-        long,
-        value_name = "N",
-        value_delimiter = ',',
-        default_value = "1,16,64,256"
-    )]
-    pub clients: Vec<usize>,
-
-    /// Number of runs; results are their medians
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub runs: u32,
-
-    /// Turns per system and run
-    #[arg(long, value_name = "N", default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=10_000))]
-    pub rounds: u32,
-
-    /// Duration of a turn; shared disks sustain syncs only for a few seconds
-    #[arg(long, value_name = "MS", default_value_t = 500, value_parser = clap::value_parser!(u64).range(1..=600_000))]
-    pub burst_ms: u64,
-
-    /// Seed of the order of turns
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    pub seed: u64,
-}
-
 /// Arguments of `groups`.
 #[derive(Args)]
 pub struct GroupsArgs {
@@ -111,42 +61,6 @@ pub struct GroupsArgs {
         default_value = "1000,4000"
     )]
     pub groups: Vec<u64>,
-}
-
-/// Arguments of `hosts`.
-#[derive(Args)]
-pub struct HostsArgs {
-    /// Directory for the stores; all files are removed afterwards
-    #[arg(long, value_name = "DIR", default_value = "target/bench/data")]
-    pub dir: PathBuf,
-
-    /// Number of hosts, each with a replica of every group
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
-    pub hosts: u64,
-
-    /// Number of groups
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub groups: u64,
-
-    /// Time between two ticks of Raft
-    #[arg(long, value_name = "MS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=5000))]
-    pub tick_ms: u64,
-
-    /// Duration of the measurement without writes
-    #[arg(long, value_name = "MS", default_value_t = 5000)]
-    pub idle_ms: u64,
-
-    /// Writes of 256 bytes in flight, in all groups together [default: one per group]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub in_flight: Option<u64>,
-
-    /// Number of bursts of writes; the rate is their median
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    pub bursts: u32,
-
-    /// Duration of a burst; shared disks sustain syncs only for a few seconds
-    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
-    pub burst_ms: u64,
 }
 
 /// Arguments of `soak`.

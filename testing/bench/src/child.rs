@@ -12,13 +12,13 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use nix::sys::resource::{UsageWho, getrusage};
 use raft_rocks::{MemoryBudget, StoreOptions};
+use raft_rocks_bench::disk;
+use raft_rocks_bench::machine::cpu_time;
 use serde::{Deserialize, Serialize};
 
 use crate::clients::{MESSAGE_BYTES, catch_up, submit_round};
 use crate::contenders::{self, Contender, RaftRocks, Setup, System};
-use crate::disk;
 use crate::entries::{Noise, Source};
-use crate::machine::cpu_time;
 use crate::settings::Settings;
 
 /// Entries per append when long logs are written.

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use parking_lot::{Condvar, Mutex};
 use raft_rocks::raft::eraftpb::Entry;
+use raft_rocks_bench::harness::Samples;
 
 use crate::contenders::{Append, Contender, Done, System};
 use crate::entries::{Noise, Source};
-use crate::harness::Samples;
 
 /// Entries that remain after a compaction; a log is compacted at twice their number or more.
 const KEPT: u64 = 10_000;

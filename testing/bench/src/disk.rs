@@ -108,7 +108,9 @@ fn sync_page(file: &File) -> Result<f64> {
 /// Latencies of overwriting and syncing a page, in microseconds.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct SyncLatency {
+    /// The median.
     pub p50_us: f64,
+    /// The 99th percentile.
     pub p99_us: f64,
 }
 

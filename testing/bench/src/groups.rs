@@ -6,10 +6,10 @@ use std::path::Path;
 use anyhow::Result;
 use raft_rocks::raft::eraftpb::ConfState;
 use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_bench::machine::cpu_time;
 
 use crate::args::GroupsArgs;
 use crate::entries::{Noise, Source};
-use crate::machine::cpu_time;
 
 /// Prints a table with a row for each number of groups.
 pub fn run(args: &GroupsArgs) -> Result<()> {

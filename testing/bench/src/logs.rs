@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use raft_rocks_bench::disk;
 use tempfile::TempDir;
 
 use crate::child::{BATCH, BYTES};
 use crate::contenders::{self, Contender, Setup, Store, System};
-use crate::disk;
 use crate::entries::{Noise, Source};
 use crate::settings::Settings;
 

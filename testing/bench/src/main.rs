@@ -1,5 +1,4 @@
-//! `raft-rocks-bench`: compares raft-rocks with its peers in one process, and clusters of
-//! raft-rocks-server with etcd.
+//! `raft-rocks-bench`: compares raft-rocks with its peers in one process.
 //!
 //! Absolute times describe the machine more than the engine, and the speed of a shared disk changes
 //! within seconds. So all contenders are open at once and take turns in short bursts; the results
@@ -8,18 +7,12 @@
 mod args;
 mod child;
 mod clients;
-mod cluster;
 mod contenders;
-mod disk;
 mod entries;
 mod groups;
-mod harness;
-mod hosts;
 mod image;
 mod logs;
-mod machine;
 mod outcome;
-mod plot;
 mod report;
 mod scenarios;
 mod settings;
@@ -33,7 +26,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::args::{ClusterArgs, CompareArgs, GroupsArgs, HostsArgs, SoakArgs};
+use crate::args::{CompareArgs, GroupsArgs, SoakArgs};
 
 /// As in TiKV. Contenders with a writer thread free memory that other threads have allocated, which
 /// causes lock contention in glibc's allocator.
@@ -60,13 +53,8 @@ enum Command {
         #[arg(default_value = "target/bench/compare.json")]
         results: PathBuf,
     },
-    /// Compares three nodes of raft-rocks-server with three of etcd, if installed; writes
-    /// cluster.json and an SVG plot
-    Cluster(ClusterArgs),
     /// Measures the CPU time to open and to destroy many groups
     Groups(GroupsArgs),
-    /// Measures threads, memory, CPU time, writes and elections of hosts with many groups
-    Hosts(HostsArgs),
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
     Soak(SoakArgs),
     /// Compares storage engines, or builds of this one, under a steady load and at their start
@@ -77,19 +65,13 @@ enum Command {
     /// Runs one measurement that needs its own process, and prints the result as JSON
     #[command(hide = true)]
     Child(child::Task),
-    /// Runs one host of `hosts`
-    #[command(hide = true)]
-    Host(hosts::HostArgs),
 }
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Publish { results } => summary::publish(&results),
-        Command::Cluster(args) => cluster::run(&args),
         Command::Groups(args) => groups::run(&args),
-        Command::Hosts(args) => hosts::run(&args),
-        Command::Host(args) => hosts::serve(&args),
         Command::Soak(args) => soak::run(&args),
         Command::Steady(args) => steady::compare(&args),
         Command::SteadyRun(args) => steady::run(&args),

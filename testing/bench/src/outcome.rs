@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use raft_rocks_bench::harness::Summary;
 use serde::Serialize;
-
-use crate::harness::Summary;
 
 /// The result of one system in one scenario. A field that does not apply is `None`.
 #[derive(Clone, Debug, Default, Serialize)]

@@ -14,15 +14,21 @@ const COLUMNS: usize = 2;
 
 /// The line of a system in a chart.
 pub struct Line {
+    /// The name in the legend.
     pub system: &'static str,
+    /// The values of x and y.
     pub points: Vec<(f64, f64)>,
 }
 
 /// A chart.
 pub struct Chart {
+    /// The text above the chart.
     pub title: String,
+    /// The label of the x axis.
     pub x: &'static str,
+    /// The label of the y axis.
     pub y: &'static str,
+    /// One line per system.
     pub lines: Vec<Line>,
     /// Whether the x axis is logarithmic, unless it starts below 1 as percentiles do.
     pub log_x: bool,
@@ -137,6 +143,7 @@ impl Chart {
 
 /// A line of the summary.
 pub enum Bars {
+    /// The title of the following lines.
     Heading(&'static str),
     /// A measure, with the cost of raft-rocks divided by that of each peer that takes part.
     Ratios(&'static str, [Option<f64>; 2]),

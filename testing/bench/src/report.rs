@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use raft_rocks_bench::machine::Machine;
+use raft_rocks_bench::plot::{self, Chart, Line};
 use serde::Serialize;
 
 use crate::contenders::System;
-use crate::machine::Machine;
 use crate::outcome::Outcome;
-use crate::plot::{self, Chart, Line};
 use crate::settings::Settings;
 use crate::summary::Results;
 use crate::targets::{self, TargetResult};

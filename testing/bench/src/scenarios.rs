@@ -15,15 +15,15 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use raft_rocks_bench::disk;
+use raft_rocks_bench::machine::Machine;
 
 use self::run::{Kind, Run, SCENARIOS, Scenario, progress_bar};
 use crate::args::CompareArgs;
 use crate::contenders::System;
-use crate::disk;
 use crate::entries::Noise;
 use crate::image;
 use crate::logs::Logs;
-use crate::machine::Machine;
 use crate::report::Report;
 use crate::settings::Settings;
 

@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use raft_rocks::raft::eraftpb::ConfState;
 use raft_rocks::{RaftStore, StoreOptions};
+use raft_rocks_bench::harness;
+use raft_rocks_bench::plot::{self, Chart, Line};
 
 use crate::args::SoakArgs;
+use crate::child;
 use crate::entries::{Noise, Source};
-use crate::plot::{self, Chart, Line};
-use crate::{child, harness};
 
 const MIB: f64 = (1 << 20) as f64;
 const FAMILY: &str = "application";

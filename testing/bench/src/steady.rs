@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Parser};
+use raft_rocks_bench::harness::{idle, percentile, take_turns};
 use serde::{Deserialize, Serialize};
 
 use self::figures::Figures;
 use crate::contenders::System;
-use crate::harness::{idle, percentile, take_turns};
 use crate::settings::Settings;
 
 /// Arguments of `steady`.

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
+use raft_rocks_bench::machine::Machine;
+use raft_rocks_bench::plot::{Bars, draw_ratios};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -12,8 +14,6 @@ use crate::contenders::System::{
     self, RaftEngine, RaftEngineBatch, RaftEngineWriter, RaftRocks, RaftRocksBatch, RaftRocksPlain,
     RaftRocksQuick, RocksdbTuned, RocksdbUntuned,
 };
-use crate::machine::Machine;
-use crate::plot::{Bars, draw_ratios};
 
 const RESULTS: &str = "docs/reference/benchmark.json";
 const PLOT: &str = "docs/images/benchmark.svg";

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use raft_rocks_bench::disk::{self, Pace};
+use raft_rocks_bench::harness::{Samples, take_turns};
 use tempfile::TempDir;
 
 use super::run::{Kind, Run, Scenario};
 use crate::clients::{self, Client, Model, Shape};
 use crate::contenders::{self, Contender, Setup, Store};
-use crate::disk::{self, Pace};
-use crate::harness::{Samples, take_turns};
 use crate::logs::new_dir;
 use crate::outcome::Outcome;
 

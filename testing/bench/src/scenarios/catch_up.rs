@@ -5,13 +5,13 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use raft_rocks_bench::disk::Pace;
+use raft_rocks_bench::harness::{Samples, median, take_turns};
 use tempfile::TempDir;
 
 use super::run::{Run, Scenario};
 use crate::clients::{self, Client, Model, Shape};
 use crate::contenders::{Contender, System};
-use crate::disk::Pace;
-use crate::harness::{Samples, median, take_turns};
 use crate::logs::End;
 use crate::outcome::Outcome;
 use crate::settings::Settings;

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
+use raft_rocks_bench::disk::{self, settled};
+use raft_rocks_bench::harness::{median, timed};
+use raft_rocks_bench::machine::cpu_time;
 
 use super::run::{Run, Scenario};
 use crate::contenders::{self, Contender, Setup, Store};
-use crate::disk::{self, settled};
 use crate::entries::Source;
-use crate::harness::{median, timed};
-use crate::machine::cpu_time;
 use crate::outcome::Outcome;
 
 const BATCH: usize = 16;

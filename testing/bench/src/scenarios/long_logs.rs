@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use raft_rocks_bench::harness::{median, take_turns, timed};
 
 use super::run::{Run, Scenario};
 use crate::contenders::System;
-use crate::harness::{median, take_turns, timed};
 use crate::logs::{End, Logs};
 use crate::outcome::Outcome;
 

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use raft_rocks::raft::{GetEntriesContext, Storage};
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_bench::harness::{Samples, take_turns};
 
 use super::run::{Run, Scenario};
 use crate::child::{BATCH, BYTES};
 use crate::contenders::{Memory, System};
 use crate::entries::Source;
-use crate::harness::{Samples, take_turns};
 use crate::logs::End;
 use crate::outcome::Outcome;
 

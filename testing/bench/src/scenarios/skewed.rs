@@ -5,15 +5,15 @@ use std::iter::repeat_n;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use raft_rocks_bench::disk::Pace;
+use raft_rocks_bench::harness::{Samples, idle, take_turns, timed};
+use raft_rocks_bench::machine::cpu_time;
 
 use super::append::{self, Instance};
 use super::run::{Run, Scenario};
 use crate::child::BYTES;
 use crate::clients::{Shape, submit_round};
 use crate::contenders::System;
-use crate::disk::Pace;
-use crate::harness::{Samples, idle, take_turns, timed};
-use crate::machine::cpu_time;
 use crate::outcome::Outcome;
 
 /// Entries per round. Those of one group form one append, as in a Ready.

@@ -5,13 +5,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
+use raft_rocks_bench::disk;
+use raft_rocks_bench::harness::Samples;
 
 use super::run::{Run, Scenario};
 use crate::clients::Shape;
 use crate::contenders::{self, Contender, Setup};
-use crate::disk;
 use crate::entries::{Noise, Source};
-use crate::harness::Samples;
 use crate::image::Image;
 use crate::logs::new_dir;
 use crate::outcome::Outcome;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use raft_rocks_bench::harness::percentile;
 use serde::{Deserialize, Serialize};
-
-use crate::harness::percentile;
 
 /// The named results of one run, in the order of the table.
 #[derive(Default, Serialize, Deserialize)]

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Args;
 use raft_rocks::{FsyncPolicy, StoreOptions};
+use raft_rocks_bench::disk;
 use serde::{Deserialize, Serialize};
 
 use super::figures::Figures;
 use crate::child::BYTES;
 use crate::clients::{Client, Shape};
 use crate::contenders::{Contender, RaftRocks, Setup};
-use crate::disk;
 use crate::entries::{Noise, Source};
 
 #[derive(Args, Serialize, Deserialize)]

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, value_parser};
+use raft_rocks_bench::disk;
+use raft_rocks_bench::harness::idle;
+use raft_rocks_bench::machine::cpu_time;
 use serde::{Deserialize, Serialize};
 
 use super::figures::Figures;
 use crate::child::peak_resident;
 use crate::contenders::{self, Contender, Setup, Store};
-use crate::disk;
 use crate::entries::{Noise, Source};
-use crate::harness::idle;
-use crate::machine::cpu_time;
 
 const MIB: u64 = 1 << 20;
 const DISK_USE_INTERVAL: Duration = Duration::from_millis(50);

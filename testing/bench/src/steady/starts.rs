@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, value_parser};
+use raft_rocks_bench::disk;
+use raft_rocks_bench::harness::{idle, timed};
 use serde::{Deserialize, Serialize};
 
 use super::figures::Figures;
 use crate::child::{BYTES, peak_resident};
 use crate::clients::{MESSAGE_BYTES, catch_up};
 use crate::contenders::{self, Contender, Setup, Store};
-use crate::disk;
 use crate::entries::{Noise, Source};
-use crate::harness::{idle, timed};
 
 /// Bursts of this many appends, with these pauses, stay within the sync budget of a shared disk.
 const BURST: (u64, Duration) = (40, Duration::from_millis(50));

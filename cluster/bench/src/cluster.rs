@@ -17,6 +17,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use nix::time::ClockId;
+use raft_rocks_bench::disk::Pace;
+use raft_rocks_bench::harness::{Samples, median, take_turns};
 use raft_rocks_cluster_testkit::Process;
 use tokio::runtime::Runtime;
 
@@ -25,8 +27,6 @@ use self::load::{Burst, Client};
 use self::report::{Disk, Report, Row};
 use self::server::Server;
 use crate::args::ClusterArgs;
-use crate::disk::Pace;
-use crate::harness::{Samples, median, take_turns};
 
 const WARM_UP_CLIENTS: usize = 64;
 /// Idle time of the disk between two turns.

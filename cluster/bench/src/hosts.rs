@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use nix::unistd::Pid;
+use raft_rocks_bench::harness::median;
 use raft_rocks_cluster_testkit::free_address;
 
 pub use self::child::serve;
@@ -21,7 +22,6 @@ use self::child::{Order, Progress};
 pub use self::replicas::HostArgs;
 use self::usage::Usage;
 use crate::args::HostsArgs;
-use crate::harness::median;
 
 /// Idle time of the disk before a burst, and of the hosts before their idle time is measured.
 const PAUSE: Duration = Duration::from_secs(1);

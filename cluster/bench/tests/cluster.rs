@@ -38,7 +38,7 @@ fn check_reports() {
 
 fn check_report(etcd: &str, systems: &[&str]) {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"))
+    let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-cluster-bench"))
         .args([
             "cluster",
             "--clients",

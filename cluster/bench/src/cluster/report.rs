@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use raft_rocks_bench::disk::SyncLatency;
+use raft_rocks_bench::machine::{Machine, file_system};
+use raft_rocks_bench::plot::{self, Chart, Line};
 use serde::Serialize;
 
 use super::activity::Activity;
 use crate::args::ClusterArgs;
-use crate::disk::SyncLatency;
-use crate::machine::{Machine, file_system};
-use crate::plot::{self, Chart, Line};
 
 /// The result of a system with one number of clients.
 #[derive(Clone, Debug, Serialize)]

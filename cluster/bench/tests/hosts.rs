@@ -7,7 +7,7 @@ use tempfile::TempDir;
 #[test]
 fn hosts_report_one_port_and_durable_writes() {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"))
+    let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-cluster-bench"))
         .args(["hosts", "--groups=6", "--idle-ms=100", "--bursts=1"])
         .arg("--dir")
         .arg(dir.path())
