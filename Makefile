@@ -124,8 +124,8 @@ corruption: nemesis-program ## Corrupts files of one node of three, 10,000 times
 damage: CORRUPTION ?= $(DAMAGE)
 damage: corruption
 
-crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and corrupt files (needs root); CRASH_ROUNDS scales it
-	@$(STAGE) "fault harness" $(NEMESIS_PROGRAM) crash --rounds $(CRASH_ROUNDS) $(CRASH)
+crash: setup ## Simulates power cuts, I/O errors, full disks and corrupt files (needs root); CRASH_ROUNDS scales it
+	@$(STAGE) "fault harness" cargo run --package raft-rocks-crash -- --rounds $(CRASH_ROUNDS) $(CRASH)
 	@$(if $(CRASH),,$(STAGE) "kills, a second disk and openraft" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) \
 		RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) $(CAMPAIGN) --test faults --test crashes \
 		-- crash:: crash_groups:: survive_with_logs_on_another_disk survive_a_)
@@ -133,10 +133,10 @@ crash: nemesis-program ## Simulates power cuts, I/O errors, full disks and corru
 	@$(if $(CRASH),,$(STAGE) "crashes within a write" env RAFT_ROCKS_CRASH_STATES=$$((2 * $(CRASH_ROUNDS))) $(CAMPAIGN) \
 		--test engine -- scenarios:: sync_marker:: wal_recycling::)
 
-powercuts: nemesis-program ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a control on each (needs root)
+powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a control on each (needs root)
 	@scripts/setup test
 	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
-		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(NEMESIS_PROGRAM) crash --part "power cuts" --part control \
+		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" cargo run --package raft-rocks-crash -- --part "power cuts" --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")

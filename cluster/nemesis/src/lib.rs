@@ -8,14 +8,12 @@
 //! - [`fault`]: the faults of a cluster under load.
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
 //! - [`corruption`]: corruption of the files of one node, in many cases.
-//! - [`crash`]: the fault tests of a single store.
 //! - [`sharded`]: hosts of many groups under faults, with the sharded counter of `raft-rocks-grpc`.
 
 pub mod admin;
 pub mod checker;
 pub mod cluster;
 pub mod corruption;
-pub mod crash;
 pub mod demo;
 pub mod dialer;
 pub mod expiry;

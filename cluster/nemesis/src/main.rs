@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use raft_rocks_nemesis::node::configure;
-use raft_rocks_nemesis::{corruption, crash, demo, process, run, sharded};
+use raft_rocks_nemesis::{corruption, demo, process, run, sharded};
 
 /// Runs clusters of raft-rocks-server on this machine under faults, and checks that no acknowledged
 /// write is lost and no read is stale.
@@ -24,8 +24,6 @@ enum Command {
     Run(run::Arguments),
     /// Corrupts files of one node at a time, and checks that it recovers without an operator
     Corruption(corruption::Arguments),
-    /// Tests a single store with power cuts, I/O errors, full disks and corrupt files; needs root
-    Crash(crash::Arguments),
     /// Runs hosts of the sharded counter under faults, and moves replicas to a new host
     Sharded(sharded::Arguments),
     #[command(hide = true)]
@@ -48,7 +46,6 @@ fn main() -> ExitCode {
         Command::Demo(arguments) => demo::demo(&arguments),
         Command::Run(arguments) => run::run(&arguments),
         Command::Corruption(arguments) => corruption::run(&arguments),
-        Command::Crash(arguments) => crash::run(&arguments),
         Command::Sharded(arguments) => sharded::run(&arguments).map(|()| true),
         Command::Counter(flags) => sharded::serve(flags).map(|()| true),
         Command::Server(server) => return serve(server),

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::parts::Part;
+use crate::parts::Part;
 
 /// Prefix of a test's progress lines, such as `progress: 3/20`.
 const PROGRESS: &str = "progress: ";

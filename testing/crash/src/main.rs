@@ -2,22 +2,23 @@
 //!
 //! The tests are in `tests/faults` of raft-rocks: power cuts, I/O errors, full disks, corrupt files.
 //! Each can run alone, takes a seed, and writes its counts to the file in `RAFT_ROCKS_REPORT`. This
-//! module builds them, runs them at the given scale with a progress bar, and adds the counts up.
+//! program builds them, runs them at the given scale with a progress bar, and adds the counts up.
 
 mod parts;
 mod report;
 mod run;
 
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
-use clap::Args;
+use clap::Parser;
 
 use self::report::Report;
 
-/// Arguments of `crash`.
-#[derive(Args)]
-pub struct Arguments {
+/// Tests a store with kills, power cuts, I/O errors, full disks and corrupt files.
+#[derive(Parser)]
+struct Arguments {
     /// Number of power cuts; scales the other parts too. From 1,000 on, every I/O point is tested
     #[arg(long, value_name = "N", default_value_t = 160, value_parser = clap::value_parser!(u64).range(20..))]
     rounds: u64,
@@ -35,11 +36,19 @@ pub struct Arguments {
     out: PathBuf,
 }
 
+fn main() -> Result<ExitCode> {
+    if run(&Arguments::parse())? {
+        Ok(ExitCode::SUCCESS)
+    } else {
+        Ok(ExitCode::FAILURE)
+    }
+}
+
 /// Runs the selected parts and returns whether there are no violations.
 ///
 /// # Errors
 /// The tests cannot be built or started, or the report cannot be written.
-pub fn run(arguments: &Arguments) -> Result<bool> {
+fn run(arguments: &Arguments) -> Result<bool> {
     std::fs::create_dir_all(&arguments.out)
         .with_context(|| format!("creating {}", arguments.out.display()))?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));

@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use anyhow::Result;
 use serde_json::{Map, Value, json};
 
-use super::parts::Part;
-use super::run::PartResult;
+use crate::parts::Part;
+use crate::run::PartResult;
 
 /// The names and labels of the counts of every report, in order.
 const COUNTS: [(&str, &str); 19] = [
