@@ -19,7 +19,9 @@ jobs:
       matrix:
         command:
           - make crash CRASH_ROUNDS=1000
+          - make models
           - make sim
+          - make clusterprost
           - make corruption
           - make nemesis
           - make sharded
@@ -27,6 +29,7 @@ jobs:
           - make soak
           - make soak SOAK=--only-logs
           - make fuzz FUZZ_SECONDS=600
+          - make clusterfuzz FUZZ_SECONDS=600
           - scripts/check-targets
           - scripts/newest-dependencies
           - scripts/rocksdb-version 0.23.0

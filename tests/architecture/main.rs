@@ -91,6 +91,9 @@ const SHIPPED: [&str; 5] = [
     "cluster/server",
 ];
 
+/// The only packages outside `cluster/` that may depend on it.
+const STACK_USERS: [&str; 2] = ["raft-rocks-ctl", "raft-rocks-guide"];
+
 /// A compiled unit of the workspace: a library, a program, a test.
 struct Target {
     package: String,
@@ -247,6 +250,35 @@ fn crates_have_no_forbidden_dependencies() {
         }
     }
     assert!(found.is_empty(), "\n{}", found.join("\n"));
+}
+
+/// Dependencies of tests and build scripts count too, because `make test` would compile them.
+#[test]
+fn only_the_tool_and_the_guide_depend_on_the_cluster_stack() {
+    let stack = workspace().join("cluster");
+    let is_in_stack = |path: &Value| {
+        path.as_str()
+            .is_some_and(|path| Path::new(path).starts_with(&stack))
+    };
+
+    let metadata = metadata();
+    let mut dependents = BTreeSet::new();
+    for package in metadata["packages"].as_array().unwrap() {
+        let mut dependencies = package["dependencies"].as_array().unwrap().iter();
+        let uses_stack = dependencies.any(|dependency| {
+            is_in_stack(&dependency["path"])
+                || STACK_USERS.iter().any(|user| dependency["name"] == *user)
+        });
+        if uses_stack && !is_in_stack(&package["manifest_path"]) {
+            dependents.insert(package["name"].as_str().unwrap());
+        }
+    }
+
+    assert_eq!(
+        dependents,
+        STACK_USERS.into(),
+        "the packages that depend on cluster/"
+    );
 }
 
 /// The engine's errors promise what was written, which no other crate can know. Only the stores of

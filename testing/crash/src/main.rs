@@ -18,6 +18,8 @@ use self::report::Report;
 
 /// Tests a store with kills, power cuts, I/O errors, full disks and corrupt files.
 #[derive(Parser)]
+// The Makefile passes the flags of the user after its own.
+#[command(args_override_self = true)]
 struct Arguments {
     /// Number of power cuts; scales the other parts too. From 1,000 on, every I/O point is tested
     #[arg(long, value_name = "N", default_value_t = 160, value_parser = clap::value_parser!(u64).range(20..))]

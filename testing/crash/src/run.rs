@@ -35,7 +35,7 @@ pub fn build() -> Result<PathBuf> {
         "--message-format=json-render-diagnostics",
     ]);
     // The features of `make test`, so that cargo reuses its build.
-    command.args(["--workspace", "--features", "tools,metrics"]);
+    command.args(["--features", "tools,metrics"]);
     command.args(["--test", "faults"]);
     let built = command.stderr(Stdio::inherit()).output();
     let built = built.context("running cargo to build the tests")?;
