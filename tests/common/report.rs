@@ -27,5 +27,8 @@ pub fn figures(figures: &[(&str, u64)]) {
         .collect();
     let mut options = std::fs::File::options();
     let mut file = options.create(true).append(true).open(path).unwrap();
-    writeln!(file, "{{{}}}", fields.join(", ")).unwrap();
+
+    // A single write, so that the lines of concurrent tests do not mix.
+    let line = format!("{{{}}}\n", fields.join(", "));
+    file.write_all(line.as_bytes()).unwrap();
 }

@@ -8,6 +8,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::Stdio;
 
+use crate::common::report;
 use crate::common::workload::{Expected, Workload};
 use crate::process::{test_name, test_process};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
@@ -102,6 +103,7 @@ fn acknowledged_writes_survive_a_kill() {
             }
         }
     }
+    report::figures(&[("kills", rounds)]);
     eprintln!(
         "{rounds} kills, {total} writes acknowledged, none lost; {under_way} kills left one more write"
     );

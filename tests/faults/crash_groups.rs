@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::mpsc;
 
+use crate::common::report;
 use crate::common::workload::{Expected, Workload};
 use crate::process::{test_name, test_process};
 use raft_rocks::{RaftStore, StoreOptions};
@@ -150,6 +151,7 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
             }
         }
     }
+    report::figures(&[("kills", rounds)]);
     eprintln!(
         "{rounds} kills, {total} writes acknowledged in {GROUPS} groups, none lost; {under_way} \
          that were under way are there too"

@@ -189,6 +189,12 @@ impl Disk {
     }
 
     fn unmounted() -> Result<Disk, String> {
+        // The errors of mkfs and mount would not name this cause.
+        #[expect(unsafe_code, reason = "the call has no arguments and cannot fail")]
+        if unsafe { libc::geteuid() } != 0 {
+            return Err("not root".to_owned());
+        }
+
         let memory = Path::new("/dev/shm");
         let dir = if memory.is_dir() {
             tempfile::tempdir_in(memory)

@@ -1,13 +1,15 @@
 //! `make crash`: runs all fault tests of the storage engine and reports their results.
 //!
-//! The tests are in `tests/faults` of raft-rocks: power cuts, I/O errors, full disks, corrupt files.
-//! Each can run alone, takes a seed, and writes its counts to the file in `RAFT_ROCKS_REPORT`. This
-//! program builds them, runs them at the given scale with a progress bar, and adds the counts up.
+//! Most of the tests are in `tests/faults` of raft-rocks. Each can run alone, takes a seed, and
+//! writes its counts to the file in `RAFT_ROCKS_REPORT`. This program builds them, runs them at the
+//! given scale with a progress bar, and adds the counts up. The report names the tests that this
+//! machine cannot run, such as power cuts without root.
 
 mod parts;
 mod report;
 mod run;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -65,16 +67,22 @@ fn run(arguments: &Arguments) -> Result<bool> {
         !parts.is_empty(),
         "no part has that name; omit --part to run all"
     );
-    let program = run::build()?;
+
+    eprintln!("seed {seed}");
     let mut report = Report::default();
-    for part in &parts {
-        let result = run::run(part, &program, seed, &arguments.out)?;
-        report.add(part, seed, result);
+    let programs: BTreeSet<_> = parts.iter().map(|part| part.program).collect();
+    for program in programs {
+        let path = run::build(program)?;
+        for part in parts.iter().filter(|part| part.program == program) {
+            let result = run::run(part, &path, seed, &arguments.out)?;
+            report.add(part, seed, result);
+        }
     }
+
     let path = arguments.out.join("report.json");
     std::fs::write(&path, report.to_json()?)
         .with_context(|| format!("writing {}", path.display()))?;
-    print!("{}", report.table());
+    print!("\n{}", report.table());
     println!("{}", path.display());
     Ok(report.is_clean())
 }

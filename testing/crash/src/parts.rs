@@ -1,15 +1,5 @@
 //! The fault tests and their scale.
 
-/// A fault test, or all tests of a module.
-pub struct Part {
-    /// Name in output and for `--part`.
-    pub name: &'static str,
-    /// The path of the test in `tests/faults`, or of a module with a trailing `::`.
-    pub test: &'static str,
-    /// The variables that scale the test.
-    pub environment: Vec<(&'static str, String)>,
-}
-
 /// Number of power cuts from which every I/O point is tested.
 const ALL_POINTS_FROM: u64 = 1_000;
 /// Cases of corruption per power cut: a case takes a fiftieth of the time. A quarter of the cases
@@ -17,88 +7,158 @@ const ALL_POINTS_FROM: u64 = 1_000;
 const CASES_PER_CUT: u64 = 8;
 /// Power cuts per full disk: a full disk takes longer and varies less.
 const CUTS_PER_FULL_DISK: u64 = 100;
-/// Small enough to switch and recycle logs all the time.
-const TINY_MEMTABLE: &str = "65536";
+/// The most seeds of random work on small disks, which the default scale reaches.
+const SPACE_SEEDS_MAX: u64 = 200;
+/// Small enough to switch and recycle WALs all the time.
+const TINY_MEMTABLE_BYTES: u64 = 64 << 10;
+
+/// A program of tests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Program {
+    Faults,
+    Engine,
+    Openraft,
+}
+
+impl Program {
+    /// Returns the arguments of `cargo test` that select the program. The features are those of
+    /// `make test`, so that cargo reuses its build.
+    pub fn selection(self) -> [&'static str; 2] {
+        match self {
+            Program::Faults => ["--features=tools,metrics", "--test=faults"],
+            Program::Engine => ["--features=tools,metrics", "--test=engine"],
+            Program::Openraft => ["--package=raft-rocks-openraft", "--test=crashes"],
+        }
+    }
+}
+
+/// One run of a program of tests.
+pub struct Part {
+    /// Name in output and for `--part`.
+    pub name: &'static str,
+    pub program: Program,
+    /// The arguments of the test harness that select the tests.
+    pub arguments: Vec<&'static str>,
+    /// The variables that scale the tests.
+    pub environment: Vec<(&'static str, String)>,
+}
+
+impl Part {
+    pub fn new(name: &'static str, program: Program, arguments: &[&'static str]) -> Part {
+        Part {
+            name,
+            program,
+            arguments: arguments.to_vec(),
+            environment: Vec::new(),
+        }
+    }
+
+    fn with(mut self, variable: &'static str, value: impl ToString) -> Part {
+        self.environment.push((variable, value.to_string()));
+        self
+    }
+}
 
 /// Returns all parts at the scale of this number of power cuts.
 pub fn all(rounds: u64) -> Vec<Part> {
-    let cut = |name, test, rounds: u64, memtable: Option<&str>| {
-        let mut environment = vec![
-            ("RAFT_ROCKS_CUT_ROUNDS", rounds.to_string()),
-            ("RAFT_ROCKS_CUT_KEEP", "1".to_owned()),
-        ];
-        if let Some(bytes) = memtable {
-            environment.push(("RAFT_ROCKS_CUT_MEMTABLE", bytes.to_owned()));
-        }
-        Part {
-            name,
-            test,
-            environment,
-        }
+    let mut parts = power_cuts(rounds);
+    parts.extend(other_faults(rounds));
+    parts
+}
+
+fn power_cuts(rounds: u64) -> Vec<Part> {
+    const MEMTABLE: &str = "RAFT_ROCKS_CUT_MEMTABLE";
+    let cuts = |name, test, count: u64| {
+        Part::new(name, Program::Faults, &["--exact", test])
+            .with("RAFT_ROCKS_CUT_ROUNDS", count)
+            .with("RAFT_ROCKS_CUT_KEEP", 1)
     };
+
+    // `make powercuts` selects the five parts that share the rounds by the start of their names.
     let share = rounds.div_ceil(5);
-    let points = if rounds < ALL_POINTS_FROM {
+    vec![
+        cuts("power cuts", "power_cut::synced_writes_survive", share),
+        cuts(
+            "power cuts, recycled WALs",
+            "power_cut::synced_writes_survive_in_recycled_logs",
+            share,
+        )
+        .with(MEMTABLE, TINY_MEMTABLE_BYTES),
+        cuts(
+            "power cuts, submitted",
+            "power_cut::submitted_writes_survive",
+            share,
+        ),
+        cuts(
+            "power cuts, submitted, recycled WALs",
+            "power_cut::submitted_writes_survive_in_recycled_logs",
+            share,
+        )
+        .with(MEMTABLE, TINY_MEMTABLE_BYTES),
+        cuts(
+            "power cuts, default options",
+            "power_cut::submitted_writes_survive_in_recycled_logs",
+            share,
+        )
+        .with(MEMTABLE, 0),
+        cuts(
+            "WALs on a second disk",
+            "power_cut::submitted_writes_survive_with_logs_on_another_disk",
+            rounds.div_ceil(4),
+        ),
+        cuts(
+            "control without syncs",
+            "power_cut::unsynced_writes_are_lost",
+            rounds / 10,
+        ),
+    ]
+}
+
+fn other_faults(rounds: u64) -> Vec<Part> {
+    // Tests that report their progress take turns, because a part has one progress bar.
+    const IN_TURN: &str = "--test-threads=1";
+    let faults = |name, arguments: &[_]| Part::new(name, Program::Faults, arguments);
+
+    let kills = 2 * rounds;
+    let full_disks = (rounds / CUTS_PER_FULL_DISK).clamp(2, 10);
+    let space_seeds = (rounds * 5 / 4).min(SPACE_SEEDS_MAX);
+    let io_points = if rounds < ALL_POINTS_FROM {
         rounds.to_string()
     } else {
         "all".to_owned()
     };
+
     vec![
-        cut(
-            "power cuts",
-            "power_cut::synced_writes_survive",
-            share,
-            None,
-        ),
-        cut(
-            "power cuts, recycled WALs",
-            "power_cut::synced_writes_survive_in_recycled_logs",
-            share,
-            Some(TINY_MEMTABLE),
-        ),
-        cut(
-            "power cuts, submitted",
-            "power_cut::submitted_writes_survive",
-            share,
-            None,
-        ),
-        cut(
-            "power cuts, submitted, recycled WALs",
-            "power_cut::submitted_writes_survive_in_recycled_logs",
-            share,
-            Some(TINY_MEMTABLE),
-        ),
-        cut(
-            "power cuts, default options",
-            "power_cut::submitted_writes_survive_in_recycled_logs",
-            share,
-            Some("0"),
-        ),
-        cut(
-            "control without syncs",
-            "power_cut::unsynced_writes_are_lost",
-            rounds / 10,
-            None,
-        ),
-        Part {
-            name: "corrupt files and torn writes",
-            test: "corruption::corruption_is_refused_or_harmless",
-            environment: vec![(
-                "RAFT_ROCKS_CORRUPTION_CASES",
-                (rounds * CASES_PER_CUT).to_string(),
-            )],
-        },
-        Part {
-            name: "I/O points",
-            test: "io_faults::",
-            environment: vec![("RAFT_ROCKS_IO_POINTS", points)],
-        },
-        Part {
-            name: "full disk",
-            test: "disk_full::",
-            environment: vec![(
-                "RAFT_ROCKS_FULL_ROUNDS",
-                (rounds / CUTS_PER_FULL_DISK).clamp(2, 10).to_string(),
-            )],
-        },
+        faults("kills", &["crash::", "crash_groups::"]).with("RAFT_ROCKS_CRASH_ROUNDS", kills),
+        faults(
+            "corrupt files and torn writes",
+            &["--exact", "corruption::corruption_is_refused_or_harmless"],
+        )
+        .with("RAFT_ROCKS_CORRUPTION_CASES", rounds * CASES_PER_CUT),
+        faults("I/O points", &[IN_TURN, "io_faults::"]).with("RAFT_ROCKS_IO_POINTS", io_points),
+        faults("full disk", &[IN_TURN, "disk_full::"]).with("RAFT_ROCKS_FULL_ROUNDS", full_disks),
+        faults("small disks", &["disk_space::"]).with("RAFT_ROCKS_SPACE_SEEDS", space_seeds),
+        Part::new(
+            "crashes within a write",
+            Program::Engine,
+            &["scenarios::", "sync_marker::", "wal_recycling::"],
+        )
+        .with("RAFT_ROCKS_CRASH_STATES", 2 * rounds)
+        .with("RAFT_ROCKS_ALL_CASES", true),
+        Part::new("openraft", Program::Openraft, &["survive_a_"])
+            .with("RAFT_ROCKS_CRASH_ROUNDS", kills)
+            .with("RAFT_ROCKS_CUT_ROUNDS", rounds.div_ceil(4)),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_scale_every_part() {
+        for (short, long) in all(20).iter().zip(all(1_000)) {
+            assert_ne!(short.environment, long.environment, "{}", short.name);
+        }
+    }
 }

@@ -10,7 +10,8 @@ use crate::parts::Part;
 use crate::run::PartResult;
 
 /// The names and labels of the counts of every report, in order.
-const COUNTS: [(&str, &str); 19] = [
+const COUNTS: [(&str, &str); 20] = [
+    ("kills", "killed processes"),
     ("power_cuts", "power cuts, also during recovery"),
     ("cut_refused", "  stores refused"),
     ("acknowledged", "  writes acknowledged"),
@@ -52,6 +53,8 @@ const VIOLATIONS: [&str; 11] = [
 pub struct Report {
     counts: BTreeMap<String, u64>,
     seeds: Map<String, Value>,
+    /// The reason for each skipped test.
+    skipped: BTreeMap<String, String>,
 }
 
 impl Report {
@@ -62,6 +65,7 @@ impl Report {
         }
         *self.counts.entry("failed_parts".to_owned()).or_default() += u64::from(!result.passed);
         self.seeds.insert(part.name.to_owned(), json!(seed));
+        self.skipped.extend(result.skipped);
     }
 
     /// Returns whether there are no violations.
@@ -85,12 +89,17 @@ impl Report {
             fields.entry(name.clone()).or_insert_with(|| json!(value));
         }
         fields.insert("seeds".to_owned(), Value::Object(self.seeds.clone()));
+        fields.insert("skipped".to_owned(), json!(self.skipped));
         Ok(serde_json::to_string_pretty(&fields)? + "\n")
     }
 
     /// Formats the report as text.
     pub fn table(&self) -> String {
         let mut text = String::new();
+        for (test, reason) in &self.skipped {
+            let _ = writeln!(text, "SKIPPED {test} {reason}");
+        }
+
         for (name, label) in COUNTS {
             let Some(value) = self.get(name) else {
                 continue;
@@ -99,6 +108,7 @@ impl Report {
             let mark = if is_violation { "  VIOLATION" } else { "" };
             let _ = writeln!(text, "{label:34} {value:>10}{mark}");
         }
+        let _ = writeln!(text, "{:34} {:>10}", "skipped tests", self.skipped.len());
         text
     }
 }
@@ -106,20 +116,19 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::parts::Program;
+    use crate::run::skipped_tests;
 
     fn result(passed: bool, counts: &[(&str, u64)]) -> PartResult {
         PartResult {
             passed,
             counts: counts.iter().map(|(k, v)| ((*k).to_owned(), *v)).collect(),
+            skipped: BTreeMap::new(),
         }
     }
 
     fn report(parts: Vec<PartResult>) -> Report {
-        let part = Part {
-            name: "a part",
-            test: "",
-            environment: Vec::new(),
-        };
+        let part = Part::new("a part", Program::Faults, &[]);
         let mut report = Report::default();
         parts
             .into_iter()
@@ -137,6 +146,22 @@ mod tests {
         assert_eq!(json["power_cuts"], 7);
         assert_eq!(json["io_points"], Value::Null);
         assert_eq!(json["seeds"]["a part"], 7);
+        assert!(report.is_clean());
+    }
+
+    #[test]
+    fn report_names_and_counts_each_skipped_test_once() {
+        let mut part = result(true, &[]);
+        part.skipped = skipped_tests("SKIPPED a::b (needs root)\nSKIPPED a::b (needs root)\n");
+
+        let report = report(vec![part]);
+
+        let table = report.table();
+        let words: Vec<&str> = table.split_whitespace().collect();
+        assert_eq!(
+            words.join(" "),
+            "SKIPPED a::b (needs root) failed parts 0 skipped tests 1"
+        );
         assert!(report.is_clean());
     }
 

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use crate::parts::Part;
+use crate::parts::{Part, Program};
 
 /// Prefix of a test's progress lines, such as `progress: 3/20`.
 const PROGRESS: &str = "progress: ";
@@ -23,10 +23,12 @@ pub struct PartResult {
     pub passed: bool,
     /// The counts from the part's report.
     pub counts: BTreeMap<String, u64>,
+    /// The tests that this machine cannot run, each with the reason.
+    pub skipped: BTreeMap<String, String>,
 }
 
-/// Builds `tests/faults` and returns its program.
-pub fn build() -> Result<PathBuf> {
+/// Builds a program of tests, and returns its path.
+pub fn build(program: Program) -> Result<PathBuf> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args([
@@ -34,9 +36,8 @@ pub fn build() -> Result<PathBuf> {
         "--no-run",
         "--message-format=json-render-diagnostics",
     ]);
-    // The features of `make test`, so that cargo reuses its build.
-    command.args(["--features", "tools,metrics"]);
-    command.args(["--test", "faults"]);
+    command.args(program.selection());
+
     let built = command.stderr(Stdio::inherit()).output();
     let built = built.context("running cargo to build the tests")?;
     ensure!(built.status.success(), "building the fault tests failed");
@@ -52,40 +53,27 @@ fn program_of(message: &str) -> Option<PathBuf> {
     Some(message.get("executable")?.as_str()?.into())
 }
 
-/// Runs one part and writes its output to a file in `out`.
+/// Runs one part and writes its output to files in `out`.
 pub fn run(part: &Part, program: &Path, seed: u64, out: &Path) -> Result<PartResult> {
-    let file_name = part.name.replace([' ', ',', ':', '/'], "-");
-    let (log_path, counts_path) = (
-        out.join(format!("{file_name}.log")),
-        out.join(format!("{file_name}.json")),
-    );
-    if counts_path.exists() {
-        std::fs::remove_file(&counts_path).context("deleting the counts of an earlier run")?;
-    }
-    let counts_path =
-        std::path::absolute(&counts_path).context("resolving the path of the counts")?;
-    let mut command = Command::new(program);
-    command.args(["--nocapture", "--test-threads", "1", part.test]);
-    if !part.test.ends_with("::") {
-        command.arg("--exact");
-    }
-    command
-        .envs(part.environment.iter().map(|(name, value)| (name, value)))
+    let log_path = empty_file(out, part, "log")?;
+    let counts_path = empty_file(out, part, "json")?;
+    let skipped_path = empty_file(out, part, "skipped")?;
+    let mut log = File::options().append(true).open(&log_path)?;
+
+    let bar = progress_bar(part)?;
+    let mut child = Command::new(program)
+        .arg("--nocapture")
+        .args(&part.arguments)
+        .envs(part.environment.iter().cloned())
         .env("RAFT_ROCKS_SEED", seed.to_string())
         .env("RAFT_ROCKS_REPORT", &counts_path)
-        // Makes tests fail where they would skip for a missing tool.
-        .env("RAFT_ROCKS_FORBID_SKIPS", "true")
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let bar = progress_bar(part)?;
-    let mut child = command
+        .env("SKIPPED_TESTS_FILE", &skipped_path)
+        .stdout(log.try_clone()?)
+        .stderr(Stdio::piped())
         .spawn()
         .with_context(|| format!("running {}", program.display()))?;
-    let stdout = child.stdout.take().context("no stdout")?;
+
     let stderr = child.stderr.take().context("no stderr")?;
-    let mut log =
-        File::create(&log_path).with_context(|| format!("creating {}", log_path.display()))?;
-    // stdout has only the few lines of the test harness, which fit into the pipe until the exit.
     for line in BufReader::new(stderr).lines() {
         let line = line.context("reading stderr")?;
         match line.strip_prefix(PROGRESS).and_then(fraction) {
@@ -96,20 +84,40 @@ pub fn run(part: &Part, program: &Path, seed: u64, out: &Path) -> Result<PartRes
             None => writeln!(log, "{line}").context("writing the log")?,
         }
     }
-    for line in BufReader::new(stdout).lines() {
-        writeln!(log, "{}", line.context("reading stdout")?).context("writing the log")?;
-    }
     let status = child.wait().context("waiting for the test")?;
-    bar.finish();
-    if !status.success() {
-        print_tail(part, &log_path)?;
-    } else if bar.is_hidden() {
-        eprintln!("  ok, {} s", bar.elapsed().as_secs());
-    }
-    Ok(PartResult {
+
+    let skipped = std::fs::read_to_string(&skipped_path).context("reading the skipped tests")?;
+    let result = PartResult {
         passed: status.success(),
         counts: counts(&counts_path)?,
-    })
+        skipped: skipped_tests(&skipped),
+    };
+
+    let seconds = bar.elapsed().as_secs();
+    bar.finish_and_clear();
+    match result.skipped.len() {
+        _ if !result.passed => print_tail(part, &log_path)?,
+        0 => eprintln!("{:38} ok, {seconds} s", part.name),
+        count => eprintln!("{:38} {count} skipped, {seconds} s", part.name),
+    }
+    Ok(result)
+}
+
+/// Creates or empties a file of a part, and returns its absolute path.
+fn empty_file(out: &Path, part: &Part, extension: &str) -> Result<PathBuf> {
+    let name = part.name.replace([' ', ',', ':', '/'], "-");
+    let path = std::path::absolute(out.join(name).with_extension(extension))?;
+    File::create(&path).with_context(|| format!("creating {}", path.display()))?;
+    Ok(path)
+}
+
+/// Parses the lines that `environment::skip` of the test kit writes.
+pub fn skipped_tests(lines: &str) -> BTreeMap<String, String> {
+    lines
+        .lines()
+        .filter_map(|line| line.strip_prefix("SKIPPED ")?.split_once(' '))
+        .map(|(test, reason)| (test.to_owned(), reason.to_owned()))
+        .collect()
 }
 
 fn progress_bar(part: &Part) -> Result<ProgressBar> {
@@ -117,9 +125,6 @@ fn progress_bar(part: &Part) -> Result<ProgressBar> {
     let bar = ProgressBar::new(1).with_style(ProgressStyle::with_template(style)?);
     bar.set_prefix(part.name);
     bar.enable_steady_tick(Duration::from_millis(200));
-    if bar.is_hidden() {
-        eprintln!("{}", part.name);
-    }
     Ok(bar)
 }
 
@@ -140,9 +145,7 @@ fn print_tail(part: &Part, log: &Path) -> Result<()> {
 
 /// Reads the counts of a test; none if it failed before it wrote them.
 fn counts(path: &Path) -> Result<BTreeMap<String, u64>> {
-    let Ok(text) = std::fs::read_to_string(path) else {
-        return Ok(BTreeMap::new());
-    };
+    let text = std::fs::read_to_string(path).context("reading the counts")?;
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
     // Each line is an object of counts; a test may write several.
     for line in text.lines() {
