@@ -17,22 +17,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raft::Storage;
 use raft_rocks::raft::eraftpb::Entry;
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use tempfile::TempDir;
 
-const POLICIES: [(&str, FsyncPolicy); 3] = [
-    ("always", FsyncPolicy::Always),
-    ("interval", FsyncPolicy::Interval(Duration::from_millis(10))),
-    ("never", FsyncPolicy::Never),
-];
 const GROUPS: [u64; 2] = [1, 8];
 const ENTRY_BYTES: [usize; 2] = [256, 4096];
 const BATCHES: [usize; 3] = [1, 16, 64];
-
-/// The entries a log keeps, and by how many it may exceed that.
-const KEPT: u64 = 1_000;
 
 /// A store with all groups of a case.
 struct Contender {
@@ -98,16 +89,8 @@ impl Appender {
 
         let count = self.batch.len() as u64;
         self.batch.iter_mut().for_each(|entry| entry.index += count);
-        if self.storage.last_index().unwrap() - self.storage.log_range().start >= 2 * KEPT {
-            self.compact();
-        }
+        support::compact_if_long(&self.storage);
         elapsed
-    }
-
-    fn compact(&self) {
-        let last = self.storage.last_index().unwrap();
-        self.storage.set_applied(last).unwrap();
-        self.storage.compact(last + 1 - KEPT).unwrap();
     }
 }
 
@@ -119,7 +102,7 @@ fn append(criterion: &mut Criterion) {
                 let mut cases = criterion.benchmark_group(name);
                 cases.throughput(Throughput::Elements(groups * batch as u64));
                 // The policies are innermost, so that the disk rests between bursts of syncs.
-                for (policy, fsync) in POLICIES {
+                for (policy, fsync) in support::POLICIES {
                     let contender = || Contender::new(fsync, groups, batch, bytes);
                     let mut contender = LazyCell::new(contender);
                     cases.bench_function(BenchmarkId::from_parameter(policy), |bencher| {

@@ -10,13 +10,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use criterion::Criterion;
-use raft_rocks::RaftMachineStorage;
 use raft_rocks::raft::eraftpb::Entry;
+use raft_rocks::{FsyncPolicy, RaftMachineStorage};
 use tempfile::TempDir;
 
 /// Names the directory for the stores. Use the disk to be measured, or a RAM disk to see the CPU
 /// cost alone.
 const DIR_VARIABLE: &str = "RAFT_ROCKS_BENCH_DIR";
+
+pub const POLICIES: [(&str, FsyncPolicy); 3] = [
+    ("always", FsyncPolicy::Always),
+    ("interval", FsyncPolicy::Interval(Duration::from_millis(10))),
+    ("never", FsyncPolicy::Never),
+];
+
+/// The entries a log keeps, and by how many it may exceed that.
+const KEPT_ENTRIES: u64 = 1_000;
 
 /// Short samples: a virtual disk with a sync quota slows down within seconds, at the expense of the
 /// last contender.
@@ -55,6 +64,16 @@ pub fn entries(first: u64, count: usize, term: u64, payload: &[u8]) -> Vec<Entry
         entries.push(entry);
     }
     entries
+}
+
+/// Keeps a growing log short. The storage needs a snapshot producer.
+pub fn compact_if_long(storage: &RaftMachineStorage) {
+    let log = storage.log_range();
+    if log.end - log.start > 2 * KEPT_ENTRIES {
+        let first_kept = log.end - KEPT_ENTRIES;
+        storage.set_applied(first_kept - 1).unwrap();
+        storage.compact(first_kept).unwrap();
+    }
 }
 
 /// Fills a log up to `last`, a thousand entries at a time, with a new term every `term_length`

@@ -7,6 +7,7 @@
 mod args;
 mod child;
 mod clients;
+mod compression;
 mod contenders;
 mod entries;
 mod groups;
@@ -20,13 +21,14 @@ mod soak;
 mod steady;
 mod summary;
 mod targets;
+mod wal_dir;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::args::{CompareArgs, GroupsArgs, SoakArgs};
+use crate::args::{CompareArgs, GroupsArgs, SoakArgs, TurnArgs};
 
 /// As in TiKV. Contenders with a writer thread free memory that other threads have allocated, which
 /// causes lock contention in glibc's allocator.
@@ -53,6 +55,15 @@ enum Command {
         #[arg(default_value = "target/bench/compare.json")]
         results: PathBuf,
     },
+    /// Measures appends with and without compressed entries
+    Compression(TurnArgs),
+    /// Measures appends on a busy disk, with the WALs there and on a second disk
+    WalDir {
+        #[command(flatten)]
+        turns: TurnArgs,
+        /// Directory on another disk of the same kind as that of --dir
+        second_disk: PathBuf,
+    },
     /// Measures the CPU time to open and to destroy many groups
     Groups(GroupsArgs),
     /// Checks that disk use, memory, descriptors and tables do not grow with history; writes soak.svg
@@ -71,6 +82,8 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Publish { results } => summary::publish(&results),
+        Command::Compression(args) => compression::run(&args),
+        Command::WalDir { turns, second_disk } => wal_dir::run(&turns, &second_disk),
         Command::Groups(args) => groups::run(&args),
         Command::Soak(args) => soak::run(&args),
         Command::Steady(args) => steady::compare(&args),

@@ -239,6 +239,23 @@ fn soak_and_groups_run_on_a_minimal_load() {
 }
 
 #[test]
+fn compression_and_wal_dir_print_a_row_for_each_case() {
+    let dir = new_dir();
+    for (args, cases) in [
+        ("compression --rounds 1", 6),
+        ("wal-dir --rounds 1 second", 4),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
+        command.args(args.split(' ')).current_dir(&dir);
+        let output = command.output().unwrap();
+
+        assert!(output.status.success(), "{output:?}");
+        let table = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(table.lines().skip(2).count(), cases, "{table}");
+    }
+}
+
+#[test]
 fn steady_reports_each_load_for_each_build() {
     let (dir, program) = (new_dir(), env!("CARGO_BIN_EXE_raft-rocks-bench"));
     for (load, row, columns) in [
