@@ -1,83 +1,378 @@
-//! A plain `RawNode` with blocking writes, and with its data in the store. It writes each `Ready`
-//! before it applies entries. `embed_async.rs` adds snapshots and configuration changes.
+//! A cluster of plain `RawNode`s with blocking writes. The chapter "Your own RawNode" of the book
+//! walks through it, and the comments name the obligations from the crate's first page.
 //!
-//! `cargo run --example embed_storage` starts a group of one twice.
+//! `cargo run --example embed_storage` replicates a text on three nodes, compacts their logs, adds
+//! a fourth node, and restarts them all. [`Node`] is the part to copy. [`Cluster`] stands in for
+//! your transport and timer.
 
-use std::error::Error;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender, channel};
 
-use raft_rocks::raft::eraftpb::Entry;
-use raft_rocks::raft::{Config, RawNode};
-use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks::raft::eraftpb::{
+    ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType,
+};
+use raft_rocks::raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
+use raft_rocks::{RaftMachineStorage, RaftMessage, StoreOptions};
+use tempfile::TempDir;
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let dir = tempfile::tempdir()?;
-    // Each initial member does this once, with the same arguments. A node that joins starts empty.
-    RaftMachineStorage::create(&dir, StoreOptions::default())?.bootstrap(([1], []), b"")?;
-    for value in ["one", "two"] {
-        let last = propose_one(dir.path(), value)?;
-        println!("the last value is {last:?}");
-        assert_eq!(last.as_deref(), Some(value));
-    }
-    Ok(())
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// The applied entries that a compaction keeps for slow followers. A real node keeps thousands.
+const KEPT_ENTRIES: u64 = 5;
+
+/// One member of a group. After an error, drop it and start it again (obligation 2, errors).
+struct Node {
+    raw: RawNode<RaftMachineStorage>,
+    /// The state machine, in memory. Each command is appended to it.
+    text: Vec<u8>,
 }
 
-/// Opens the store in `dir`, proposes `value`, and returns the value that was applied last.
-fn propose_one(dir: &std::path::Path, value: &str) -> Result<Option<String>, Box<dyn Error>> {
-    // The state machine has a column family in the same database, so that one write changes its
-    // data and the applied index.
-    let mut options = StoreOptions::default();
-    options.column_families = vec!["values".to_owned()];
-    let storage = RaftMachineStorage::open(dir, options)?;
+impl Node {
+    /// Creates the store of an initial member. All of them pass the same voters and initial state.
+    fn bootstrap(dir: &Path, voters: &[u64]) -> Result<()> {
+        let storage = RaftMachineStorage::create(dir, StoreOptions::default())?;
+        storage.bootstrap((voters.to_vec(), []), b"")?;
+        Ok(storage.close()?)
+    }
 
-    // Not the commit index: raft must return the committed entries that are not applied yet.
-    let config = Config {
-        applied: storage.applied_index(),
-        ..Config::new(1)
-    };
-    let logger = slog::Logger::root(slog::Discard, slog::o!());
-    let mut node = RawNode::new(&config, storage.clone(), &logger)?;
+    /// Creates the empty store of a node that joins later.
+    fn prepare_to_join(dir: &Path) -> Result<()> {
+        let storage = RaftMachineStorage::create(dir, StoreOptions::default())?;
+        Ok(storage.close()?)
+    }
 
-    node.campaign()?; // The only voter need not wait for its election timeout.
-    handle_readies(&mut node, &storage)?;
-    node.propose(vec![], value.as_bytes().to_vec())?;
-    handle_readies(&mut node, &storage)?;
+    fn start(id: u64, dir: &Path) -> Result<Node> {
+        // Obligation 7, identity: `open` refuses a lost directory, because its vote is lost too.
+        let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
 
-    let value = storage.store().database().get("values", "last")?;
-    Ok(value.map(String::from_utf8).transpose()?)
+        let config = Config {
+            // Obligation 5, applied index: only snapshots record it for a state in memory.
+            applied: storage.applied_index(),
+            // Without these two, a removed node could keep forcing elections.
+            pre_vote: true,
+            check_quorum: true,
+            // By default, raft-rs sends one entry per message.
+            max_size_per_msg: 1 << 20,
+            ..Config::new(id)
+        };
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&config, storage, &logger)?;
+
+        let mut node = Node {
+            raw,
+            text: Vec::new(),
+        };
+        node.restore()?;
+        Ok(node)
+    }
+
+    /// Does the work that ticks, messages and proposals have caused.
+    fn handle_readies(&mut self, mut send: impl FnMut(Message)) -> Result<()> {
+        while self.raw.has_ready() {
+            let mut ready = self.raw.ready();
+
+            // Obligation 3, commit: one atomic write has the snapshot, entries and hard state.
+            self.raw.store().write_ready(&ready)?;
+
+            // Obligation 6, snapshots: the leader's state replaces ours before later entries apply.
+            if !ready.snapshot().is_empty() {
+                self.restore()?;
+            }
+
+            // Obligation 1, order: the node advances and sends only after the write.
+            let mut messages = ready.take_messages();
+            messages.extend(ready.take_persisted_messages());
+            let mut committed = ready.take_committed_entries();
+            let mut light = self.raw.advance_append(ready);
+            messages.extend(light.take_messages());
+            committed.extend(light.take_committed_entries());
+
+            for message in messages {
+                // Without a report, the leader would never repeat a lost snapshot.
+                if message.get_msg_type() == MessageType::MsgSnapshot {
+                    self.raw.report_snapshot(message.to, SnapshotStatus::Finish);
+                }
+                send(message);
+            }
+
+            for entry in &committed {
+                self.apply(entry)?;
+            }
+            self.raw.advance_apply();
+        }
+        self.compact()
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<()> {
+        let data = &entry.data;
+        match entry.get_entry_type() {
+            // A new leader starts its term with an empty entry, which is no command.
+            EntryType::EntryNormal if data.is_empty() => {}
+            EntryType::EntryNormal => self.text.extend_from_slice(data),
+            EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => self.reconfigure(entry)?,
+        }
+        Ok(())
+    }
+
+    fn reconfigure(&mut self, entry: &Entry) -> Result<()> {
+        let data = &entry.data;
+        let changed = if entry.get_entry_type() == EntryType::EntryConfChange {
+            self.raw.apply_conf_change(&ConfChange::from_bytes(data)?)
+        } else {
+            self.raw.apply_conf_change(&ConfChangeV2::from_bytes(data)?)
+        };
+        // Every node refuses the same changes, such as the removal of the last voter.
+        if changed.is_err() {
+            return Ok(());
+        }
+
+        // raft-rs 0.7 does not end the term of a removed leader.
+        let raft = &mut self.raw.raft;
+        if raft.state != StateRole::Follower && !raft.promotable() {
+            raft.become_follower(raft.term, INVALID_ID);
+        }
+
+        // Obligations 3, 4 and 6: the snapshot syncs the commit of the change, records the members
+        // with their index, and can be sent to an added node.
+        self.create_snapshot(entry.index)
+    }
+
+    /// Stores the current state, whose last entry is `index`.
+    fn create_snapshot(&self, index: u64) -> Result<()> {
+        let members = self.raw.raft.prs().conf().to_conf_state();
+        let storage = self.raw.store();
+        Ok(storage.create_snapshot(index, &members, &self.text)?)
+    }
+
+    /// Replaces the state with that of the stored snapshot. A joining node has none at first.
+    fn restore(&mut self) -> Result<()> {
+        self.text.clear();
+        if let Some(mut snapshot) = self.raw.store().open_snapshot()? {
+            std::io::copy(&mut snapshot, &mut self.text)?;
+        }
+        Ok(())
+    }
+
+    fn compact(&self) -> Result<()> {
+        let storage = self.raw.store();
+        let applied = self.raw.raft.raft_log.applied;
+        if applied >= storage.log_range().start + 2 * KEPT_ENTRIES {
+            // Obligation 6, snapshots: restarts and slow followers need it in place of the entries.
+            self.create_snapshot(applied)?;
+            storage.compact(applied + 1 - KEPT_ENTRIES)?;
+        }
+        Ok(())
+    }
 }
 
-fn handle_readies(
-    node: &mut RawNode<RaftMachineStorage>,
-    storage: &RaftMachineStorage,
-) -> Result<(), Box<dyn Error>> {
-    while node.has_ready() {
-        let mut ready = node.ready();
-        // With other voters: send `ready.take_messages()` here. A sole voter sends them after the
-        // write.
-        storage.write_ready(&ready)?; // Durable when it returns. On an error, stop the node.
-        // With peers: send `ready.take_persisted_messages()` here, never before the write.
-        apply(storage, &ready.take_committed_entries())?;
-        let mut light = node.advance(ready);
-        // With peers: send `light.take_messages()` here.
-        apply(storage, &light.take_committed_entries())?;
-        node.advance_apply();
-    }
-    Ok(())
+/// Nodes that take turns in one thread, and exchange their messages over channels.
+struct Cluster {
+    nodes: BTreeMap<u64, (Node, Receiver<Message>)>,
+    senders: BTreeMap<u64, Sender<Message>>,
+    root: TempDir,
 }
 
-fn apply(storage: &RaftMachineStorage, entries: &[Entry]) -> raft_rocks::Result<()> {
-    let Some(last) = entries.last() else {
-        return Ok(());
-    };
-    let mut batch = storage.batch().set_applied(last.index);
-    // A new leader starts its term with an empty entry.
-    for entry in entries.iter().filter(|entry| !entry.data.is_empty()) {
-        batch = batch.put("values", "last", &entry.data[..]);
+impl Cluster {
+    fn bootstrap(voters: &[u64]) -> Result<Cluster> {
+        let mut cluster = Cluster {
+            nodes: BTreeMap::new(),
+            senders: BTreeMap::new(),
+            root: tempfile::tempdir()?,
+        };
+        for &id in voters {
+            Node::bootstrap(&cluster.dir(id), voters)?;
+            cluster.start(id)?;
+        }
+        Ok(cluster)
     }
-    batch.write()
+
+    fn dir(&self, id: u64) -> PathBuf {
+        self.root.path().join(format!("node-{id}"))
+    }
+
+    fn start(&mut self, id: u64) -> Result<()> {
+        let node = Node::start(id, &self.dir(id))?;
+        let (sender, inbox) = channel();
+        self.nodes.insert(id, (node, inbox));
+        self.senders.insert(id, sender);
+        Ok(())
+    }
+
+    /// Gives each node a tick and its messages. A real node ticks by the clock, say every 50 ms.
+    fn run_round(&mut self) -> Result<()> {
+        for (node, inbox) in self.nodes.values_mut() {
+            node.raw.tick();
+            for message in inbox.try_iter() {
+                // raft-rs refuses some messages, such as the responses of a removed node.
+                let _ = node.raw.step(message);
+            }
+
+            node.handle_readies(|message| {
+                // Raft tolerates the loss of messages, such as those to a stopped node.
+                if let Some(sender) = self.senders.get(&message.to) {
+                    let _ = sender.send(message);
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn run_until_all(&mut self, condition: impl Fn(&Node) -> bool) -> Result<()> {
+        for _ in 0..10_000 {
+            self.run_round()?;
+            if self.nodes.values().all(|(node, _)| condition(node)) {
+                return Ok(());
+            }
+        }
+        Err("the cluster makes no progress".into())
+    }
+
+    /// Waits for a leader whose term has begun on all running nodes.
+    fn leader(&mut self) -> Result<&mut RawNode<RaftMachineStorage>> {
+        let running: Vec<u64> = self.nodes.keys().copied().collect();
+        self.run_until_all(|node| {
+            let raft = &node.raw.raft;
+            running.contains(&raft.leader_id) && raft.commit_to_current_term()
+        })?;
+
+        let mut nodes = self.nodes.values_mut().map(|(node, _)| &mut node.raw);
+        let leader = nodes.find(|raw| raw.raft.state == StateRole::Leader);
+        Ok(leader.ok_or("no node leads")?)
+    }
+
+    /// Proposes each byte as a command, and waits until all running nodes have applied them.
+    fn write(&mut self, words: &str) -> Result<()> {
+        let leader = self.leader()?;
+        for byte in words.bytes() {
+            leader.propose(vec![], vec![byte])?;
+        }
+        self.run_until_all(|node| node.text.ends_with(words.as_bytes()))
+    }
+
+    fn change_members(&mut self, change_type: ConfChangeType, id: u64) -> Result<()> {
+        let mut change = ConfChange::default();
+        change.set_change_type(change_type);
+        change.node_id = id;
+
+        let leader = self.leader()?;
+        leader.propose_conf_change(vec![], change)?;
+        let index = leader.raft.raft_log.last_index();
+        self.run_until_all(|node| node.raw.raft.raft_log.applied >= index)
+    }
+
+    /// Waits until all running nodes have exactly this text and these voters, and prints them.
+    fn expect(&mut self, text: &str, voters: &[u64]) -> Result<()> {
+        self.run_until_all(|node| {
+            let mut stored_voters = node.raw.store().conf_state().voters;
+            stored_voters.sort_unstable();
+            node.text == text.as_bytes() && stored_voters == voters
+        })?;
+
+        for (id, (node, _)) in &self.nodes {
+            let log = node.raw.store().log_range();
+            println!("  node {id}: voters {voters:?}, log {log:?}, text {text:?}");
+        }
+        Ok(())
+    }
+}
+
+fn main() -> Result<()> {
+    println!("Three nodes elect a leader, replicate commands, and compact their logs.");
+    let mut cluster = Cluster::bootstrap(&[1, 2, 3])?;
+    cluster.write("one two three")?;
+    cluster.expect("one two three", &[1, 2, 3])?;
+
+    println!("Node 4 joins, and gets a snapshot.");
+    Node::prepare_to_join(&cluster.dir(4))?;
+    cluster.change_members(ConfChangeType::AddLearnerNode, 4)?;
+    cluster.start(4)?;
+    cluster.write(" four")?;
+    cluster.change_members(ConfChangeType::AddNode, 4)?;
+    cluster.write(",")?;
+    cluster.expect("one two three four,", &[1, 2, 3, 4])?;
+
+    println!("All nodes restart from their snapshots and logs.");
+    cluster.nodes.clear();
+    for id in 1..=4 {
+        cluster.start(id)?;
+    }
+    cluster.write(" five")?;
+    cluster.expect("one two three four, five", &[1, 2, 3, 4])
 }
 
 #[test]
-fn each_start_applies_its_value() -> Result<(), Box<dyn Error>> {
+fn each_start_applies_its_value() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(&[1])?;
+    for value in ["one", "two"] {
+        cluster.write(value)?;
+        cluster.nodes.clear();
+        cluster.start(1)?;
+    }
+    cluster.expect("onetwo", &[1])
+}
+
+#[test]
+fn cluster_grows_and_restarts() -> Result<()> {
     main()
+}
+
+#[test]
+fn follower_catches_up_after_a_compaction_and_a_lost_snapshot() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(&[1, 2, 3])?;
+    cluster.write("a ")?;
+    cluster.nodes.remove(&3);
+    cluster.write("text of many entries")?;
+    cluster.start(3)?;
+
+    // The messages to node 3 take a detour, on which its first snapshot is lost.
+    let (detour, intercepted) = channel();
+    let direct = cluster.senders.insert(3, detour).unwrap();
+    let mut has_lost_snapshot = false;
+    for _ in 0..1_000 {
+        cluster.run_round()?;
+        for message in intercepted.try_iter() {
+            if message.get_msg_type() == MessageType::MsgSnapshot && !has_lost_snapshot {
+                has_lost_snapshot = true;
+            } else {
+                direct.send(message)?;
+            }
+        }
+    }
+
+    assert!(has_lost_snapshot);
+    cluster.expect("a text of many entries", &[1, 2, 3])
+}
+
+#[test]
+fn removed_leader_is_replaced() -> Result<()> {
+    let mut cluster = Cluster::bootstrap(&[1, 2, 3])?;
+    let removed = cluster.leader()?.raft.id;
+
+    cluster.change_members(ConfChangeType::RemoveNode, removed)?;
+
+    cluster.run_until_all(|node| node.raw.raft.leader_id != removed)?;
+    cluster.nodes.remove(&removed);
+    cluster.write("after")
+}
+
+#[test]
+fn vote_is_stored_before_it_is_sent() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    Node::bootstrap(dir.path(), &[1, 2, 3])?;
+    let mut node = Node::start(1, dir.path())?;
+    let storage = node.raw.store().clone();
+
+    let mut request = Message::default();
+    request.set_msg_type(MessageType::MsgRequestVote);
+    request.from = 2;
+    request.term = 5;
+    request.log_term = 4;
+    request.index = 9;
+    node.raw.step(request)?;
+
+    let mut stored_votes = Vec::new();
+    node.handle_readies(|_| stored_votes.push(storage.hard_state().vote))?;
+    assert_eq!(stored_votes, [2]);
+    Ok(())
 }

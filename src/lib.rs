@@ -14,7 +14,52 @@
 //!
 //! The [book] has a guide, a reference and a description of the internals.
 //!
-//! # Example
+//! # Example with a `RawNode`
+//!
+//! ```
+//! use raft_rocks::RaftMachineStorage;
+//! use raft_rocks::raft::prelude::{Config, EntryType, RawNode};
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = tempfile::tempdir()?;
+//!     let logger = slog::Logger::root(slog::Discard, slog::o!());
+//!
+//!     // Once per initial member: the voters, the learners and the initial state.
+//!     RaftMachineStorage::create(&dir, Default::default())?.bootstrap(([1], []), b"")?;
+//!
+//!     // The second start finds the command of the first in its log.
+//!     for (command, expected) in [("hello", "hello"), (" world", "hello world")] {
+//!         let storage = RaftMachineStorage::open(&dir, Default::default())?;
+//!         let config = Config { applied: storage.applied_index(), ..Config::new(1) };
+//!         let mut node = RawNode::new(&config, storage, &logger)?;
+//!         node.campaign()?;
+//!         node.propose(vec![], command.into())?;
+//!
+//!         let mut text = String::new();
+//!         while node.has_ready() {
+//!             let mut ready = node.ready();
+//!             // One atomic, synced write. A node with peers sends its messages after it.
+//!             node.store().write_ready(&ready)?;
+//!
+//!             let mut committed = ready.take_committed_entries();
+//!             committed.extend(node.advance_append(ready).take_committed_entries());
+//!             for entry in committed {
+//!                 if entry.get_entry_type() == EntryType::EntryNormal {
+//!                     text += str::from_utf8(&entry.data)?;
+//!                 }
+//!             }
+//!             node.advance_apply();
+//!         }
+//!         assert_eq!(text, expected);
+//!         println!("{text}");
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! [Your own RawNode] adds messages, configuration changes, snapshots and compaction.
+//!
+//! # Example with a `DurableNode`
 //!
 //! ```
 //! use raft_rocks::{Context, MachineResult, StateMachine};
@@ -137,6 +182,7 @@
 //!   `raft-rocks-ctl`.
 //!
 //! [book]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/
+//! [Your own RawNode]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/raw_node/
 //! [Coming from MemStorage]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/memstorage/
 //! [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
 //! [Dependencies and forks]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/dependencies/
