@@ -36,7 +36,7 @@ const DISK_BYTES: u64 = 320 << 20;
 const CUTS_PER_DISK: u64 = 20;
 /// Pending writes per group, which may exceed the reported ones.
 const UNDER_WAY_MAX: u64 = 8;
-/// The fewest cuts of the control. At most half of them hit a recovery, and do not count.
+/// The fewest cuts of the control. Further cuts during a recovery do not count.
 const CONTROL_CUTS_MIN: u64 = 20;
 
 /// The group whose large entries fill memtables of the default size.
@@ -830,7 +830,7 @@ fn control_tolerates_only_a_few_cuts_without_loss() {
         seen.is_weak_control()
     };
 
-    assert!(is_weak(CONTROL_CUTS_MIN / 2, 0));
+    assert!(is_weak(CONTROL_CUTS_MIN, 0));
     assert!(!is_weak(20, 17));
     assert!(is_weak(20, 16));
     assert!(!is_weak(100, 95));

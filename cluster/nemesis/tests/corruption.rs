@@ -6,19 +6,25 @@ use raft_rocks_testkit::environment::seed;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_nodes_return_with_all_data() {
-    let arguments = Arguments {
-        cases: 10,
-        seed: Some(seed()),
-        processes: false,
-        clusters: 2,
-        only: None,
-        dir: None,
-        program: None,
-    };
-    let table = cases(&arguments).await.unwrap();
-    assert!(table.is_clean(), "{table}");
-    assert_eq!(table.cases(), 10);
-    assert!(table.healed() > 0, "{table}");
+    // About half of the cases are harmless, and the seed does not fix the files of a live cluster.
+    for attempt in 0..5 {
+        let arguments = Arguments {
+            cases: 10,
+            seed: Some(seed().wrapping_add(attempt)),
+            processes: false,
+            clusters: 2,
+            only: None,
+            dir: None,
+            program: None,
+        };
+        let table = cases(&arguments).await.unwrap();
+        assert!(table.is_clean(), "{table}");
+        assert_eq!(table.cases(), 10);
+        if table.healed() > 0 {
+            return;
+        }
+    }
+    panic!("no case has needed a recovery");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,6 +18,7 @@ use raft_rocks_cluster_testkit::{Server, Signal, command, free_address};
 use raft_rocks_driver::NodeNumber;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
+use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until_blocking;
 use tempfile::TempDir;
 
@@ -616,9 +617,9 @@ fn unusable_directory_is_refused_with_its_cause() {
         );
         assert_eq!(files(), before, "{place}");
     }
-    // Only root can do this.
-    if chown(store.join("db"), Some(4321), None).is_ok() {
-        assert!(refusal(dir.path()).contains("belongs to user 4321"));
+    match chown(store.join("db"), Some(4321), None) {
+        Ok(()) => assert!(refusal(dir.path()).contains("belongs to user 4321")),
+        Err(error) => skip("its last check needs root", error),
     }
 }
 

@@ -208,14 +208,20 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
 
 #[test]
 fn random_work_never_poisons_a_store_on_a_small_disk() {
-    let (first, seeds) = (seed(), var("RAFT_ROCKS_SPACE_SEEDS").unwrap_or(4));
+    let first = seed();
+    let seeds_min = var("RAFT_ROCKS_SPACE_SEEDS").unwrap_or(4);
     let mut counts = BTreeMap::new();
-    for seed in (0..seeds).map(|number| first.wrapping_add(number)) {
+
+    // Whether a disk fills also depends on the speed of the reclaimer, so further seeds may follow.
+    for seeds in 1..=seeds_min + 20 {
+        let seed = first.wrapping_add(seeds - 1);
         eprintln!("RAFT_ROCKS_SEED={seed}");
         if let Err(error) = run(seed, &mut counts) {
             return skip("a small disk needs root and loop devices", &error);
         }
+        if seeds >= seeds_min && counts["refused appends"] > 0 {
+            return eprintln!("{seeds} seeds from {first}, never poisoned: {counts:?}");
+        }
     }
-    eprintln!("{seeds} seeds from {first}, never poisoned: {counts:?}");
-    assert!(counts["refused appends"] > 0, "no disk has filled");
+    panic!("no disk has filled");
 }

@@ -22,6 +22,7 @@ use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::proto::Frame;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
 use raft_rocks_grpc::{PROTOCOL, PROTOCOL_KEY};
+use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{DEADLINE, until_blocking as until};
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
@@ -197,10 +198,12 @@ fn connected(node: &Server) -> Option<usize> {
 #[test]
 fn node_holds_10000_idle_connections() {
     let limit = rlimit::increase_nofile_limit(20_000).unwrap();
-    assert!(
-        limit >= 11_000,
-        "too few descriptors for this test: {limit}"
-    );
+    if limit < 11_000 {
+        return skip(
+            "it needs 11,000 descriptors",
+            format!("ulimit -Hn is {limit}"),
+        );
+    }
     let cluster = processes(&[]);
     let first = cluster.first();
     let before = reset_peak(first);
