@@ -1,6 +1,7 @@
 //! [`DurableNode`], the driver for one group. This file has its inputs and the order of a Ready.
 
 mod compaction;
+mod fuse;
 mod identity;
 pub(crate) mod logger;
 pub(crate) mod machine;
@@ -18,6 +19,7 @@ use raft::eraftpb::{
 };
 use raft::{Changer, INVALID_ID, RawNode, Ready, SnapshotStatus, StateRole};
 
+use self::fuse::Fuse;
 use self::identity::Identity;
 use self::machine::{Applier, StateMachine};
 use self::requests::{Outcome, RequestId, Requests};
@@ -32,7 +34,7 @@ use crate::storage::RaftMachineStorage;
 /// The node meets all [obligations of the caller](crate#obligations-of-the-caller). It has no
 /// threads, clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
 /// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which acts
-/// on them. The [crate's example](crate#example) shows these calls.
+/// on them. The [crate's example](crate#example-with-a-durablenode) shows these calls.
 ///
 /// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join) or
 /// [`adopt`](Self::adopt). Each later one is [`restart`](Self::restart).
@@ -49,7 +51,8 @@ use crate::storage::RaftMachineStorage;
 /// 2. The stored configuration is the one at the stored applied index, and a restart can bring the
 ///    machine to that index.
 /// 3. The commit of a configuration change is durable before the node acts on the change.
-/// 4. After an error in `handle_readies`, the node sends, applies and acknowledges nothing.
+/// 4. After an error in `handle_readies`, and after a fatal error or a panic in any call, the node
+///    sends, applies and acknowledges nothing.
 ///
 /// # Panics
 /// raft-rs panics with the store's error if an entry becomes unreadable while the node runs.
@@ -76,14 +79,22 @@ pub struct DurableNode<M: StateMachine> {
     /// A Ready that the store has refused for lack of space. raft-rs takes no input until its
     /// write.
     refused_ready: Option<Ready>,
-    /// The cause of the stop (invariant 4).
-    failure: Option<String>,
+    /// Keeps invariant 4.
+    fuse: Fuse,
 }
 
 impl<M: StateMachine> DurableNode<M> {
     /// Advances the node's clock. Call it at a fixed interval, such as 100 ms; the timeouts in
     /// [`raft::Config`] count these calls.
     pub fn tick(&mut self) {
+        // If the node has stopped, the next `handle_readies` reports that.
+        let _ = self.guarded(|node| {
+            node.advance_clock();
+            Ok(())
+        });
+    }
+
+    fn advance_clock(&mut self) {
         if !self.has_unwritten_log() && self.refused_ready.is_none() {
             self.raw.tick();
         }
@@ -105,11 +116,14 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, and was ignored.
-    /// - [`ErrorKind::Failed`]: the store is poisoned, or a compaction has failed and stopped the
-    ///   node.
+    /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped; replace it under a new id.
-    pub fn step(&mut self, mut message: Message) -> Result<()> {
+    pub fn step(&mut self, message: Message) -> Result<()> {
+        self.guarded(|node| node.receive(message))
+    }
+
+    fn receive(&mut self, mut message: Message) -> Result<()> {
         let raft = &self.raw.raft;
         let (id, last) = (raft.id, raft.raft_log.last_index());
         self.identity.admit(&message, self.raw.store())?;
@@ -118,7 +132,7 @@ impl<M: StateMachine> DurableNode<M> {
             MessageType::MsgHeartbeat if message.term >= raft.term && message.commit > last => {
                 let commit = message.commit;
                 let error = Error(Reason::NodeLostEntries { id, last, commit });
-                self.failure = Some(error.to_string());
+                self.fuse.stop(&error);
                 return Err(error);
             }
             // An empty node must not vote. `change_members` never makes one a voter, so its id may
@@ -138,7 +152,7 @@ impl<M: StateMachine> DurableNode<M> {
             }
             _ => {}
         }
-        if self.failure.is_none() && self.refused_ready.is_none() && self.has_space_for(&message)? {
+        if self.refused_ready.is_none() && self.has_space_for(&message)? {
             // raft-rs refuses the responses of removed nodes, which are no fault of the caller.
             drop(self.raw.step(message));
         }
@@ -161,9 +175,12 @@ impl<M: StateMachine> DurableNode<M> {
             let reason = "it is empty; pass at least one byte";
             return Err(Error::invalid("command", reason));
         }
-        self.check_leads()?;
-        self.make_space(BulkWrite::Proposal, command.len())?;
-        self.append(|raw| raw.propose(Vec::new(), command))
+
+        self.guarded(|node| {
+            node.check_leads()?;
+            node.make_space(BulkWrite::Proposal, command.len())?;
+            node.append(|raw| raw.propose(Vec::new(), command))
+        })
     }
 
     /// Proposes a configuration change on the leader; each pair is an action and a node id. The
@@ -180,6 +197,10 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
     ///   not a member, or no voter would remain.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
+        self.guarded(|node| node.propose_change(changes))
+    }
+
+    fn propose_change(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
         self.check_leads()?;
         let raft = &self.raw.raft;
         let busy = |cause| Err(Error(Reason::LeaderBusy { cause }));
@@ -233,17 +254,19 @@ impl<M: StateMachine> DurableNode<M> {
     /// Until then it sends no messages, and [`Health`](crate::Health) reports the lack of space.
     ///
     /// # Errors
-    /// The errors of the store, and [`ErrorKind::Failed`] if the machine has failed. After any of
-    /// them the node has stopped, and the outcomes of its requests are unknown. Drop the node and
-    /// all handles of its store, remove the cause, and [`restart`](Self::restart) it.
+    /// The errors of the store, and [`ErrorKind::Failed`] if the machine has failed or an earlier
+    /// call has panicked. After any of them the node has stopped, and the outcomes of its requests
+    /// are unknown. Drop the node and all handles of its store, remove the cause, and
+    /// [`restart`](Self::restart) it.
     pub fn handle_readies(
         &mut self,
         mut send: impl FnMut(Message),
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
-        self.check_running()?;
-        let handled = self.handle_all(&mut send);
-        handled.inspect_err(|error| self.failure = Some(error.to_string()))?;
-        Ok(self.requests.take_ended(self.raw.raft.raft_log.applied))
+        self.guarded(|node| {
+            let handled = node.handle_all(&mut send);
+            handled.inspect_err(|error| node.fuse.stop(error))?;
+            Ok(node.requests.take_ended(node.raw.raft.raft_log.applied))
+        })
     }
 
     /// Returns the state machine. It can lag behind the group; see [`read`](Self::read).
@@ -286,15 +309,20 @@ impl<M: StateMachine> DurableNode<M> {
         raft.state != StateRole::Leader && raft.raft_log.persisted < raft.raft_log.last_index()
     }
 
-    fn check_running(&self) -> Result<()> {
-        let failure = self.failure.clone();
-        failure.map_or(Ok(()), |cause| Err(Error(Reason::NodeStopped { cause })))
+    /// Runs a call unless the node has stopped. A panic or a fatal error in it stops the node.
+    fn guarded<T>(&mut self, call: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.fuse.begin_call()?;
+        let result = call(self);
+        match &result {
+            Err(error) if error.is_fatal() => self.fuse.stop(error),
+            _ => self.fuse.end_call(),
+        }
+        result
     }
 
     /// Refuses a proposal unless this node leads. raft-rs would forward it, and a duplicated
     /// message would then apply it twice.
     fn check_leads(&self) -> Result<()> {
-        self.check_running()?;
         if self.raw.raft.state != StateRole::Leader {
             let leader = self.leader();
             return Err(Error(Reason::NotLeader { leader }));

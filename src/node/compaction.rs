@@ -64,7 +64,7 @@ impl<M: StateMachine> DurableNode<M> {
                 break;
             }
             let compacted = self.compact(self.applied_entries() * kept_eighths / 8);
-            if compacted.inspect_err(|e| self.failure = Some(e.to_string()))? {
+            if compacted.inspect_err(|e| self.fuse.stop(e))? {
                 checked = self.storage().store().wait_for_space(write, bytes);
             }
         }

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raft::{Config, RawNode, ReadOnlyOption};
 
 use super::DurableNode;
+use super::fuse::Fuse;
 use super::identity::Identity;
 use super::logger::raft_logger;
 use super::machine::{Applier, DataLocation, StateMachine};
@@ -173,7 +174,7 @@ impl<M: StateMachine> DurableNode<M> {
             applied_bytes: 0,
             next_space_check: 0,
             refused_ready: None,
-            failure: None,
+            fuse: Fuse::default(),
         })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft::ReadOnlyOption;
 use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
@@ -539,4 +540,48 @@ fn lost_snapshot_is_repeated_once_per_election_timeout() {
     cluster.change(AddLearnerNode, 2);
     cluster.tick(&[1], 40);
     assert_eq!(cluster.lost_snapshots, Some(3));
+}
+
+/// The caller went on after the panic, as after one in a tokio task. The follower then skipped the
+/// rest of its committed entries, and served reads without them.
+#[test]
+fn panic_of_the_machine_stops_the_node_until_a_restart() {
+    for place in PLACES {
+        let mut cluster = Cluster::new(3, place);
+        let restart_with_bug = |storage, config, mut machine: Machine| {
+            machine.on_change = Box::new(|index| assert_ne!(index, 5, "a planned panic"));
+            Node::restart(storage, config, machine)
+        };
+        cluster.start(2, restart_with_bug).unwrap();
+        for _ in 0..11 {
+            cluster.node(1).propose("x").unwrap();
+        }
+
+        catch_unwind(AssertUnwindSafe(|| cluster.settle())).unwrap_err();
+
+        let heartbeat = cluster.heartbeat(1, 2);
+        let follower = cluster.node(2);
+        follower.tick();
+        follower.read();
+        assert_refused(follower.step(heartbeat), Failed, "panic");
+        assert_refused(follower.handle_readies(drop), Failed, "panic");
+
+        cluster.start(2, Node::restart).unwrap();
+        cluster.tick(&[1], 4);
+        assert_eq!(cluster.count(2), 11, "{place:?}");
+    }
+}
+
+#[test]
+fn panic_of_the_transport_stops_the_node() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    let leader = cluster.node(1);
+    leader.propose("x").unwrap();
+
+    let send = |_| panic!("a planned panic");
+    catch_unwind(AssertUnwindSafe(|| leader.handle_readies(send))).unwrap_err();
+
+    assert_refused(leader.propose("x"), Failed, "panic");
+    assert_refused(leader.change_members(&[(RemoveNode, 3)]), Failed, "panic");
+    assert_refused(leader.handle_readies(drop), Failed, "panic");
 }

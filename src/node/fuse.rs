@@ -1,0 +1,50 @@
+//! The stop of a node after a failure or a panic.
+
+use crate::error::{Error, Reason, Result};
+
+/// Refuses all calls of a node after one has failed or panicked.
+///
+/// A panic can come from the machine, the transport or raft-rs. The caller may catch it and keep
+/// the node, whose committed entries are then only partly applied.
+///
+/// Invariants:
+/// 1. A call that begins and never ends has panicked, so the next one is refused.
+/// 2. A stop is final, and keeps its first cause.
+#[derive(Default)]
+pub(super) enum Fuse {
+    #[default]
+    Idle,
+    InCall,
+    Stopped {
+        cause: String,
+    },
+}
+
+impl Fuse {
+    pub(super) fn begin_call(&mut self) -> Result<()> {
+        let cause = match self {
+            Fuse::Idle => {
+                *self = Fuse::InCall;
+                return Ok(());
+            }
+            Fuse::InCall => "a panic in an earlier call".to_owned(),
+            Fuse::Stopped { cause } => cause.clone(),
+        };
+        Err(Error(Reason::NodeStopped { cause }))
+    }
+
+    pub(super) fn end_call(&mut self) {
+        if let Fuse::InCall = self {
+            *self = Fuse::Idle;
+        }
+    }
+
+    /// Stops the node within a call.
+    pub(super) fn stop(&mut self, error: &Error) {
+        if let Fuse::InCall = self {
+            *self = Fuse::Stopped {
+                cause: error.to_string(),
+            };
+        }
+    }
+}
