@@ -14,8 +14,8 @@ pub type MachineResult<T> = std::result::Result<T, Box<dyn std::error::Error + S
 
 /// The replicated state of an application on a [`DurableNode`](crate::DurableNode).
 ///
-/// The three required methods are enough for any machine. If its data is durable, also implement
-/// [`location`](Self::location), which avoids most snapshots and restores.
+/// The three required methods are enough for a machine in memory. If its data is durable, also
+/// implement [`location`](Self::location), which avoids most snapshots and restores.
 pub trait StateMachine {
     /// The result of a command, for its proposer.
     type Output;
@@ -63,6 +63,10 @@ pub enum DataLocation {
 /// The context of one call to a [`StateMachine`]. It provides the log index, and access to the
 /// [column families](crate::StoreOptions::column_families) of the application. The node writes the
 /// changes of the call atomically, after the call has returned `Ok`.
+///
+/// Only a machine with [`DataLocation::Store`] may make changes. The first change of another
+/// machine is not written, and stops the node with
+/// [`ErrorKind::Failed`](crate::ErrorKind::Failed).
 #[derive(Debug)]
 pub struct Context<'a> {
     storage: &'a RaftMachineStorage,
@@ -177,6 +181,7 @@ impl<M: StateMachine> Applier<M> {
             let mut context = Context::new(storage, applied);
             let restored = self.machine.restore(&snapshot, &mut context);
             checked(restored, "restore the snapshot", applied)?;
+            self.check_changes(&context)?;
             context.write_with(storage.batch())?;
         } else if !is_in_store {
             let reason = format!(
@@ -205,14 +210,27 @@ impl<M: StateMachine> Applier<M> {
             let applied = self.machine.apply(&entry.data, &mut context);
             output = Some(checked(applied, "apply the command", entry.index)?);
         }
-        let batch = storage.batch();
+
+        self.check_changes(&context)?;
         if self.location == DataLocation::Store {
+            let batch = storage.batch();
             context.write_with(batch.set_applied_and_conf_state(entry.index, members))?;
-        } else if !context.changes.is_empty() {
-            context.write_with(batch)?;
         }
         self.index = entry.index;
         Ok(output)
+    }
+
+    /// Refuses changes of the store by a machine with another location. A start would apply its
+    /// commands again, on top of these changes.
+    fn check_changes(&self, context: &Context<'_>) -> Result<()> {
+        if self.location == DataLocation::Store || context.changes.is_empty() {
+            return Ok(());
+        }
+        Err(Error(Reason::Machine {
+            op: "change the store",
+            index: context.index,
+            cause: "its method location does not return DataLocation::Store".to_owned(),
+        }))
     }
 
     pub(super) fn encode(&self, storage: &RaftMachineStorage, index: u64) -> Result<Vec<u8>> {

@@ -33,6 +33,8 @@ pub struct Machine {
     /// The index of the last command or snapshot.
     pub index: u64,
     counters: Counters,
+    /// Replaces the location that fits the place.
+    pub wrong_location: Option<DataLocation>,
     /// Runs before and after each change, with its index.
     pub on_change: Box<dyn Fn(u64)>,
 }
@@ -46,6 +48,7 @@ impl Machine {
             file,
             index,
             counters,
+            wrong_location: None,
             on_change: Box::new(drop),
         }
     }
@@ -116,6 +119,10 @@ impl StateMachine for Machine {
     }
 
     fn location(&self) -> DataLocation {
+        if let Some(location) = self.wrong_location {
+            return location;
+        }
+
         let applied_index = self.index;
         match self.place {
             Place::Memory => DataLocation::Memory,

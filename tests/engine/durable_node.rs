@@ -11,7 +11,8 @@ use raft_rocks::ErrorKind::{
     AlreadyExists, Busy, Corruption, Failed, InvalidInput, NotFound, NotLeader,
 };
 use raft_rocks::{
-    DurableNode, NodeConfig, Outcome, RaftMachineStorage, RequestId, SnapshotPayload, StoreOptions,
+    DataLocation, DurableNode, NodeConfig, Outcome, RaftMachineStorage, RequestId, SnapshotPayload,
+    StoreOptions,
 };
 use raft_rocks_testkit::{fail_wal_writes, scratch, small_files};
 use tempfile::TempDir;
@@ -584,4 +585,41 @@ fn panic_of_the_transport_stops_the_node() {
     assert_refused(leader.propose("x"), Failed, "panic");
     assert_refused(leader.change_members(&[(RemoveNode, 3)]), Failed, "panic");
     assert_refused(leader.handle_readies(drop), Failed, "panic");
+}
+
+/// A machine had forgotten `location`, so each restart applied its commands to their own results.
+#[test]
+fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
+    for location in [
+        DataLocation::Memory,
+        DataLocation::External { applied_index: 0 },
+    ] {
+        let mut cluster = Cluster::new(0, Place::Store);
+        let mislocate = |mut machine: Machine| {
+            machine.wrong_location = Some(location);
+            machine
+        };
+
+        // The first change is that of a command.
+        cluster
+            .start(1, |s, c, m| Node::bootstrap(s, c, mislocate(m), &[1]))
+            .unwrap();
+        cluster.node(1).propose("x").unwrap();
+        let handled = cluster.node(1).handle_readies(drop);
+        assert_refused(handled, Failed, "DataLocation::Store");
+        assert_eq!(cluster.count(1), 0);
+
+        // The corrected machine applies this command once.
+        cluster.start(1, Node::restart).unwrap();
+        cluster.settle();
+        assert_eq!(cluster.count(1), 1);
+
+        // The first change is that of a restore.
+        cluster
+            .storage(2)
+            .bootstrap(([2], []), br#"{"x":1}"#)
+            .unwrap();
+        let adopted = cluster.start(2, |s, c, m| Node::adopt(s, c, mislocate(m)));
+        assert_refused(adopted, Failed, "DataLocation::Store");
+    }
 }
