@@ -7,6 +7,7 @@ pub(crate) mod logger;
 pub(crate) mod machine;
 pub(crate) mod requests;
 pub(crate) mod start;
+mod votes;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -135,10 +136,8 @@ impl<M: StateMachine> DurableNode<M> {
                 self.fuse.stop(&error);
                 return Err(error);
             }
-            // An empty node must not vote. `change_members` never makes one a voter, so its id may
-            // belong to a member whose store was lost.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if self.members.voters.is_empty() =>
+                if !votes::may_vote(raft, &message) =>
             {
                 return Ok(());
             }
@@ -193,7 +192,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// # Errors
     /// As [`propose`](Self::propose), and:
     /// - [`ErrorKind::Busy`]: an earlier change is incomplete, a new voter has no state yet, or no
-    ///   majority of the future voters has responded within an election timeout.
+    ///   majority of the future voters has acknowledged an entry and has responded within an
+    ///   election timeout.
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
     ///   not a member, or no voter would remain.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
@@ -233,9 +233,11 @@ impl<M: StateMachine> DurableNode<M> {
             return invalid("they are empty or remove all voters; keep at least one voter");
         };
         let voters = next.to_conf_state().voters;
-        let is_live = |id: &&u64| **id == raft.id || self.heard.contains_key(id);
+        let is_live = |id: &&u64| {
+            **id == raft.id || (self.heard.contains_key(id) && votes::will_vote(raft, **id))
+        };
         if voters.iter().filter(is_live).count() < raft::majority(voters.len()) {
-            return busy("no majority of the future voters responds");
+            return busy("no majority of the future voters responds and has acknowledged an entry");
         }
         self.append(|raw| raw.propose_conf_change(Vec::new(), change))
     }

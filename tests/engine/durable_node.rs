@@ -623,3 +623,57 @@ fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
         assert_refused(adopted, Failed, "DataLocation::Store");
     }
 }
+
+/// Node 2 lost its volume while the leader was down, and its command line said `bootstrap`. It
+/// elected node 3, which lacked all ten acknowledged commands.
+#[test]
+fn repeated_bootstrap_elects_no_lagging_member() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.isolated = vec![3];
+    for _ in 0..10 {
+        cluster.propose(1);
+    }
+    cluster.nodes.remove(&1);
+    cluster.isolated.clear();
+
+    cluster.lose_store(2);
+    cluster
+        .start(2, |s, c, m| Node::bootstrap(s, c, m, &[1, 2, 3]))
+        .unwrap();
+    cluster.tick(&[2, 3], 200);
+    assert_eq!(cluster.node(3).leader(), None);
+
+    cluster.start(1, Node::restart).unwrap();
+    cluster.tick(&[1, 2, 3], 100);
+    assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [10; 3]);
+}
+
+/// Node 3 would not vote, so the two remaining voters could never replace or re-elect their leader.
+#[test]
+fn change_does_not_count_on_a_voter_without_entries() {
+    let mut cluster = Cluster::new(0, Place::Memory);
+    for id in 1..=3 {
+        cluster
+            .start(id, |s, c, m| Node::bootstrap(s, c, m, &[1, 2, 3]))
+            .unwrap();
+    }
+    cluster.isolated = vec![3];
+    cluster.tick(&[1], 40);
+
+    // Node 3 responds to a heartbeat, but gets no entries.
+    let heartbeat = cluster.heartbeat(1, 3);
+    cluster.node(3).step(heartbeat).unwrap();
+    let mut responses = Vec::new();
+    cluster
+        .node(3)
+        .handle_readies(|m| responses.push(m))
+        .unwrap();
+    cluster.node(1).step(responses.remove(0)).unwrap();
+
+    let changed = cluster.node(1).change_members(&[(RemoveNode, 2)]);
+    assert_refused(changed, Busy, "acknowledged an entry");
+
+    cluster.isolated.clear();
+    cluster.settle();
+    cluster.change(RemoveNode, 2);
+}

@@ -91,7 +91,9 @@ impl Running {
                 change.node_id = id;
                 change.set_change_type(action);
                 let has_state = node.raw.raft.prs().get(id).is_some_and(|it| it.matched > 0);
-                if has_state || action != ConfChangeType::AddNode {
+                if (has_state || action != ConfChangeType::AddNode)
+                    && can_elect_after(&node.raw, &change)
+                {
                     drop(node.raw.propose_conf_change(vec![], change));
                 }
             }
@@ -136,6 +138,20 @@ impl Running {
             }
         }
     }
+}
+
+/// Returns whether a majority of the future voters has entries, without which a `DurableNode` does
+/// not vote. A change that leaves no voter passes, because the nodes have to refuse it.
+fn can_elect_after(leader: &RawNode<RaftMachineStorage>, change: &ConfChange) -> bool {
+    let raft = &leader.raft;
+    let mut voters = raft.prs().conf().to_conf_state().voters;
+    voters.retain(|id| *id != change.node_id);
+    if change.get_change_type() == ConfChangeType::AddNode {
+        voters.push(change.node_id);
+    }
+
+    let has_entries = |id: &&u64| **id == raft.id || raft.prs().get(**id).unwrap().matched > 1;
+    voters.is_empty() || voters.iter().filter(has_entries).count() >= raft::majority(voters.len())
 }
 
 fn proposal(
