@@ -130,8 +130,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// The errors of the store and of the machine. Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the store has no node. The text names the right call.
     /// - [`ErrorKind::InvalidInput`]: `config` is invalid. Or the store belongs to another node or
-    ///   cluster, is a restored copy, does not match the machine's data, or uses
-    ///   [`SnapshotPayload::Reference`].
+    ///   cluster, to the multi-group driver or to openraft, is a restored copy, does not match the
+    ///   machine's data, or uses [`SnapshotPayload::Reference`].
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check(&storage, &config, Found::Node)?;
         DurableNode::start(storage, config, machine, identity)
@@ -200,6 +200,10 @@ fn check(storage: &RaftMachineStorage, config: &NodeConfig, expected: Found) -> 
         ..Identity::default()
     };
     let stored = new.load(storage)?;
+    if stored.is_none() {
+        refuse_other_drivers(storage)?;
+    }
+
     let has_raft_state = storage.hard_state().term > 0
         || storage.log_range().end > 1
         || !storage.conf_state().voters.is_empty();
@@ -223,6 +227,26 @@ fn check(storage: &RaftMachineStorage, config: &NodeConfig, expected: Found) -> 
         return Err(Error(Reason::WrongStart { advice, exists }));
     }
     Ok(stored.unwrap_or(new))
+}
+
+/// Refuses the group of another crate of this project. Its entries and snapshots have an encoding
+/// of their own, which the machine would take for commands and state.
+fn refuse_other_drivers(storage: &RaftMachineStorage) -> Result<()> {
+    // The tests of these crates check that their metadata records have these prefixes.
+    let owners = [
+        ("driver/", "raft-rocks-driver"),
+        ("openraft/", "raft-rocks-openraft"),
+    ];
+    for (prefix, owner) in owners {
+        if !storage.metadata_with_prefix(prefix)?.is_empty() {
+            let reason = format!(
+                "it belongs to {owner}; start it with that crate, or pass a machine with its state \
+                 to DurableNode::bootstrap on a new store"
+            );
+            return Err(Error::invalid("store", reason));
+        }
+    }
+    Ok(())
 }
 
 fn check_options(storage: &RaftMachineStorage, config: &Config) -> Result<()> {

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::task::{Context, Waker};
 
 use raft_rocks_openraft::raft_rocks::{Error, RaftStore};
-use raft_rocks_testkit::{fail_wal_writes, scratch, small_files};
+use raft_rocks_testkit::{assert_durable_node_refuses, fail_wal_writes, scratch, small_files};
 
 /// Holds back all writes of the store until the result is dropped.
 fn stall(store: &RaftStore) -> mpsc::Sender<()> {
@@ -56,6 +56,20 @@ macro_rules! tests {
             let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
             assert_eq!(start(log.clone()).await, Ok((None, Some(0))));
             log.blocking_append([entry(1)]).await.unwrap();
+        }
+
+        #[tokio::test]
+        async fn durable_node_refuses_a_group_of_openraft() {
+            let dir = scratch().unwrap();
+            let store = RaftStore::create(dir.path(), small_files()).unwrap();
+            let group = store.group(0).unwrap();
+            let mut log = Log::new(group.clone()).unwrap();
+
+            log.save_vote(&Vote::new(2, 3)).await.unwrap();
+            assert_durable_node_refuses(&group, "raft-rocks-openraft");
+
+            log.blocking_append([entry(0)]).await.unwrap();
+            assert_durable_node_refuses(&group, "raft-rocks-openraft");
         }
 
         #[tokio::test]

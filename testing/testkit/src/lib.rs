@@ -4,6 +4,7 @@
 mod background;
 mod corruption;
 pub mod environment;
+mod foreign;
 mod full_wal;
 pub mod model;
 mod records;
@@ -12,6 +13,7 @@ mod wait;
 
 pub use background::settle;
 pub use corruption::Corruption;
+pub use foreign::assert_durable_node_refuses;
 pub use full_wal::fail_wal_writes;
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
 pub use scratch::{scratch, small_files};

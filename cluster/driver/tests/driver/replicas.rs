@@ -1,10 +1,11 @@
 //! Replicas that are destroyed or lost, and the new ones in their places.
 
-use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks::{RaftMachineStorage, RaftStore, SnapshotPayload};
 use raft_rocks_driver::{
     Builder, Consistency, Error, JoinOptions, Lane, MembershipError, NodeId, Origin, RequestError,
     Session, StartError, destroy_replica,
 };
+use raft_rocks_testkit::assert_durable_node_refuses;
 
 use crate::cluster::{
     CLUSTER_ID, Cluster, TestNode, address, commands, node_options, prepare, retried, status_when,
@@ -265,4 +266,17 @@ async fn older_copy_of_a_replaced_store_never_starts_alone() {
         matches!(refused, StartError::Node(Error::StoreReplaced { .. })),
         "{refused}"
     );
+}
+
+/// `DurableNode::adopt` passed the driver's snapshot header to its machine as a part of the state.
+#[tokio::test]
+async fn durable_node_refuses_a_group_of_the_driver() {
+    let mut cluster = three().await;
+    cluster.propose("A").await;
+    cluster.halt(1).await;
+
+    let mut options = cluster.store_options.clone();
+    options.snapshot_payload = SnapshotPayload::Inline;
+    let store = RaftStore::open(cluster.dir(1), options).unwrap();
+    assert_durable_node_refuses(&store.group(GROUP).unwrap(), "raft-rocks-driver");
 }
