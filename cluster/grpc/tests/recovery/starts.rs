@@ -187,7 +187,11 @@ async fn stop_waits_for_a_dropped_start() {
 #[tokio::test]
 async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
-    with_store(&host, dir.path(), async |store| {
+    let supervised = supervise(&host, dir.path(), options(), |store| async move {
+        let store = &store;
+        // The supervisor would otherwise cancel this function as soon as it notices the failure.
+        let closing = store.closing();
+
         let node = start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         until("a write", async || node.propose([1]).await.ok()).await;
         fail_wal_writes(store.group(1).await.unwrap().store()).unwrap();
@@ -200,8 +204,13 @@ async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
             matches!(refused, raft_rocks::Error(Reason::Poisoned { .. })),
             "{refused}"
         );
-    })
-    .await;
+
+        closing.await;
+        Ok::<(), RecoveryError>(())
+    });
+    let ended = tokio::time::timeout(DEADLINE, supervised).await.unwrap();
+    assert!(matches!(ended, Err(RecoveryError::Store(_))), "{ended:?}");
+
     with_store(&host, dir.path(), async |store| {
         let node = start(store, 1, Origin::Existing).await.unwrap();
         let read = || node.query(Consistency::Linearizable, |journal| journal.0.clone());
