@@ -30,12 +30,14 @@
 //!     // The second start finds the command of the first in its log.
 //!     for (command, expected) in [("hello", "hello"), (" world", "hello world")] {
 //!         let storage = RaftMachineStorage::open(&dir, Default::default())?;
+//!         let snapshot = storage.open_snapshot()?.ok_or("no snapshot")?;
+//!         let mut text = std::io::read_to_string(snapshot)?;
+//!
 //!         let config = Config { applied: storage.applied_index(), ..Config::new(1) };
 //!         let mut node = RawNode::new(&config, storage, &logger)?;
 //!         node.campaign()?;
 //!         node.propose(vec![], command.into())?;
 //!
-//!         let mut text = String::new();
 //!         while node.has_ready() {
 //!             let mut ready = node.ready();
 //!             // One atomic, synced write. A node with peers sends its messages after it.
