@@ -271,13 +271,21 @@ impl<M: StateMachine> DurableNode<M> {
         })
     }
 
-    /// Returns the state machine. It can lag behind the group; see [`read`](Self::read).
+    /// Returns the state machine. It can lag behind the group; see [`read`](Self::read). After its
+    /// failure or panic, it can hold a part of the last change.
     pub fn machine(&self) -> &M {
         &self.applier.machine
     }
 
-    /// Returns the id of the leader, if this node knows one.
+    /// Returns the id of the leader, if this node knows one and has not stopped.
     pub fn leader(&self) -> Option<u64> {
+        if self.fuse.has_stopped() {
+            return None;
+        }
+        self.known_leader()
+    }
+
+    fn known_leader(&self) -> Option<u64> {
         Some(self.raw.raft.leader_id).filter(|id| *id != INVALID_ID)
     }
 
@@ -326,7 +334,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// message would then apply it twice.
     fn check_leads(&self) -> Result<()> {
         if self.raw.raft.state != StateRole::Leader {
-            let leader = self.leader();
+            let leader = self.known_leader();
             return Err(Error(Reason::NotLeader { leader }));
         }
         Ok(())

@@ -33,6 +33,11 @@ impl Fuse {
         Err(Error(Reason::NodeStopped { cause }))
     }
 
+    /// Returns whether the node has stopped. Only valid between two calls.
+    pub(super) fn has_stopped(&self) -> bool {
+        !matches!(self, Fuse::Idle)
+    }
+
     pub(super) fn end_call(&mut self) {
         if let Fuse::InCall = self {
             *self = Fuse::Idle;

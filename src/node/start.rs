@@ -64,7 +64,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// Call it once per node, on a command of the operator. A node that has lost its store has
     /// also lost its votes, so its replacement has to [`join`](Self::join) under a new id. In case
     /// the call is repeated by mistake, the node votes for no candidate with committed entries
-    /// until it has received an entry itself.
+    /// until it has received an entry itself. This cannot make the mistake safe: a majority of
+    /// nodes without committed entries begins a second history, and the replicas diverge.
     ///
     /// # Errors
     /// As [`restart`](Self::restart). Nothing was written after these errors:

@@ -16,7 +16,17 @@ pub(super) fn may_vote<S: Storage>(raft: &Raft<S>, request: &Message) -> bool {
     let knows_members = raft.prs().iter().next().is_some();
     let has_entries = raft.raft_log.last_index() > BOOTSTRAP_INDEX;
     let is_new_group = request.commit <= BOOTSTRAP_INDEX;
-    knows_members && (has_entries || is_new_group)
+    if knows_members && (has_entries || is_new_group) {
+        return true;
+    }
+
+    log::warn!(
+        "node {} has no entries yet and does not vote for node {}; start a majority of the voters \
+         that have entries",
+        raft.id,
+        request.from
+    );
+    false
 }
 
 /// Returns whether a leader knows that [`may_vote`] holds on a follower. The next election needs a

@@ -582,6 +582,7 @@ fn panic_of_the_transport_stops_the_node() {
     let send = |_| panic!("a planned panic");
     catch_unwind(AssertUnwindSafe(|| leader.handle_readies(send))).unwrap_err();
 
+    assert_eq!(leader.leader(), None);
     assert_refused(leader.propose("x"), Failed, "panic");
     assert_refused(leader.change_members(&[(RemoveNode, 3)]), Failed, "panic");
     assert_refused(leader.handle_readies(drop), Failed, "panic");
@@ -640,7 +641,8 @@ fn repeated_bootstrap_elects_no_lagging_member() {
     cluster
         .start(2, |s, c, m| Node::bootstrap(s, c, m, &[1, 2, 3]))
         .unwrap();
-    cluster.tick(&[2, 3], 200);
+    let lines = warnings(|| cluster.tick(&[2, 3], 200));
+    assert!(lines.iter().any(|line| line.contains("does not vote")));
     assert_eq!(cluster.node(3).leader(), None);
 
     cluster.start(1, Node::restart).unwrap();
