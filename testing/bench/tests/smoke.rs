@@ -262,7 +262,8 @@ fn steady_reports_each_load_for_each_build() {
         ("paced --live-mib 1", "p99.9", 3),
         (
             "paced --live-mib 1 --snapshot-mib 1 --system raft-rocks",
-            "snapshot",
+            // The row for the appends after the snapshot exists only if the load has outlasted it.
+            "| snapshot, s |",
             2,
         ),
         (
