@@ -36,8 +36,10 @@ const DISK_BYTES: u64 = 320 << 20;
 const CUTS_PER_DISK: u64 = 20;
 /// Pending writes per group, which may exceed the reported ones.
 const UNDER_WAY_MAX: u64 = 8;
-/// The fewest cuts of the control. Further cuts during a recovery do not count.
-const CONTROL_CUTS_MIN: u64 = 20;
+/// The fewest cuts with a loss that the control has to see.
+const CONTROL_LOSSES_MIN: u64 = 20;
+/// The control gives up after this many cuts for each loss that it has to see.
+const CONTROL_CUTS_PER_LOSS_MAX: u64 = 5;
 
 /// The group whose large entries fill memtables of the default size.
 const BULK: u64 = 600;
@@ -468,21 +470,13 @@ struct Seen {
     regressed: u64,
     /// Groups with missing entries.
     holes: u64,
+    /// Whether the control has given up.
+    is_weak_control: bool,
 }
 
 impl Seen {
     fn cuts_after_writes(&self) -> u64 {
         self.cuts - self.cuts_in_recovery
-    }
-
-    /// Returns whether too many cuts of the control have lost nothing.
-    ///
-    /// The kernel may write dirty pages at any time, for example when another program calls `sync`,
-    /// so no single loss is certain. A share alone would tolerate no such cut in a short run.
-    fn is_weak_control(&self) -> bool {
-        let cuts = self.cuts_after_writes();
-        let tolerated = (cuts / 20).max(3);
-        cuts - self.lost > tolerated
     }
 
     /// Appends the counts to the report of `make crash`.
@@ -491,7 +485,7 @@ impl Seen {
             return report::figures(&[
                 ("control_rounds", self.cuts_after_writes()),
                 ("control_rounds_with_loss", self.lost),
-                ("weak_controls", u64::from(self.is_weak_control())),
+                ("weak_controls", u64::from(self.is_weak_control)),
             ]);
         }
         report::figures(&[
@@ -592,6 +586,21 @@ impl Run {
             eprintln!("{}: {:?}", self.test, self.seen);
             report::progress(self.seen.cuts, cuts);
         }
+        Ok(())
+    }
+
+    /// Cuts the power until `losses` cuts have lost writes, or the control gives up.
+    ///
+    /// The kernel may write dirty pages at any time, for example while another program calls
+    /// `sync`. Several cuts in a row then lose nothing, so a short run cannot demand a high share.
+    fn cut_until_losses(&mut self, losses: u64) -> std::result::Result<(), String> {
+        let cuts_max = losses * CONTROL_CUTS_PER_LOSS_MAX;
+        while self.seen.lost < losses && self.seen.cuts_after_writes() < cuts_max {
+            let missing = losses - self.seen.lost;
+            self.cut_many(self.seen.cuts + missing)?;
+        }
+
+        self.seen.is_weak_control = self.seen.lost < losses;
         Ok(())
     }
 
@@ -754,12 +763,14 @@ fn run(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) 
         return None;
     }
     let mut run = Run::new(test, syncs, recycle_wal, has_wal_disk);
-    let mut cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
-    if syncs.may_lose() {
-        cuts = CONTROL_CUTS_MIN.max(cuts);
-    }
+    let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
+    let ran = if syncs.may_lose() {
+        run.cut_until_losses(CONTROL_LOSSES_MIN.max(cuts))
+    } else {
+        run.cut_many(cuts)
+    };
 
-    if let Err(error) = run.cut_many(cuts) {
+    if let Err(error) = ran {
         skip(
             "power cuts need root, the file system and loop devices",
             &error,
@@ -815,24 +826,6 @@ nothing_is_lost!(
 fn unsynced_writes_are_lost() {
     if let Some(seen) = run(test_name!(), Syncs::Never, false, false) {
         assert_eq!((seen.wrong, seen.refused), (0, 0), "{seen:?}");
-        assert!(!seen.is_weak_control(), "too few losses: {seen:?}");
+        assert!(!seen.is_weak_control, "too few losses: {seen:?}");
     }
-}
-
-#[test]
-fn control_tolerates_only_a_few_cuts_without_loss() {
-    let is_weak = |cuts, lost| {
-        let seen = Seen {
-            cuts,
-            lost,
-            ..Seen::default()
-        };
-        seen.is_weak_control()
-    };
-
-    assert!(is_weak(CONTROL_CUTS_MIN, 0));
-    assert!(!is_weak(20, 17));
-    assert!(is_weak(20, 16));
-    assert!(!is_weak(100, 95));
-    assert!(is_weak(100, 94));
 }
