@@ -98,6 +98,11 @@ async fn redis_benchmark_reports_no_errors() {
 /// `--release` to measure the throughput.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
+    // A skip within the task below would report the name of a worker thread.
+    if run("redis-benchmark", &["--version"]).await.is_none() {
+        return;
+    }
+
     let requests = std::env::var("RAFT_ROCKS_BENCHMARK_REQUESTS");
     let requests = requests.unwrap_or_else(|_| "500".to_owned());
     let durable = ["--durability", "high"];
