@@ -1,5 +1,6 @@
 //! The files next to the database: snapshots, the sync marker, the reserve, the place of the WALs.
 
+pub(crate) mod copy;
 pub(crate) mod fs;
 pub(crate) mod incremental;
 pub(crate) mod presence;

@@ -180,8 +180,7 @@
 //! - `docs`: adds the [book] to this documentation, as the module `docs`.
 //! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and
 //!   forks].
-//! - `tools`: reads, repairs and restores stores that [`RaftStore::open`] refuses, for
-//!   `raft-rocks-ctl`.
+//! - `tools`: reads and repairs stores that [`RaftStore::open`] refuses, for `raft-rocks-ctl`.
 //!
 //! [book]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/
 //! [Your own RawNode]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/raw_node/

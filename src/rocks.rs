@@ -9,6 +9,7 @@ mod foreign;
 pub(crate) mod format_record;
 mod group_map;
 mod live_logs;
+pub(crate) mod offline;
 pub(crate) mod open;
 pub(crate) mod options;
 mod resources;

@@ -1,13 +1,11 @@
 //! Offline access to stores, even to those that [`RaftStore::open`](crate::RaftStore::open)
-//! refuses: inspection, repair, and restoring of backups. `raft-rocks-ctl` uses this module.
-//! Feature `tools`.
+//! refuses: inspection and repair. `raft-rocks-ctl` uses this module. Feature `tools`.
 //!
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
 //! Only the next open checks these changes: read [Store operations] first.
 //!
 //! [Store operations]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/stores/
 
-mod copy;
 mod healing;
 
 use std::ops::{ControlFlow, Range};
@@ -16,10 +14,11 @@ use std::path::{Path, PathBuf};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
+use crate::files::copy;
 use crate::files::fs::{
     BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, RESERVE_FILE, canonical,
     check_vacant, check_whole, create_whole, default_snapshot_dir, forget_file, list, remove_dir,
-    remove_file, sync_dir,
+    remove_file,
 };
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
@@ -30,6 +29,7 @@ use crate::format::write_batch::BatchEncoder;
 use crate::log::metadata;
 use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
+use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, require_store};
 use crate::rocks::tools::salvage;
 use crate::rocks::tools::view::{self, write_current};
@@ -306,7 +306,7 @@ impl Locked {
             return Err(e);
         }
         Ok(Locked {
-            lock: salvage::lock(dir)?,
+            lock: offline::lock(dir)?,
             dir: dir.to_path_buf(),
         })
     }
@@ -360,7 +360,7 @@ impl Locked {
     /// # Errors
     /// As [`RaftStore::open`](crate::RaftStore::open).
     pub fn edit(self, snapshots: Option<&Path>) -> Result<Editor> {
-        let db = salvage::open(&self.dir, self.lock)?;
+        let db = offline::open(&self.dir, self.lock)?;
         Ok(Editor {
             snapshots: snapshots_of(&self.dir, snapshots),
             dir: self.dir,
@@ -608,49 +608,4 @@ pub fn describe(error: &dyn std::error::Error) -> String {
         }
     }
     text
-}
-
-/// Restores a [backup](crate::RaftStore::backup) to `dir`, which must be missing or empty. The
-/// store gets a **new store id**, because it lacks the writes since the backup. Use it to create a
-/// new cluster after the loss of the old one. In the old cluster, its node might vote twice.
-///
-/// # Errors
-/// `dir` was not created after these errors:
-/// - [`ErrorKind::Corruption`]: the backup is corrupt.
-/// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not
-///   empty or lies inside it.
-/// - [`ErrorKind::Locked`]: `backup` is an open store.
-/// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
-pub fn restore(backup: &Path, dir: &Path) -> Result<()> {
-    create(dir, |partial| {
-        if !classify(backup)?.has_store(backup)? {
-            return Err(Error(Reason::InvalidArgument {
-                field: "backup",
-                reason: format!("{} holds no backup; correct the path", backup.display()),
-            }));
-        }
-        // A closed store can be restored too.
-        let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
-        copy::copy_store(backup, partial)?;
-        check_copy(partial).map_err(|mut error| {
-            // The copy is deleted, so the error names the same file of the backup.
-            if let Reason::Corruption { key, .. } = &mut error.0 {
-                *key = key.replace(&*partial.to_string_lossy(), &backup.to_string_lossy());
-            }
-            error
-        })?;
-        salvage::renew_identity(partial)?;
-        remove_file(&partial.join(BACKUP_FILE))?;
-        sync_dir(partial)
-    })
-}
-
-/// Checks the copy of a backup with its own sync marker, which the new identity replaces.
-fn check_copy(dir: &Path) -> Result<()> {
-    let db = salvage::open(dir, salvage::lock(dir)?)?;
-    let snapshots = snapshots_of(dir, None);
-    for group in db.tables.groups_with_any_record()? {
-        recovery::load(&db, &snapshots, group, Depth::Full)?;
-    }
-    Ok(())
 }

@@ -83,7 +83,6 @@ impl Lock {
     }
 
     /// Shares the lock with other readers; `None` if there is no file.
-    #[cfg(feature = "tools")]
     pub(crate) fn shared(path: &Path) -> Result<Option<Lock>> {
         let file = match File::open(path) {
             Ok(file) => file,

@@ -8,16 +8,18 @@ use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
+use crate::files::copy::copy_store;
 use crate::files::fs::{
-    BACKUP_FILE, DATABASE_DIR, LOCK_FILE, create_empty, create_whole, default_snapshot_dir, list,
-    make_dir, make_private, remove_file, sync_dir,
+    BACKUP_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole, default_snapshot_dir,
+    list, make_dir, make_private, remove_file, sync_dir,
 };
 use crate::files::incremental;
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::batch::Sync;
-use crate::log::recovery;
+use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
-use crate::rocks::open::contents::check_destination;
+use crate::rocks::offline;
+use crate::rocks::open::contents::{check_destination, classify};
 
 impl RaftStore {
     /// Returns the store's identity: 16 random bytes, made at its creation. A restored backup gets
@@ -39,8 +41,8 @@ impl RaftStore {
     /// files.
     ///
     /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole
-    /// cluster is lost, restore it with `raft-rocks-ctl restore` or `raft_rocks::tools::restore`,
-    /// and create a new cluster with its data.
+    /// cluster is lost, call [`restore`](Self::restore) or `raft-rocks-ctl restore`, and create a
+    /// new cluster with its data.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own
@@ -52,6 +54,23 @@ impl RaftStore {
         self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
         create_whole(dir, "backup", |partial| self.copy_to(partial))
+    }
+
+    /// Restores a [backup](Self::backup) to `dir`, which must be missing or empty. The store gets a
+    /// **new store id**, because it lacks the writes since the backup. Use it to create a new
+    /// cluster after the loss of the old one. In the old cluster, its node might vote twice.
+    ///
+    /// # Errors
+    /// `dir` was not created after these errors:
+    /// - [`ErrorKind::Corruption`]: the backup is corrupt.
+    /// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not
+    ///   empty or lies inside it.
+    /// - [`ErrorKind::Locked`]: `backup` is an open store.
+    /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
+    pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
+        let dir = dir.as_ref();
+        check_destination("dir", dir)?;
+        create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial))
     }
 
     /// Waits for the space of a backup in the empty directory `dir`. The WALs may still grow, so
@@ -103,6 +122,38 @@ pub(super) fn check_restored(dir: &Path) -> Result<()> {
     if mark.try_exists().map_err(|e| Error::io("find", &mark, e))? {
         let path = dir.to_owned();
         return Err(Error(Reason::UnrestoredBackup { path }));
+    }
+    Ok(())
+}
+
+fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
+    if !classify(backup)?.has_store(backup)? {
+        let reason = format!("{} holds no backup; correct the path", backup.display());
+        return Err(Error::invalid("backup", reason));
+    }
+
+    // A closed store can be restored too.
+    let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
+    copy_store(backup, partial)?;
+    check_copy(partial).map_err(|mut error| {
+        // The copy is deleted, so the error names the same file of the backup.
+        if let Reason::Corruption { key, .. } = &mut error.0 {
+            *key = key.replace(&*partial.to_string_lossy(), &backup.to_string_lossy());
+        }
+        error
+    })?;
+
+    offline::renew_identity(partial)?;
+    remove_file(&partial.join(BACKUP_FILE))?;
+    sync_dir(partial)
+}
+
+/// Checks the copy of a backup with its own sync marker, which the new identity replaces.
+fn check_copy(dir: &Path) -> Result<()> {
+    let db = offline::open(dir, offline::lock(dir)?)?;
+    let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
+    for group in db.tables.groups_with_any_record()? {
+        recovery::load(&db, &snapshots, group, Depth::Full)?;
     }
     Ok(())
 }

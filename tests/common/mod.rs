@@ -220,6 +220,6 @@ pub fn bytes_read() -> u64 {
 #[cfg(feature = "tools")]
 pub fn restored(backup: &Path) -> PathBuf {
     let dir = backup.with_extension("restored");
-    raft_rocks::tools::restore(backup, &dir).unwrap();
+    RaftStore::restore(backup, &dir).unwrap();
     dir
 }

@@ -225,7 +225,7 @@ fn sync_marker_covers_the_whole_backup() {
     let len = std::fs::metadata(&log).unwrap().len();
     let file = std::fs::File::options().write(true).open(&log).unwrap();
     file.set_len(len - 1).unwrap();
-    let error = raft_rocks::tools::restore(&backup, &backups.path().join("restored")).unwrap_err();
+    let error = RaftStore::restore(&backup, backups.path().join("restored")).unwrap_err();
     assert!(
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"

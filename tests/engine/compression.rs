@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::common::{database_dir, entry, unsynced};
 use raft_rocks::rocksdb::{DB, Options};
-use raft_rocks::{RaftMachineStorage, keys, record, tools};
+use raft_rocks::{RaftMachineStorage, keys, record};
 
 #[test]
 fn entries_are_compressed_if_that_makes_them_shorter() {
@@ -25,7 +25,7 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     let (backup, restored) = (dir.path().join("backup"), dir.path().join("restored"));
     storage.store().backup(&backup).unwrap();
     drop(storage);
-    tools::restore(&backup, &restored).unwrap();
+    raft_rocks::RaftStore::restore(&backup, &restored).unwrap();
 
     let open_raw = |dir: &Path| {
         let db = DB::open_cf_for_read_only(

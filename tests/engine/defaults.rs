@@ -148,7 +148,7 @@ fn new_data_directories_are_private_and_others_keep_their_mode() {
     let store = RaftStore::create(at("parent/store"), options).unwrap();
     store.backup(at("backups/first")).unwrap();
     store.backup(at("mounted-backup")).unwrap();
-    raft_rocks::tools::restore(&at("backups/first"), &at("restored")).unwrap();
+    RaftStore::restore(at("backups/first"), at("restored")).unwrap();
     RaftStore::create(at("existing"), small_files()).unwrap();
     let _view = raft_rocks::tools::View::open(&at("existing"), None, &at("scratch")).unwrap();
 

@@ -71,7 +71,7 @@ fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
         refusal(root, || RaftMachineStorage::open(dir, unsynced())),
         refusal(root, || View::open(dir, None, scratch.path())),
         refusal(root, || Locked::take(dir)),
-        refusal(root, || tools::restore(dir, &root.join("restored"))),
+        refusal(root, || RaftStore::restore(dir, root.join("restored"))),
         refusal(root, || tools::delete(dir)),
     ] {
         assert!(
@@ -361,7 +361,7 @@ fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
             assert_invalid(&open(unsynced().with_wal_dir(&named)), "wal_dir");
             assert_invalid(&open(unsynced().with_snapshot_dir(&named)), "snapshot_dir");
         }
-        let restored = refusal(root.path(), || tools::restore(&path("own"), &named));
+        let restored = refusal(root.path(), || RaftStore::restore(path("own"), &named));
         assert_invalid(&restored, "dir");
     }
     assert_has_vote(&path("own"), unsynced().with_wal_dir(path("wal")));
@@ -514,14 +514,14 @@ fn copies_refuse_wrong_sources_and_destinations() {
     make_store(&live, with_snapshot_files());
     let store = RaftStore::open(&live, unsynced()).unwrap();
     assert_invalid(&store.backup("").unwrap_err(), "backup");
-    assert_invalid(&tools::restore(&backup, &new).unwrap_err(), "backup");
-    let error = tools::restore(&live, &new).unwrap_err();
+    assert_invalid(&RaftStore::restore(&backup, &new).unwrap_err(), "backup");
+    let error = RaftStore::restore(&live, &new).unwrap_err();
     assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
     store.backup(&backup).unwrap();
-    let inside = refusal(&backup, || tools::restore(&backup, &backup.join("a/b")));
+    let inside = refusal(&backup, || RaftStore::restore(&backup, backup.join("a/b")));
     assert_invalid(&inside, "dir");
     fs::remove_dir_all(backup.join("snapshots")).unwrap();
-    let error = tools::restore(&backup, &new).unwrap_err().to_string();
+    let error = RaftStore::restore(&backup, &new).unwrap_err().to_string();
     assert!(error.contains("/backup/snapshots/"), "{error}");
     let same = RaftStore::open_or_create(&new, unsynced().with_snapshot_dir(&new));
     assert_invalid(&same.unwrap_err(), "snapshot_dir");

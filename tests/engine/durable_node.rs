@@ -205,7 +205,7 @@ fn node_starts_only_on_its_own_store() {
     let of_other = |s, _, m| Node::restart(s, NodeConfig::new("other", 1), m);
     assert_refused(cluster.start(1, of_other), InvalidInput, "cluster \"test\"");
     let root = cluster.root.path();
-    raft_rocks::tools::restore(&root.join("1"), &root.join("2")).unwrap();
+    raft_rocks::RaftStore::restore(root.join("1"), root.join("2")).unwrap();
     let restart = |s, _, m| Node::restart(s, config(1), m);
     let adopt = |s, _, m| Node::adopt(s, config(1), m);
     assert_refused(cluster.start(2, restart), InvalidInput, "restored copy");

@@ -253,7 +253,9 @@ fn store_of_an_earlier_build_is_refused_unchanged() {
     assert_outdated(&refusal(dir, || RaftStore::create(dir, unsynced())));
     assert_outdated(&refusal(dir, || View::open(dir, None, copies)));
     assert_outdated(&refusal(dir, || Locked::take(dir)));
-    assert_outdated(&refusal(dir, || tools::restore(dir, &copies.join("new"))));
+    assert_outdated(&refusal(dir, || {
+        RaftStore::restore(dir, copies.join("new"))
+    }));
     // A repair would give it the present version.
     fs::remove_file(dir.join("witness")).unwrap();
     assert_outdated(View::open(dir, None, copies).unwrap().refusal().unwrap());

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::common::{copy_store, entries, hard_state, unsynced, wal_files};
 use raft::Storage;
 use raft_rocks::internal::Reason;
-use raft_rocks::tools::{Locked, View, restore};
+use raft_rocks::tools::{Locked, View};
 use raft_rocks::{Error, RaftMachineStorage, StoreOptions};
 
 /// Two devices, one with a store, whose logs begin on the other.
@@ -284,7 +284,7 @@ fn copies_contain_the_logs() {
     drop(locked);
     let storage = devices.open(Some("wal"));
     storage.store().backup(devices.path("backup")).unwrap();
-    restore(&devices.path("backup"), &devices.path("restored")).unwrap();
+    raft_rocks::RaftStore::restore(devices.path("backup"), devices.path("restored")).unwrap();
     for name in ["copy", "restored"] {
         check(&RaftMachineStorage::open_or_create(devices.path(name), unsynced()).unwrap());
     }

@@ -16,7 +16,7 @@ use std::thread;
 use common::{Output, contents, corruption, ctl, ctl_once, entries, make_store, on, open};
 use raft_rocks::internal::Reason;
 use raft_rocks::raft::Storage;
-use raft_rocks::{Error, RaftStore, tools};
+use raft_rocks::{Error, RaftStore};
 
 struct Places {
     _dir: tempfile::TempDir,
@@ -176,7 +176,7 @@ fn restored_sync_marker_covers_whole_log() {
     let places = Places::new();
     make_store(&places.store);
     open(&places.store).backup(&places.backup).unwrap();
-    tools::restore(&places.backup, &places.restored).unwrap();
+    RaftStore::restore(&places.backup, &places.restored).unwrap();
     let now = on(&places.restored, &["inspect", "--json"]).json();
     assert_eq!(now["sync_marker"]["sequence"], now["sequence"]);
     assert_eq!(now["sync_marker"]["store_id"], now["store_id"]);
@@ -192,7 +192,7 @@ fn restore_refuses_existing_directory() {
     let restored = Places::run("restore", &places.backup, &places.store);
     assert_eq!(restored.code, 1, "{restored}");
     assert_eq!(contents(&places.store), before);
-    let error = tools::restore(&places.backup, &places.store).unwrap_err();
+    let error = RaftStore::restore(&places.backup, &places.store).unwrap_err();
     assert!(
         matches!(error, Error(Reason::InvalidArgument { .. })),
         "{error}"

@@ -547,7 +547,7 @@ fn restored_backup_starts_new_cluster() {
     ask(&server, "SET k v", "+OK\r\n");
     end(server, Signal::SIGTERM);
     fs::create_dir(&new).unwrap();
-    raft_rocks::tools::restore(&old.join("store"), &new.join("store")).unwrap();
+    raft_rocks::RaftStore::restore(old.join("store"), new.join("store")).unwrap();
     let any = "127.0.0.1:0";
     let refused = |more: &[&str]| {
         let flags = [
@@ -645,7 +645,7 @@ fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
     let text = refusal();
     assert!(text.contains("restore a backup"), "{text}");
 
-    raft_rocks::tools::restore(&backup, &store).unwrap();
+    raft_rocks::RaftStore::restore(&backup, &store).unwrap();
     let text = refusal();
     let (_, cluster) = text.split_once("--force-new-cluster ").unwrap();
     count(&["--force-new-cluster", &cluster[..32]], ":2\r\n");

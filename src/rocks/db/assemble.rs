@@ -34,7 +34,6 @@ const ROCKSDB_LOCK_FILE: &str = "LOCK";
 pub(crate) enum Purpose {
     Store,
     /// A repair. It compacts nothing, because a compaction that meets corruption stops all writes.
-    #[cfg(feature = "tools")]
     Tool,
 }
 

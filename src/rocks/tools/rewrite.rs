@@ -47,7 +47,7 @@ mod tests {
     use crate::format::write_batch::BatchEncoder;
     use crate::rocks::db::reader::Row;
     use crate::rocks::fifo::{delete_oldest, open_fifo};
-    use crate::rocks::tools::salvage;
+    use crate::rocks::offline;
 
     /// After a crash, some of the old SST files are left.
     #[test]
@@ -59,7 +59,7 @@ mod tests {
         };
         let options = StoreOptions::default();
         drop(Db::open(dir.path(), &options).unwrap());
-        let db = salvage::open(dir.path(), salvage::lock(dir.path()).unwrap()).unwrap();
+        let db = offline::open(dir.path(), offline::lock(dir.path()).unwrap()).unwrap();
         let write = |change: &dyn Fn(&mut BatchEncoder)| {
             let mut changes = BatchEncoder::default();
             change(&mut changes);

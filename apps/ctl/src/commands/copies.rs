@@ -26,7 +26,7 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
 
 pub fn restore(args: &CopyArgs) -> Result<Exit> {
     check_destination(&args.to)?;
-    tools::restore(&args.from, &args.to).context("restoring the backup")?;
+    RaftStore::restore(&args.from, &args.to).context("restoring the backup")?;
     let store =
         RaftStore::open(&args.to, tools::options(&args.to)?).context("opening the new store")?;
     outln!("store {} in {}", hex(&store.store_id()?), args.to.display());

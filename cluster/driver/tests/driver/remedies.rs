@@ -152,7 +152,7 @@ async fn restored_copy_joins_with_an_empty_directory_or_forces_a_cluster() {
     let mut cluster = three().await;
     cluster.halt(3).await;
     cluster.store(3).store().backup(cluster.dir(8)).unwrap();
-    raft_rocks::tools::restore(&cluster.dir(8), &cluster.dir(9)).unwrap();
+    raft_rocks::RaftStore::restore(cluster.dir(8), cluster.dir(9)).unwrap();
     assert!(matches!(
         cluster.builder(9).start(Origin::Existing).await,
         Err(StartError::RestoredCopy(NodeId(3)))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft::Storage;
-use raft_rocks::{RaftMachineStorage, StoreOptions, tools};
+use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::store_options;
 use raft_rocks_server::kv::{FAMILY, Machine, RocksRows};
 use raft_rocks_server::settings::config::Backend;
@@ -20,7 +20,7 @@ fn restored(archive: &[u8], scratch: &Path) -> RaftMachineStorage {
     let unpacked = scratch.join("unpacked");
     tar::Archive::new(archive).unpack(&unpacked).unwrap();
     let store = scratch.join("store");
-    tools::restore(&unpacked.join("raft-rocks-backup"), &store).unwrap();
+    raft_rocks::RaftStore::restore(unpacked.join("raft-rocks-backup"), &store).unwrap();
     let mut options = StoreOptions::default();
     options.column_families = vec![FAMILY.to_owned()];
     RaftMachineStorage::open_or_create(&store, store_options(options)).unwrap()

@@ -15,7 +15,7 @@ use crate::files::wal_dir;
 const IMMUTABLE: [&str; 3] = [".sst", ".blob", ".snap"];
 
 /// Copies a closed store durably. The WALs of the copy are next to its SST files.
-pub(super) fn copy_store(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_whole(from)?;
     check_vacant(to, "dir")?;
     // The copy would contain itself.
