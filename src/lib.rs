@@ -254,7 +254,13 @@ pub mod internal {
     pub use crate::config::{STATE_COLUMN_FAMILY, has_segments};
     pub use crate::error::{CorruptionKind, ForeignKind, Reason, RocksOp};
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-    pub use crate::node::logger::raft_logger;
+    pub use crate::node::{
+        guards::{
+            accepts_empty_probe, may_campaign, propose_change, proves_lost_entries, step_down,
+            tag_read_request, untag_read_response,
+        },
+        logger::raft_logger,
+    };
     pub use crate::rocks::db::health::scrub::ScrubPosition;
     pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
 }

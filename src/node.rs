@@ -2,6 +2,7 @@
 
 mod compaction;
 mod fuse;
+pub(crate) mod guards;
 mod identity;
 pub(crate) mod logger;
 pub(crate) mod machine;

@@ -25,6 +25,7 @@ mod status;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks::internal::proves_lost_entries;
 
 use self::compaction::Compaction;
 pub(crate) use self::core::Core;
@@ -230,15 +231,12 @@ impl<S: LogStore> Peer<S> {
         Some(self.staged.take_if(|_| self.core.raw.snap().is_none())?.1)
     }
 
-    /// Detects that the store is an older copy. A leader sends the commit in a heartbeat only up to
-    /// the entries that this node has acknowledged in the same term.
+    /// Detects that the store is an older copy.
     fn check_acknowledged(&mut self, message: &Message) {
-        let (acknowledged, last) = (message.commit, self.core.raw.raft.raft_log.last_index());
-        if message.get_msg_type() == MessageType::MsgHeartbeat
-            && message.to == self.core.id()
-            && message.term >= self.core.term()
-            && acknowledged > last
-        {
+        let raft = &self.core.raw.raft;
+        if proves_lost_entries(raft, message) {
+            let acknowledged = message.commit;
+            let last = raft.raft_log.last_index();
             self.core.failure = Some(Error::AcknowledgedEntriesLost { acknowledged, last });
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use raft::{RawNode, StateRole};
-use raft_rocks::internal::{EntryId, raft_logger};
+use raft_rocks::internal::{EntryId, raft_logger, step_down};
 
 use super::options::PeerOptions;
 use super::output::Output;
@@ -135,15 +135,10 @@ impl<S: LogStore> Core<S> {
         EntryId { index, term }
     }
 
-    /// Ends the leadership of a node that lost its vote. raft-rs lets it continue: a removed leader
-    /// panics at the next acknowledgement (`Raft::maybe_commit` needs its own progress), and a
-    /// learner that leads a single voter answers reads alone.
+    /// Ends the leadership of a node that lost its vote.
     pub(super) fn step_down(&mut self) {
         if self.is_leader() {
-            // Tells the others that the change is committed.
-            self.raw.ping();
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
+            step_down(&mut self.raw.raft);
         }
     }
 

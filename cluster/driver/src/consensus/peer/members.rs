@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost::Message as _;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
-use raft_rocks::internal::EntryId;
+use raft_rocks::internal::{EntryId, propose_change};
 
 use super::core::Core;
 use super::followers::Followers;
@@ -89,7 +89,8 @@ impl Members {
         self.check_live_majority(core, followers, &change, roll_call)?;
         let merged = |node| self.merged(&change, node, may_move);
         let nodes = nodes.into_iter().map(merged).collect();
-        let proposed = pass_change(core, &ChangeContext { nodes, level: 0 }, change);
+        let context = ChangeContext { nodes, level: 0 }.encode_to_vec();
+        let proposed = propose_change(&mut core.raw, context, change);
         proposed.map_err(|_| RequestError::Dropped)?;
         Ok(core.last_entry())
     }
@@ -216,8 +217,9 @@ impl Members {
         if level > self.membership.level && self.can_change(core) {
             // It changes nothing in the configuration.
             let (change, nodes) = encode_changes(vec![MemberChange::Promote(NodeId(core.id()))]);
+            let context = ChangeContext { nodes, level }.encode_to_vec();
             // A dropped proposal is repeated.
-            let _ = pass_change(core, &ChangeContext { nodes, level }, change);
+            let _ = propose_change(&mut core.raw, context, change);
         }
     }
 
@@ -262,24 +264,9 @@ impl Members {
         });
         if let Some(changes) = changes {
             let (change, _) = encode_changes(changes);
+            let context = ChangeContext::default().encode_to_vec();
             // A dropped proposal is repeated.
-            let _ = pass_change(core, &ChangeContext::default(), change);
+            let _ = propose_change(&mut core.raw, context, change);
         }
     }
-}
-
-/// Passes a change to raft-rs, which counts it as pending even if it refuses it, until another
-/// entry is applied. In an idle cluster no later change would be accepted.
-fn pass_change(
-    core: &mut Core<impl LogStore>,
-    context: &ChangeContext,
-    change: ConfChangeV2,
-) -> raft::Result<()> {
-    let pending = core.raw.raft.pending_conf_index;
-    let context = context.encode_to_vec();
-    let proposed = core.raw.propose_conf_change(context, change);
-    if proposed.is_err() {
-        core.raw.raft.pending_conf_index = pending;
-    }
-    proposed
 }

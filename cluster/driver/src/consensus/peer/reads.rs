@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use raft::eraftpb::Message;
+use raft_rocks::internal::tag_read_request;
 
 use super::core::Core;
 use crate::model::LogStore;
@@ -128,11 +129,7 @@ impl Reads {
     /// the reason at [`Round::first`]. The answer includes this number.
     pub(super) fn tag_question(&mut self, message: &mut Message) {
         self.received += 1;
-        if let Some(question) = message.entries.first_mut() {
-            question.data = [&question.data[..], &self.received.to_be_bytes()]
-                .concat()
-                .into();
-        }
+        tag_read_request(message, self.received);
     }
 
     /// Returns the round that ends because a quorum has confirmed a question. On a leader in `term`,

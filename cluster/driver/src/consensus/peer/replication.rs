@@ -16,6 +16,7 @@ use std::collections::HashMap;
 
 use raft::ProgressState;
 use raft::eraftpb::{ConfState, Message, MessageType};
+use raft_rocks::internal::accepts_empty_probe;
 
 use super::core::Core;
 use crate::model::{LogStore, RaftId, contains};
@@ -87,8 +88,7 @@ impl Replication {
         // A probe of this turn would keep its entries once the probing has ended.
         if message.index > progress.matched {
             discard_appends(core, from);
-        } else if message.index + 1 >= progress.next_idx {
-            // raft-rs ignores an acknowledgement without new entries, and would probe forever.
+        } else if accepts_empty_probe(progress, message) {
             progress.become_replicate();
             discard_appends(core, from);
             core.raw.raft.send_append(from);

@@ -1,0 +1,81 @@
+//! Guards against the panics and omissions of raft-rs 0.7, for both drivers of this project.
+
+use raft::eraftpb::{ConfChangeV2, Message, MessageType};
+use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole, Storage};
+
+/// Proposes a configuration change.
+///
+/// raft-rs counts even a refused change as pending, until another entry is applied. An idle group
+/// would accept no later one.
+///
+/// # Errors
+/// raft-rs has refused the change, and is as before.
+pub fn propose_change<S: Storage>(
+    raw: &mut RawNode<S>,
+    context: Vec<u8>,
+    change: ConfChangeV2,
+) -> raft::Result<()> {
+    let pending = raw.raft.pending_conf_index;
+    let proposed = raw.propose_conf_change(context, change);
+    if proposed.is_err() {
+        raw.raft.pending_conf_index = pending;
+    }
+    proposed
+}
+
+/// Ends the leadership or campaign of a node that has lost its vote.
+///
+/// raft-rs lets it continue. A removed leader then panics at the next commit (`Raft::maybe_commit`
+/// needs its own progress), and a learner that leads a single voter confirms reads alone.
+pub fn step_down<S: Storage>(raft: &mut Raft<S>) {
+    if raft.state != StateRole::Follower {
+        // The last heartbeats of a leader carry the commit of its removal.
+        raft.ping();
+        raft.become_follower(raft.term, INVALID_ID);
+    }
+}
+
+/// Returns whether a message proves that this node has lost entries, at which raft-rs would panic.
+/// A heartbeat carries the commit index only up to the entries that its receiver has acknowledged.
+pub fn proves_lost_entries<S: Storage>(raft: &Raft<S>, message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgHeartbeat
+        && message.to == raft.id
+        && message.term >= raft.term
+        && message.commit > raft.raft_log.last_index()
+}
+
+/// Returns whether a follower accepts a probe at an index that it has acknowledged before. raft-rs
+/// ignores such a response, and would probe forever.
+pub fn accepts_empty_probe(progress: &Progress, response: &Message) -> bool {
+    response.get_msg_type() == MessageType::MsgAppendResponse
+        && !response.reject
+        && progress.state == ProgressState::Probe
+        && response.index <= progress.matched
+        && response.index + 1 >= progress.next_idx
+}
+
+/// Appends a tag to a follower's `ReadIndex` request, so that it differs from other copies of the
+/// message. raft-rs would take the heartbeat responses for the first copy as a confirmation of the
+/// second, and of all reads between them.
+pub fn tag_read_request(request: &mut Message, tag: u64) {
+    if let Some(context) = request.entries.first_mut() {
+        context.data = [&context.data[..], &tag.to_be_bytes()].concat().into();
+    }
+}
+
+/// Removes the tag of [`tag_read_request`], which a plain `RawNode` would not recognise.
+pub fn untag_read_response(response: &mut Message) {
+    if let Some(context) = response.entries.first_mut() {
+        let len = context.data.len().saturating_sub(size_of::<u64>());
+        context.data.truncate(len);
+    }
+}
+
+/// Returns whether a node has written and applied enough of its log to campaign.
+///
+/// raft-rs panics if a node wins with entries that are not durable, and a sole voter wins at once.
+/// A campaign also reads all unapplied entries at once, and ends if one changes the configuration.
+pub fn may_campaign<S: Storage>(raft: &Raft<S>) -> bool {
+    let log = &raft.raft_log;
+    log.persisted >= log.last_index() && log.applied >= log.committed
+}
